@@ -15,22 +15,22 @@ import (
 // room for the id in the replacement's alias.
 const MaxShared = ring.MaxNameLen - 1 - 16
 
-func aliasOf(name string, id kv.NodeID) string { return name + "." + id.String() }
+func makeAlias(name string, id kv.NodeID) string { return name + "." + id.String() }
 
 // parseGossipName returns the plain name of the node with the given gossip name and id, and reports whether
 // the gossip name is an alias.
-func nameOf(handle string, id kv.NodeID) (name string, alias bool) {
-	name, alias = strings.CutSuffix(handle, "."+id.String())
+func parseGossipName(gossipName string, id kv.NodeID) (name string, alias bool) {
+	name, alias = strings.CutSuffix(gossipName, "."+id.String())
 	if !alias || name == "" {
-		return handle, false
+		return gossipName, false
 	}
 	return name, true
 }
 
 // gossipName returns the name under which memberlist knows this node.
-func (c *Config) handle() string {
+func (c *Config) gossipName() string {
 	if c.Shared {
-		return aliasOf(c.Name, c.ID)
+		return makeAlias(c.Name, c.ID)
 	}
 	return c.Name
 }

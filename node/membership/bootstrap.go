@@ -24,7 +24,7 @@ const stableTime = time.Second
 // can safely continue with the cluster id that it was bound to, and a cluster never has two first layouts. A
 // node that lost the layout along with its disk must not continue. It detects that case because other nodes
 // are already bound to a cluster.
-func founders(self identity, expect int, live []Peer) (members []Peer, waits string) {
+func chooseFounders(self identity, expect int, live []Peer) (members []Peer, waitReason string) {
 	ids := make(map[kv.NodeID]bool)
 	for _, p := range live {
 		ids[p.ID] = true
@@ -46,26 +46,26 @@ func founders(self identity, expect int, live []Peer) (members []Peer, waits str
 
 // runBootstrap tries to create the cluster. It returns once this node knows a layout, whether it created that
 // layout or learned it.
-func (g *Gossip) makeCluster() {
+func (g *Gossip) runBootstrap() {
 	tick := time.NewTicker(stableTime / 4)
 	defer tick.Stop()
 	alone := g.cfg.Expect == 1 && len(g.cfg.Seeds) == 0 // a single-node cluster need not wait for stableTime
 	var seen []binding
 	var since time.Time
-	var trouble trouble
+	var problem problemTimer
 	for g.views.Durable().Digest() == 0 {
-		members, waits := founders(g.identity(), g.cfg.Expect, g.table.roster().live())
-		if now := bindings(members); !slices.Equal(now, seen) || len(now) == 0 {
+		members, waitReason := chooseFounders(g.currentIdentity(), g.cfg.Expect, g.table.snapshot().livePeers())
+		if now := bindingsOf(members); !slices.Equal(now, seen) || len(now) == 0 {
 			seen, since = now, time.Now()
 		}
 		if len(members) > 0 && (alone || time.Since(since) >= stableTime) {
-			if err := g.makeLayout(members); err != nil {
-				waits, since = fmt.Sprintf("bootstrap: %v", err), time.Now()
+			if err := g.createFirstLayout(members); err != nil {
+				waitReason, since = fmt.Sprintf("bootstrap: %v", err), time.Now()
 			}
 		}
-		g.waiting.Store(&waits)
-		if trouble.warn(time.Now(), waits) {
-			g.log.Warn("no cluster yet", zap.String("why", waits))
+		g.bootstrapStatus.Store(&waitReason)
+		if problem.shouldWarn(time.Now(), waitReason) {
+			g.log.Warn("no cluster yet", zap.String("why", waitReason))
 		}
 		select {
 		case <-g.ctx.Done():
@@ -77,7 +77,7 @@ func (g *Gossip) makeCluster() {
 
 // createFirstLayout creates the cluster's first layout from peers. The cluster id becomes durable first, then
 // the layout, and only then is the layout announced.
-func (g *Gossip) makeLayout(peers []Peer) error {
+func (g *Gossip) createFirstLayout(peers []Peer) error {
 	cluster, bound := g.views.Cluster()
 	if !bound {
 		cluster = drawClusterID(g.cfg.Random)

@@ -12,7 +12,7 @@ import (
 
 func TestBootstrapMakesOneLayout(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
+		nodes := w.startCluster(5)
 		layout := nodes[0].views.Current().Active()[0]
 		if layout.Version() != 1 || len(layout.Members()) != 5 || layout.Partitions() != 64 {
 			t.Errorf("version %d, %d members, %d partitions; want 1, 5, 64", layout.Version(), len(layout.Members()), layout.Partitions())
@@ -31,31 +31,31 @@ func TestBootstrapMakesOneLayout(t *testing.T) {
 
 func TestBootstrapOfOne(t *testing.T) {
 	inWorld(t, func(w *world) {
-		n := w.add(1)
+		n := w.addNode(1)
 		n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = true, 1, 8
 		n.start()
-		w.within(100*time.Millisecond, "it is ready", func() bool { return agree(n) })
+		w.waitFor(100*time.Millisecond, "it is ready", func() bool { return allAgree(n) })
 	})
 }
 
 func TestBootstrapWaitsForAll(t *testing.T) {
 	inWorld(t, func(w *world) {
-		first, second := w.add(1), w.add(2, 1)
+		first, second := w.addNode(1), w.addNode(2, 1)
 		first.cfg.Bootstrap, first.cfg.Expect, first.cfg.Partitions = true, 3, 8
 		first.start()
 		second.start()
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		requireUnready(t, first, "expects 3 nodes, 2 are alive")
 		requireUnready(t, second, "no cluster yet")
-		third := w.add(3, 2).start()
-		w.within(10*time.Second, "there is a cluster", func() bool { return agree(first, second, third) })
+		third := w.addNode(3, 2).start()
+		w.waitFor(10*time.Second, "there is a cluster", func() bool { return allAgree(first, second, third) })
 	})
 }
 
-func TestNobodyElseMakesACluster(t *testing.T) {
+func TestNoClusterWithoutBootstrap(t *testing.T) {
 	inWorld(t, func(w *world) {
-		a, b := w.add(1, 2).start(), w.add(2, 1).start()
-		w.pass(5 * time.Minute)
+		a, b := w.addNode(1, 2).start(), w.addNode(2, 1).start()
+		w.sleep(5 * time.Minute)
 		if !allAlive(a, b) {
 			t.Error("they have not met")
 		}
@@ -66,14 +66,14 @@ func TestNobodyElseMakesACluster(t *testing.T) {
 
 func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 	inWorld(t, func(w *world) {
-		a, b, c := w.add(1, 3), w.add(2, 3), w.add(3)
+		a, b, c := w.addNode(1, 3), w.addNode(2, 3), w.addNode(3)
 		for _, n := range []*node{a, b} {
 			n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = true, 3, 8
 		}
 		for _, n := range []*node{a, b, c} {
 			n.start()
 		}
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		requireUnready(t, a, "nodes n1 and n2 were both told to bootstrap")
 		requireUnready(t, b, "nodes n2 and n1 were both told to bootstrap")
 		if _, bound := c.views.Cluster(); bound {
@@ -83,23 +83,23 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()
-		w.within(15*time.Second, "there is a cluster", func() bool { return agree(a, b, c) })
+		w.waitFor(15*time.Second, "there is a cluster", func() bool { return allAgree(a, b, c) })
 	})
 }
 
 func TestLateBootstrapJoins(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		late := w.add(9, 1)
+		nodes := w.startCluster(3)
+		late := w.addNode(9, 1)
 		late.cfg.Bootstrap, late.cfg.Expect, late.cfg.Partitions = true, 1, 8
 		late.start()
-		w.within(10*time.Second, "it has joined the cluster that there is", func() bool { return agree(append(nodes, late)...) })
+		w.waitFor(10*time.Second, "it has joined the cluster that there is", func() bool { return allAgree(append(nodes, late)...) })
 	})
 }
 
 // Bootstrap resumes after a disk failure and a restart at any of its steps, whether or not the failed write
 // reached the disk. All nodes end up in one cluster with one layout.
-func TestBootstrapGoesOnAfterACrash(t *testing.T) {
+func TestBootstrapResumesAfterCrash(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		fault membershiptest.Fault
@@ -112,14 +112,14 @@ func TestBootstrapGoesOnAfterACrash(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, func(w *world) {
-				nodes := []*node{w.add(1), w.add(2, 1), w.add(3, 1)}
+				nodes := []*node{w.addNode(1), w.addNode(2, 1), w.addNode(3, 1)}
 				first := nodes[0]
 				first.cfg.Bootstrap, first.cfg.Expect, first.cfg.Partitions = true, 3, 8
 				first.disk.Fail(c.fault)
 				for _, n := range nodes {
 					n.start()
 				}
-				w.pass(30 * time.Second)
+				w.sleep(30 * time.Second)
 				requireUnready(t, first, "")
 				cluster, bound := first.disk.Cluster()
 				if bound != c.bound {
@@ -134,7 +134,7 @@ func TestBootstrapGoesOnAfterACrash(t *testing.T) {
 				first.kill()
 				first.disk.Fail(membershiptest.None)
 				first.start()
-				w.within(20*time.Second, "there is a cluster", func() bool { return agree(nodes...) })
+				w.waitFor(20*time.Second, "there is a cluster", func() bool { return allAgree(nodes...) })
 				if now, _ := first.views.Cluster(); bound && now != cluster {
 					t.Errorf("a second cluster was made: %s after %s", now, cluster)
 				}
@@ -150,22 +150,22 @@ func TestBootstrapGoesOnAfterACrash(t *testing.T) {
 // other nodes are already bound to the cluster.
 func TestBootstrapWithALostDisk(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		first := nodes[0]
 		first.kill()
 		first.disk = new(membershiptest.Disk)
 		first.cfg.Peers = first.disk
 		first.cfg.ID = 0xff // an empty data directory gets a new node id
 		first.start()
-		w.within(10*time.Second, "it stops", func() bool { ready, _ := first.Ready(); return !ready && first.logged("must stop") })
+		w.waitFor(10*time.Second, "it stops", func() bool { ready, _ := first.Ready(); return !ready && first.hasLogged("must stop") })
 		if id := fatalOf(first); id == nil || id.Name != "n1" || id.HeldBy != 0xa1 {
 			t.Errorf("fatal error %v, want one that says that n1 belongs to a1", id)
 		}
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		if _, bound := first.disk.Cluster(); bound {
 			t.Error("it is bound to a cluster")
 		}
-		if !agree(nodes[1:]...) {
+		if !allAgree(nodes[1:]...) {
 			t.Error("the others have changed their layout")
 		}
 	})
@@ -176,11 +176,11 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 		var sides [2][]*node
 		for s := range sides {
 			for i := range 3 {
-				n := w.add(10*s+i+1, 10*s+1)
+				n := w.addNode(10*s+i+1, 10*s+1)
 				n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = i == 0, 3, 8
 				sides[s] = append(sides[s], n.start())
 			}
-			w.within(10*time.Second, "there is a cluster", func() bool { return agree(sides[s]...) })
+			w.waitFor(10*time.Second, "there is a cluster", func() bool { return allAgree(sides[s]...) })
 		}
 		x, y := sides[0], sides[1]
 		// Restart one node of each cluster with a seed from the other cluster.
@@ -191,9 +191,9 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 		y[2].cfg.Seeds = append(y[2].cfg.Seeds, x[0].addr)
 		x[2].start()
 		y[2].start()
-		w.pass(5 * time.Minute)
+		w.sleep(5 * time.Minute)
 
-		if !agree(x...) || !agree(y...) || !allAlive(x...) || !allAlive(y...) {
+		if !allAgree(x...) || !allAgree(y...) || !allAlive(x...) || !allAlive(y...) {
 			t.Error("a cluster is no longer whole")
 		}
 		cx, _ := x[0].views.Cluster()
@@ -213,7 +213,7 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 			}
 		}
 		for _, n := range []*node{x[0], x[2], y[0], y[2]} {
-			if n.Stats().Refused[membership.ForeignCluster] == 0 || !n.logged("two clusters never merge") {
+			if n.Stats().Refused[membership.ForeignCluster] == 0 || !n.hasLogged("two clusters never merge") {
 				t.Errorf("%s does not say that it refuses the other cluster", n.cfg.Name)
 			}
 		}
@@ -226,13 +226,13 @@ func TestUnboundNodeBetweenTwoClusters(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var sides [2]*node
 		for s := range sides {
-			n := w.add(s + 1)
+			n := w.addNode(s + 1)
 			n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = true, 1, 8
 			sides[s] = n.start()
 		}
-		between := w.add(3, 1, 2).start()
-		w.within(10*time.Second, "it is ready", func() bool { return agree(between) })
-		w.pass(time.Minute)
+		between := w.addNode(3, 1, 2).start()
+		w.waitFor(10*time.Second, "it is ready", func() bool { return allAgree(between) })
+		w.sleep(time.Minute)
 		if sides[0].Alive(sides[1].cfg.ID) || sides[1].Alive(sides[0].cfg.ID) {
 			t.Error("the clusters have met through it")
 		}
@@ -244,7 +244,7 @@ func TestUnboundNodeBetweenTwoClusters(t *testing.T) {
 
 func TestForeignViewIsRefused(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		foreign, err := ring.Compute(ring.ClusterID{9}, 1, []ring.Member{{ID: 1, Name: "x", Address: "h:1", Weight: 1}}, 8, nil)
 		if err != nil {
 			t.Fatal(err)

@@ -23,7 +23,7 @@ const (
 
 // callbackRegistry holds the tokens that this node has asked other nodes to send back to it. It is safe for
 // concurrent use.
-type callsBack struct {
+type callbackRegistry struct {
 	mu       sync.Mutex
 	expected map[uint64]chan struct{} // by token; the channel is closed when the token arrives
 }
@@ -31,7 +31,7 @@ type callsBack struct {
 // ExpectCall returns a channel that is closed when another node sends token to this node's gossip address
 // with [Gossip.CallBack]. The caller must call forget when it stops waiting.
 func (g *Gossip) ExpectCall(token uint64) (called <-chan struct{}, forget func()) {
-	c, arrived := &g.calls, make(chan struct{})
+	c, arrived := &g.callbacks, make(chan struct{})
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.expected == nil {
@@ -47,7 +47,7 @@ func (g *Gossip) ExpectCall(token uint64) (called <-chan struct{}, forget func()
 
 // handleMessage processes a user message from another node. It ignores everything except an expected
 // callback.
-func (c *callsBack) arrived(msg []byte) {
+func (c *callbackRegistry) handleMessage(msg []byte) {
 	if len(msg) != callBackLen || msg[0] != callBackEncoding {
 		return
 	}
@@ -64,7 +64,7 @@ func (c *callsBack) arrived(msg []byte) {
 // memberlist's fallback probe. A nil error only means that some process accepted the message. Only the target
 // node can tell whether the token reached it.
 func (g *Gossip) CallBack(to kv.NodeID, token uint64) error {
-	p, ok := g.table.roster().identified(to)
+	p, ok := g.table.snapshot().findByID(to)
 	if !ok {
 		return fmt.Errorf("node %s has not been seen", to)
 	}
@@ -72,6 +72,6 @@ func (g *Gossip) CallBack(to kv.NodeID, token uint64) error {
 	if err != nil {
 		return fmt.Errorf("gossip address of node %s: %w", p.Name, err)
 	}
-	node := &memberlist.Node{Name: p.handle(), Addr: net.IP(at.Addr().AsSlice()), Port: at.Port()}
+	node := &memberlist.Node{Name: p.gossipName(), Addr: net.IP(at.Addr().AsSlice()), Port: at.Port()}
 	return g.list.SendReliable(node, binary.BigEndian.AppendUint64([]byte{callBackEncoding}, token))
 }

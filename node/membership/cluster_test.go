@@ -27,7 +27,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
-var shared = secret.Set{[]byte("thirty-two bytes, known to every node")}
+var testSecrets = secret.Set{[]byte("thirty-two bytes, known to every node")}
 
 // world is a set of nodes on an in-memory network, running in virtual time.
 type world struct {
@@ -59,36 +59,36 @@ func (w *world) random() uint64 {
 // node is a test node: a disk, an address, and the Gossip of its latest start, if any.
 type node struct {
 	*membership.Gossip
-	w     *world
-	cfg   membership.Config
-	addr  string
-	disk  *membershiptest.Disk
-	views *membership.Views
-	end   *membershiptest.Transport
-	logs  *observer.ObservedLogs
+	w         *world
+	cfg       membership.Config
+	addr      string
+	disk      *membershiptest.Disk
+	views     *membership.Views
+	transport *membershiptest.Transport
+	logs      *observer.ObservedLogs
 }
 
 // addNode creates node number i with an empty disk and the given nodes as seeds. It does not start the node.
-func (w *world) add(i int, seeds ...int) *node {
-	n := &node{w: w, addr: addr(i), disk: new(membershiptest.Disk)}
+func (w *world) addNode(i int, seeds ...int) *node {
+	n := &node{w: w, addr: gossipAddr(i), disk: new(membershiptest.Disk)}
 	n.cfg = membership.Config{
 		Name:        fmt.Sprintf("n%d", i),
 		ID:          kv.NodeID(0xa0 + uint64(i)),
 		PeerAddress: fmt.Sprintf("10.0.0.%d:7947", i),
 		ClientURL:   fmt.Sprintf("http://10.0.0.%d:8700", i),
 		Weight:      1,
-		Secrets:     shared,
+		Secrets:     testSecrets,
 		Random:      w.random,
 		Peers:       n.disk,
 	}
 	for _, s := range seeds {
-		n.cfg.Seeds = append(n.cfg.Seeds, addr(s))
+		n.cfg.Seeds = append(n.cfg.Seeds, gossipAddr(s))
 	}
 	w.nodes = append(w.nodes, n)
 	return n
 }
 
-func addr(i int) string { return fmt.Sprintf("10.0.0.%d:7946", i) }
+func gossipAddr(i int) string { return fmt.Sprintf("10.0.0.%d:7946", i) }
 
 // tryStart starts the node on its existing disk, like a new process.
 func (n *node) tryStart() error {
@@ -100,10 +100,10 @@ func (n *node) tryStart() error {
 	if n.views, err = membership.OpenViews(n.disk, n.disk); err != nil {
 		return err
 	}
-	if n.end, err = n.w.net.Listen(n.addr); err != nil {
+	if n.transport, err = n.w.net.Listen(n.addr); err != nil {
 		return err
 	}
-	n.cfg.Transport = n.end
+	n.cfg.Transport = n.transport
 	n.Gossip, err = membership.Start(n.cfg, n.views)
 	return err
 }
@@ -120,11 +120,11 @@ func (n *node) start() *node {
 
 // kill stops the node without notifying the others.
 func (n *node) kill() {
-	n.end.Shutdown()
+	n.transport.Shutdown()
 	n.Close()
 }
 
-func (n *node) logged(text string) bool {
+func (n *node) hasLogged(text string) bool {
 	for _, e := range n.logs.All() {
 		for _, f := range append(e.Context, zap.String("message", e.Message)) {
 			if strings.Contains(f.String, text) || f.Interface != nil && strings.Contains(fmt.Sprint(f.Interface), text) {
@@ -137,23 +137,23 @@ func (n *node) logged(text string) bool {
 
 // startCluster starts count nodes, the first of which bootstraps the cluster. It waits until all have the
 // layout and see each other alive.
-func (w *world) cluster(count int) []*node {
+func (w *world) startCluster(count int) []*node {
 	w.t.Helper()
 	nodes := make([]*node, count)
 	for i := range nodes {
-		nodes[i] = w.add(i+1, 1, 2)
+		nodes[i] = w.addNode(i+1, 1, 2)
 	}
 	nodes[0].cfg.Bootstrap, nodes[0].cfg.Expect, nodes[0].cfg.Partitions = true, count, 64
 	for _, n := range nodes {
 		n.start()
 	}
-	w.within(10*time.Second, "all know one layout", func() bool { return agree(nodes...) })
-	w.within(5*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+	w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes...) })
+	w.waitFor(5*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
 	return nodes
 }
 
 // allAgree reports whether all nodes are ready and have the same durable view.
-func agree(nodes ...*node) bool {
+func allAgree(nodes ...*node) bool {
 	for _, n := range nodes {
 		if ready, _ := n.Ready(); !ready || n.views.Durable().Digest() != nodes[0].views.Durable().Digest() {
 			return false
@@ -185,15 +185,15 @@ func nobodySees(n *node, others ...*node) bool {
 }
 
 // sleep advances virtual time by d.
-func (w *world) pass(d time.Duration) { time.Sleep(d) }
+func (w *world) sleep(d time.Duration) { time.Sleep(d) }
 
 // waitFor waits until cond is true, and returns the virtual time that this took. It fails the test after d.
-func (w *world) within(d time.Duration, what string, cond func() bool) time.Duration {
+func (w *world) waitFor(d time.Duration, what string, cond func() bool) time.Duration {
 	w.t.Helper()
 	began := time.Now()
 	for !cond() {
 		if time.Since(began) > d {
-			w.dump()
+			w.dumpState()
 			w.t.Fatalf("not within %v: %s", d, what)
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -202,7 +202,7 @@ func (w *world) within(d time.Duration, what string, cond func() bool) time.Dura
 }
 
 // dumpState logs each node's readiness and peer list.
-func (w *world) dump() {
+func (w *world) dumpState() {
 	for _, n := range w.nodes {
 		ready, why := n.Ready()
 		w.t.Logf("%s: ready %t %s", n.cfg.Name, ready, why)
@@ -225,7 +225,7 @@ func peerOf(n, other *node) membership.Peer {
 }
 
 // allKnowStart reports whether all the others know the current start number of n.
-func knowStart(n *node, others ...*node) bool {
+func allKnowStart(n *node, others ...*node) bool {
 	for _, o := range others {
 		if peerOf(o, n).Start != n.cfg.Start {
 			return false
@@ -234,7 +234,7 @@ func knowStart(n *node, others ...*node) bool {
 	return true
 }
 
-func addrs(nodes ...*node) []string {
+func addrsOf(nodes ...*node) []string {
 	as := make([]string, 0, len(nodes))
 	for _, n := range nodes {
 		as = append(as, n.addr)

@@ -47,7 +47,7 @@ var (
 	})
 )
 
-func TestMetadataSurvives(t *testing.T) {
+func TestMetadataRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := genMetadata.Draw(t, "metadata")
 		got, err := decodeMetadata(m.encode())
@@ -93,7 +93,7 @@ func TestMetadataRefused(t *testing.T) {
 	}
 }
 
-func TestMetadataOfANode(t *testing.T) {
+func TestValidateMetadata(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		m    metadata
@@ -109,13 +109,13 @@ func TestMetadataOfANode(t *testing.T) {
 		{"client URL with a blank", metadata{peerAddress: "h:1", clientURL: "http://h/ x"}, false},
 		{"zone with a slash", metadata{peerAddress: "h:1", zone: "a/b"}, false},
 	} {
-		if err := c.m.check(); (err == nil) != c.ok {
+		if err := c.m.validate(); (err == nil) != c.ok {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}
 }
 
-func TestAddressOfANode(t *testing.T) {
+func TestCheckAddress(t *testing.T) {
 	for _, c := range []struct {
 		ip   net.IP
 		port uint16
@@ -145,9 +145,9 @@ func FuzzMetadata(f *testing.F) {
 	})
 }
 
-func TestStateSurvives(t *testing.T) {
+func TestStateRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := sharedState{
+		s := gossipState{
 			sender:  genBinding.Draw(t, "sender"),
 			cluster: genClusterID.Draw(t, "cluster"),
 			digest:  rapid.Uint64().Draw(t, "digest"),
@@ -176,7 +176,7 @@ func TestStateRefused(t *testing.T) {
 }
 
 func FuzzState(f *testing.F) {
-	f.Add(sharedState{sender: binding{"n1", 1, 2}, live: []binding{{"n1", 1, 2}, {"n2", 3, 4}}, view: []byte("view")}.encode())
+	f.Add(gossipState{sender: binding{"n1", 1, 2}, live: []binding{{"n1", 1, 2}, {"n2", 3, 4}}, view: []byte("view")}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := decodeState(b)
 		if err == nil && !bytes.Equal(s.encode(), b) {
@@ -185,7 +185,7 @@ func FuzzState(f *testing.F) {
 	})
 }
 
-func TestPeersSurvive(t *testing.T) {
+func TestPeersRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		peers := make([]Peer, rapid.IntRange(0, 5).Draw(t, "peers"))
 		for i := range peers {
@@ -210,13 +210,13 @@ func FuzzPeers(f *testing.F) {
 	f.Add(appendPeers(nil, []Peer{newPeer("n1", "10.0.0.1:7946", metadata{id: 1, peerAddress: "h:1"})}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		peers, err := decodePeers(b)
-		if err == nil && len(peers) > maxLive {
+		if err == nil && len(peers) > maxPeers {
 			t.Errorf("%d peers", len(peers))
 		}
 	})
 }
 
-func TestMetadataHasRoom(t *testing.T) {
+func TestMetadataSizeLimit(t *testing.T) {
 	cfg := validConfig()
 	cfg.PeerAddress = strings.Repeat("h", 200) + ":7947"
 	cfg.ClientURL = "http://" + strings.Repeat("h", 200) + ":8700"

@@ -89,26 +89,26 @@ func (e *ConfigError) Unwrap() error { return e.Err }
 
 // validate fills in defaults, and returns a [*ConfigError] if the configuration is invalid.
 func (c *Config) validate() error {
-	if err := c.complete(); err != nil {
+	if err := c.checkAndSetDefaults(); err != nil {
 		return &ConfigError{err}
 	}
 	return nil
 }
 
-func (c *Config) complete() error {
+func (c *Config) checkAndSetDefaults() error {
 	if c.Random == nil || c.Peers == nil {
 		return errors.New("gossip configuration: Random and Peers must be set")
 	}
 	if c.Log == nil {
 		c.Log = zap.NewNop()
 	}
-	least := 0
+	shortest := 0
 	if len(c.Secrets) > 0 {
-		least = len(slices.MinFunc(c.Secrets, func(a, b []byte) int { return len(a) - len(b) }))
+		shortest = len(slices.MinFunc(c.Secrets, func(a, b []byte) int { return len(a) - len(b) }))
 	}
-	if least < secret.Least {
+	if shortest < secret.Least {
 		return fmt.Errorf("the cluster secret has %d bytes, it needs %d or more: make one with `openssl rand -hex 32` "+
-			"and give it to all nodes", least, secret.Least)
+			"and give it to all nodes", shortest, secret.Least)
 	}
 	if c.Bootstrap && c.Expect < 1 {
 		return fmt.Errorf("bootstrap expects %d nodes: say how many nodes the cluster starts with, this one included", c.Expect)
@@ -150,17 +150,17 @@ func (c *Config) validateSelf() error {
 	if _, err := ring.Compute(probe, 1, own, partitions, nil); err != nil {
 		return fmt.Errorf("gossip configuration: %w", err)
 	}
-	if err := c.metadata().check(); err != nil {
+	if err := c.initialMetadata().validate(); err != nil {
 		return fmt.Errorf("gossip configuration: %w", err)
 	}
-	if n := len(c.metadata().encode()); n > memberlist.MetaMaxSize {
+	if n := len(c.initialMetadata().encode()); n > memberlist.MetaMaxSize {
 		return fmt.Errorf("peer address, client URL and zone are %d bytes too long together: shorten them", n-memberlist.MetaMaxSize)
 	}
 	return nil
 }
 
 // initialMetadata returns the part of this node's announced metadata that comes from its configuration.
-func (c *Config) metadata() metadata {
+func (c *Config) initialMetadata() metadata {
 	return metadata{
 		id:          c.ID,
 		start:       c.Start,
@@ -187,14 +187,14 @@ const (
 // memberlistConfig returns the configuration for memberlist, based on its LAN defaults. With these, a node
 // sends one probe a second, and an unresponsive node is declared dead after about 5 to 8 seconds, allowing
 // for problems at the probing node.
-func (c *Config) listConfig() (*memberlist.Config, error) {
+func (c *Config) memberlistConfig() (*memberlist.Config, error) {
 	keys := gossipKeys(c.Secrets)
 	ring, err := memberlist.NewKeyring(keys, keys[0])
 	if err != nil {
 		return nil, fmt.Errorf("gossip keys: %w", err)
 	}
 	lc := memberlist.DefaultLANConfig()
-	lc.Name = c.handle()
+	lc.Name = c.gossipName()
 	lc.Keyring = ring
 	lc.Label = protocolLabel
 	lc.TCPTimeout = streamTimeout
@@ -213,7 +213,7 @@ func (c *Config) listConfig() (*memberlist.Config, error) {
 }
 
 // openSockets opens the UDP and TCP sockets for gossip, and sets the bind and advertise addresses in lc.
-func (c *Config) sockets(lc *memberlist.Config) (*memberlist.NetTransport, error) {
+func (c *Config) openSockets(lc *memberlist.Config) (*memberlist.NetTransport, error) {
 	bind := netip.MustParseAddrPort(c.Bind)
 	nc := &memberlist.NetTransportConfig{
 		BindAddrs: []string{bind.Addr().String()},

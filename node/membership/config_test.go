@@ -77,7 +77,7 @@ func TestGossipKeys(t *testing.T) {
 
 // replaceKeys leaves exactly the wanted keys in order, whatever the keyring held before, and does not modify
 // a key slice that a reader still holds.
-func TestRekey(t *testing.T) {
+func TestReplaceKeys(t *testing.T) {
 	all := gossipKeys(secret.Set{[]byte("a"), []byte("b"), []byte("c"), []byte("d")})
 	ring, err := memberlist.NewKeyring(all[:1], all[0])
 	if err != nil {
@@ -90,7 +90,7 @@ func TestRekey(t *testing.T) {
 			keys[i] = all[k]
 		}
 		before := slices.Clone(read)
-		if err := rekey(ring, keys); err != nil {
+		if err := replaceKeys(ring, keys); err != nil {
 			t.Fatal(err)
 		}
 		if !slices.EqualFunc(read, before, bytes.Equal) {

@@ -14,17 +14,17 @@ import (
 // contactLoop keeps this node in touch with all others, because memberlist forgets a dead node for good after
 // 30 seconds. It starts state exchanges with the seeds, with nodes that are not alive, with nodes whose view
 // of the layouts differs, and with nodes for which either side's information may be stale.
-type contacts struct {
+type contactLoop struct {
 	*Gossip
-	agenda  *agenda
-	reached map[string]bool // seeds that have replied at least once
-	ended   chan contactEnd
-	busy    int
-	started bool // whether the addresses known at startup have been scheduled
-	alone   trouble
+	schedule       *contactSchedule
+	reached        map[string]bool // seeds that have replied at least once
+	results        chan contactResult
+	inFlight       int
+	started        bool // whether the addresses known at startup have been scheduled
+	isolationTimer problemTimer
 }
 
-type contactEnd struct {
+type contactResult struct {
 	address string
 	err     error
 }
@@ -33,24 +33,24 @@ type contactEnd struct {
 // from the two view digests.
 const (
 	causeMissing = 0
-	causeDoubt   = 1
+	causeStale   = 1
 )
 
-func (g *Gossip) keepContact() {
-	c := &contacts{
-		Gossip:  g,
-		agenda:  newAgenda(g.cfg.Random),
-		reached: make(map[string]bool),
-		ended:   make(chan contactEnd, maxContacts),
+func (g *Gossip) runContacts() {
+	c := &contactLoop{
+		Gossip:   g,
+		schedule: newContactSchedule(g.cfg.Random),
+		reached:  make(map[string]bool),
+		results:  make(chan contactResult, maxContacts),
 	}
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
-		due, wake := c.agenda.plan(time.Now(), c.wants(), maxContacts-c.busy)
+		due, wake := c.schedule.takeDue(time.Now(), c.wantedContacts(), maxContacts-c.inFlight)
 		c.started = true
 		for _, address := range due {
-			c.busy++
-			g.running.Go(func() { c.ended <- contactEnd{address, g.contact(address)} })
+			c.inFlight++
+			g.running.Go(func() { c.results <- contactResult{address, g.exchangeState(address)} })
 		}
 		timer.Stop()
 		if !wake.IsZero() {
@@ -61,19 +61,19 @@ func (g *Gossip) keepContact() {
 			return
 		case <-timer.C:
 		case <-g.contactsChanged:
-		case end := <-c.ended:
-			c.finish(end)
+		case result := <-c.results:
+			c.handleResult(result)
 		}
 	}
 }
 
 // wantedContacts returns the addresses that need a state exchange, without duplicates.
-func (c *contacts) wants() []want {
-	roster, digest := c.table.roster(), c.views.Durable().Digest()
-	live := roster.live()
+func (c *contactLoop) wantedContacts() []contactRequest {
+	roster, digest := c.table.snapshot(), c.views.Durable().Digest()
+	live := roster.livePeers()
 	known := map[string]bool{c.address: true}
-	var wanted []want
-	add := func(w want) {
+	var wanted []contactRequest
+	add := func(w contactRequest) {
 		if !known[w.address] {
 			known[w.address] = true
 			wanted = append(wanted, w)
@@ -81,42 +81,42 @@ func (c *contacts) wants() []want {
 	}
 	for _, p := range live {
 		if p.ViewDigest != digest {
-			add(want{address: p.Address, urgent: true, cause: p.ViewDigest ^ digest})
+			add(contactRequest{address: p.Address, urgent: true, cause: p.ViewDigest ^ digest})
 		}
-		if address, doubtful := c.doubts.about(p); doubtful {
-			add(want{address: address, cause: causeDoubt})
+		if address, stale := c.stale.staleAddress(p); stale {
+			add(contactRequest{address: address, cause: causeStale})
 		}
 		known[p.Address] = true
 	}
 	for _, p := range roster.peers {
-		if c.passing(p) {
+		if c.isTransient(p) {
 			continue
 		}
-		add(want{address: p.Address, urgent: !c.started, cause: causeMissing})
+		add(contactRequest{address: p.Address, urgent: !c.started, cause: causeMissing})
 	}
 	for _, seed := range c.cfg.Seeds {
 		if len(live) == 1 || !c.reached[seed] {
-			add(want{address: seed, urgent: !c.started, cause: causeMissing})
+			add(contactRequest{address: seed, urgent: !c.started, cause: causeMissing})
 		}
 	}
 	return wanted
 }
 
-func (c *contacts) finish(end contactEnd) {
-	c.busy--
-	c.agenda.finished(time.Now(), end.address)
-	if end.err == nil {
-		c.reached[end.address] = true
+func (c *contactLoop) handleResult(result contactResult) {
+	c.inFlight--
+	c.schedule.markFinished(time.Now(), result.address)
+	if result.err == nil {
+		c.reached[result.address] = true
 	}
-	if !c.Gossip.alone() {
+	if !c.Gossip.isAlone() {
 		c.isolation.Store(nil)
-		c.alone.warn(time.Now(), "")
+		c.isolationTimer.shouldWarn(time.Now(), "")
 		return
 	}
-	if end.err != nil {
-		why := isolated(end.address, end.err)
+	if result.err != nil {
+		why := explainIsolation(result.address, result.err)
 		c.isolation.Store(&why)
-		if c.alone.warn(time.Now(), "alone") {
+		if c.isolationTimer.shouldWarn(time.Now(), "alone") {
 			c.log.Warn("no other node is in reach", zap.String("why", why))
 		}
 	}
@@ -124,7 +124,7 @@ func (c *contacts) finish(end contactEnd) {
 
 // explainIsolation returns a message that tells the operator why this node cannot reach any other, given the
 // error of its last attempt.
-func isolated(address string, err error) string {
+func explainIsolation(address string, err error) string {
 	text := err.Error()
 	if strings.Contains(text, "no installed keys could decrypt") {
 		return fmt.Sprintf("the node at %s has another cluster secret: give all nodes of a cluster the same one", address)
@@ -136,9 +136,9 @@ func isolated(address string, err error) string {
 }
 
 // exchangeState performs a memberlist state exchange (push/pull) with the node at address.
-func (g *Gossip) contact(address string) error {
+func (g *Gossip) exchangeState(address string) error {
 	g.stats.contacts.Add(1)
-	found, err := g.resolve(address)
+	found, err := g.lookupAddress(address)
 	if err == nil {
 		_, err = g.list.Join(found)
 	}
@@ -150,7 +150,7 @@ func (g *Gossip) contact(address string) error {
 
 // lookupAddress resolves the host name in address, taking at most connectTimeout. Memberlist's own lookup has
 // no timeout.
-func (g *Gossip) resolve(address string) ([]string, error) {
+func (g *Gossip) lookupAddress(address string) ([]string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil || net.ParseIP(host) != nil {
 		return []string{address}, err
@@ -166,7 +166,7 @@ func (g *Gossip) resolve(address string) ([]string, error) {
 
 // staleTracker records the live nodes for which gossip information may be out of date, either here or on that
 // node. A direct state exchange corrects this. It is safe for concurrent use.
-type doubts struct {
+type staleTracker struct {
 	mu       sync.Mutex
 	newer    map[string]announcement // restarts that memberlist may have ignored, by gossip name
 	unlisted map[string]bool         // gossip names of the nodes that do not list this process as alive
@@ -179,7 +179,7 @@ type announcement struct {
 }
 
 // noteAnnouncement records that the named node has announced a restart.
-func (d *doubts) heard(name string, l announcement) {
+func (d *staleTracker) noteAnnouncement(name string, l announcement) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.newer == nil {
@@ -189,13 +189,13 @@ func (d *doubts) heard(name string, l announcement) {
 }
 
 // noteListing records whether the named node lists this process as alive.
-func (d *doubts) listed(name string, yes bool) {
+func (d *staleTracker) noteListing(name string, listed bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.unlisted == nil {
 		d.unlisted = make(map[string]bool)
 	}
-	if yes {
+	if listed {
 		delete(d.unlisted, name)
 	} else {
 		d.unlisted[name] = true
@@ -204,11 +204,11 @@ func (d *doubts) listed(name string, yes bool) {
 
 // staleAddress reports whether information about the live node p, or p's information about this node, may be
 // stale. If so, it also returns the address to contact.
-func (d *doubts) about(p Peer) (address string, doubtful bool) {
+func (d *staleTracker) staleAddress(p Peer) (address string, stale bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if l := d.newer[p.handle()]; l.start > p.Start {
+	if l := d.newer[p.gossipName()]; l.start > p.Start {
 		return l.address, true
 	}
-	return p.Address, d.unlisted[p.handle()]
+	return p.Address, d.unlisted[p.gossipName()]
 }

@@ -26,14 +26,14 @@ var (
 
 // NodeMeta returns this node's encoded metadata, and records it as announced.
 func (d delegate) NodeMeta(int) []byte {
-	b := d.metadata().encode()
+	b := d.currentMetadata().encode()
 	s := string(b)
 	d.announced.Store(&s)
 	return b
 }
 
 // NotifyMsg handles a user message that another node sent directly to this one.
-func (d delegate) NotifyMsg(b []byte) { d.calls.arrived(b) }
+func (d delegate) NotifyMsg(b []byte) { d.callbacks.handleMessage(b) }
 
 // GetBroadcasts returns nil, because this package broadcasts no user messages.
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }
@@ -46,25 +46,25 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		err = checkAddress(n)
 	}
 	if err != nil {
-		r := refuse(BadMetadata, n.Name, "%v", err)
-		d.refused(r)
+		r := newRefusal(BadMetadata, n.Name, "%v", err)
+		d.recordRefusal(r)
 		return r
 	}
-	if n.Name == d.cfg.handle() && m.id != d.cfg.ID && n.Address() == d.address {
+	if n.Name == d.cfg.gossipName() && m.id != d.cfg.ID && n.Address() == d.address {
 		// This announcement is from an earlier node that had our name and address. Accepting it makes
 		// memberlist refute it with a higher incarnation number. Otherwise the other nodes would consider the
 		// earlier node alive forever, because we answer their probes.
 		return nil
 	}
-	roster := d.table.roster()
-	if r := d.identity().judge(n.Name, m, roster); r != nil {
-		d.refused(r)
+	roster := d.table.snapshot()
+	if r := d.currentIdentity().checkNode(n.Name, m, roster); r != nil {
+		d.recordRefusal(r)
 		return r
 	}
 	// Memberlist's incarnation numbers restart with each process, so it may discard this announcement of a
 	// restart as a duplicate of an old one. Schedule a state exchange with the node in case that happens.
-	if before, ok := roster.named(n.Name); ok && before.State == Alive && before.Start < m.start {
-		d.doubts.heard(n.Name, announcement{m.start, n.Address()})
+	if before, ok := roster.findByName(n.Name); ok && before.State == Alive && before.Start < m.start {
+		d.stale.noteAnnouncement(n.Name, announcement{m.start, n.Address()})
 		notify.Set(d.contactsChanged)
 	}
 	return nil
@@ -90,8 +90,8 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 		if err != nil {
 			continue // NotifyAlive rejects this node later
 		}
-		if r := d.identity().judgeCluster(n.Name, m.cluster, d.table.roster()); r != nil {
-			d.refused(r)
+		if r := d.currentIdentity().checkCluster(n.Name, m.cluster, d.table.snapshot()); r != nil {
+			d.recordRefusal(r)
 			return r
 		}
 	}
@@ -99,34 +99,34 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 }
 
 // NotifyJoin records a node that is new or has come back.
-func (d delegate) NotifyJoin(n *memberlist.Node) { d.take(n) }
+func (d delegate) NotifyJoin(n *memberlist.Node) { d.recordPeer(n) }
 
 // NotifyUpdate records a node's changed metadata.
-func (d delegate) NotifyUpdate(n *memberlist.Node) { d.take(n) }
+func (d delegate) NotifyUpdate(n *memberlist.Node) { d.recordPeer(n) }
 
-func (d delegate) take(n *memberlist.Node) {
+func (d delegate) recordPeer(n *memberlist.Node) {
 	m, err := decodeMetadata(n.Meta)
-	if err != nil || n.Name == d.cfg.handle() {
+	if err != nil || n.Name == d.cfg.gossipName() {
 		return // NotifyAlive has rejected bad metadata, and refreshSelf maintains our own entry
 	}
 	p := newPeer(n.Name, n.Address(), m)
-	if before, ok := d.table.roster().named(n.Name); !ok || before.State != Alive {
+	if before, ok := d.table.snapshot().findByName(n.Name); !ok || before.State != Alive {
 		d.log.Info("node is alive", zap.String("node", p.Name), zap.Stringer("id", p.ID), zap.String("address", p.Address))
-		d.refusals.settle(p.Name)
-		d.packets.note(n.Name)
+		d.refusals.clearNameConflict(p.Name)
+		d.pings.recordAck(n.Name)
 	}
-	d.table.put(p)
+	d.table.putPeer(p)
 	notify.Set(d.contactsChanged)
 	notify.Set(d.peersChanged)
 }
 
 // NotifyLeave records that a node has left or has stopped responding.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
-	if n.Name == d.cfg.handle() {
+	if n.Name == d.cfg.gossipName() {
 		return
 	}
-	d.table.lost(n.Name)
-	if p, ok := d.table.roster().named(n.Name); ok {
+	d.table.markDead(n.Name)
+	if p, ok := d.table.snapshot().findByName(n.Name); ok {
 		d.log.Info("node is gone", zap.String("node", p.Name), zap.Stringer("id", p.ID), zap.Stringer("state", p.State))
 	}
 	notify.Set(d.contactsChanged)
@@ -141,8 +141,8 @@ type encodedView struct {
 // LocalState returns this node's half of a state exchange. It includes the whole view only if the receiver
 // may need it: during a join, or while some live node announces a different view digest.
 func (d delegate) LocalState(join bool) []byte {
-	view, live := d.views.Durable(), d.table.roster().live()
-	s := sharedState{sender: d.self(), digest: view.Digest(), live: bindings(live)}
+	view, live := d.views.Durable(), d.table.snapshot().livePeers()
+	s := gossipState{sender: d.selfBinding(), digest: view.Digest(), live: bindingsOf(live)}
 	if join || slices.ContainsFunc(live, func(p Peer) bool { return p.ViewDigest != s.digest }) {
 		s.view = d.encodeView(view)
 	}
@@ -173,28 +173,28 @@ func (d delegate) encodeView(view ring.View) []byte {
 func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	s, err := decodeState(b)
 	if err != nil {
-		d.refused(refuse(BadMetadata, "", "%v", err))
+		d.recordRefusal(newRefusal(BadMetadata, "", "%v", err))
 		return
 	}
-	own, roster := d.identity(), d.table.roster()
-	if s.sender.id == own.id && s.sender.name == d.cfg.handle() {
+	own, roster := d.currentIdentity(), d.table.snapshot()
+	if s.sender.id == own.id && s.sender.name == d.cfg.gossipName() {
 		return
 	}
-	if r := own.judgeCluster(s.sender.name, s.cluster, roster); r != nil {
-		d.refused(r)
+	if r := own.checkCluster(s.sender.name, s.cluster, roster); r != nil {
+		d.recordRefusal(r)
 		return
 	}
 	if own.isGone(s.sender.id) {
-		d.refused(refuseGone(s.sender.name, s.sender.id)) // a removed node may have created layouts on its own
+		d.recordRefusal(newGoneRefusal(s.sender.name, s.sender.id)) // a removed node may have created layouts on its own
 		return
 	}
 	view, merged := d.newerView(s)
-	if err := own.contested(s, len(roster.live())); err != nil && (!d.cfg.Curious || own.under(merged).deposed() == nil) {
-		d.fail(err)
+	if err := own.checkAgainstState(s, len(roster.livePeers())); err != nil && (!d.cfg.Curious || own.withView(merged).checkAgainstLayout() == nil) {
+		d.reportFatal(err)
 		return
 	}
-	if _, known := roster.named(s.sender.name); known {
-		d.doubts.listed(s.sender.name, s.lists(d.self()))
+	if _, known := roster.findByName(s.sender.name); known {
+		d.stale.noteListing(s.sender.name, s.listsAlive(d.selfBinding()))
 		notify.Set(d.contactsChanged)
 	}
 	if view.Newest() == nil {
@@ -202,16 +202,16 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 	// Stop without learning a view that gives our name or id to another node. A member does learn it, so that
 	// it knows that it has been replaced.
-	if err := own.under(merged).deposed(); err != nil && !own.isMember() && !d.cfg.Curious {
-		d.fail(err)
+	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.Curious {
+		d.reportFatal(err)
 		return
 	}
-	d.arrived.put(view)
+	d.inbox.addView(view)
 }
 
 // newerView returns the view in s, and the result of merging it with this node's view. Both are empty if s
 // has no view, has the same view as this node, or has one that must not be learned.
-func (d delegate) newerView(s sharedState) (view, merged ring.View) {
+func (d delegate) newerView(s gossipState) (view, merged ring.View) {
 	if len(s.view) == 0 || s.digest == d.views.Durable().Digest() {
 		return ring.View{}, ring.View{}
 	}
@@ -220,11 +220,11 @@ func (d delegate) newerView(s sharedState) (view, merged ring.View) {
 		err = &ring.ClusterError{Want: s.cluster, Got: view.Cluster()}
 	}
 	if err != nil {
-		d.refused(refuse(BadMetadata, s.sender.name, "%v", err))
+		d.recordRefusal(newRefusal(BadMetadata, s.sender.name, "%v", err))
 		return ring.View{}, ring.View{}
 	}
-	if d.views.refuses(view) {
-		d.refused(refuse(Gone, s.sender.name, "%v", ErrForeign))
+	if d.views.isForeign(view) {
+		d.recordRefusal(newRefusal(Gone, s.sender.name, "%v", ErrForeign))
 		return ring.View{}, ring.View{}
 	}
 	if merged, err = d.views.Current().Merge(view); err != nil {
@@ -236,7 +236,7 @@ func (d delegate) newerView(s sharedState) (view, merged ring.View) {
 
 // viewInbox holds the received views that are waiting to be stored. It merges them into one, so its size
 // stays bounded even if views arrive faster than the disk stores them.
-type inbox struct {
+type viewInbox struct {
 	mu      sync.Mutex
 	view    ring.View
 	changed chan struct{}
@@ -244,7 +244,7 @@ type inbox struct {
 
 // addView merges v into the inbox. It drops a view that cannot be merged, because gossip will deliver it
 // again.
-func (i *inbox) put(v ring.View) {
+func (i *viewInbox) addView(v ring.View) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if merged, err := i.view.Merge(v); err == nil {
@@ -253,7 +253,7 @@ func (i *inbox) put(v ring.View) {
 	notify.Set(i.changed)
 }
 
-func (i *inbox) take() ring.View {
+func (i *viewInbox) takeView() ring.View {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	v := i.view
@@ -263,17 +263,17 @@ func (i *inbox) take() ring.View {
 
 // learnViews stores the views that arrive in the inbox, until Close. It runs on its own goroutine, because
 // memberlist's goroutines must not wait for the disk.
-func (g *Gossip) learn() {
+func (g *Gossip) learnViews() {
 	for {
 		select {
 		case <-g.ctx.Done():
 			return
-		case <-g.arrived.changed:
+		case <-g.inbox.changed:
 		}
 		if g.failure.Load() != nil {
 			continue
 		}
-		if err := g.views.Learn(g.arrived.take()); err != nil {
+		if err := g.views.Learn(g.inbox.takeView()); err != nil {
 			g.log.Error("a layout could not be learnt", zap.Error(err))
 		}
 	}

@@ -22,29 +22,29 @@ import (
 // Gossip runs the gossip protocol for one node. It is safe for concurrent use, and its query methods never
 // wait for the network or the disk.
 type Gossip struct {
-	cfg     Config
-	log     *zap.Logger
-	views   *Views
-	table   *table // every node seen so far, including this one
-	list    *memberlist.Memberlist
-	guard   *guard
-	keys    *memberlist.Keyring
-	address string // advertised gossip address, host:port
+	cfg       Config
+	log       *zap.Logger
+	views     *Views
+	table     *peerTable // every node seen so far, including this one
+	list      *memberlist.Memberlist
+	transport *guardedTransport
+	keys      *memberlist.Keyring
+	address   string // advertised gossip address, host:port
 
-	fatal     chan error
-	failure   atomic.Pointer[error]  // first fatal error, or nil
-	isolation atomic.Pointer[string] // explains why no other node is reachable, or nil
-	waiting   atomic.Pointer[string] // explains what bootstrap is waiting for
-	leaving   atomic.Bool
+	fatal           chan error
+	failure         atomic.Pointer[error]  // first fatal error, or nil
+	isolation       atomic.Pointer[string] // explains why no other node is reachable, or nil
+	bootstrapStatus atomic.Pointer[string] // explains what bootstrap is waiting for
+	leaving         atomic.Bool
 
 	announced atomic.Pointer[string] // encoded metadata that was last given to memberlist
 	encoded   atomic.Pointer[encodedView]
-	arrived   inbox // received views that are waiting to be stored
-	doubts    doubts
-	refusals  ledger
+	inbox     viewInbox // received views that are waiting to be stored
+	stale     staleTracker
+	refusals  refusalLog
 	stats     counters
-	calls     callsBack
-	packets   packets
+	callbacks callbackRegistry
+	pings     pingTracker
 
 	metadataChanged, contactsChanged, peersChanged chan struct{}
 
@@ -66,18 +66,18 @@ func Start(cfg Config, views *Views) (*Gossip, error) {
 		}
 		return nil, err
 	}
-	if err := g.listen(); err != nil {
+	if err := g.startMemberlist(); err != nil {
 		g.cancel()
 		return nil, err
 	}
 	views.OnChange(func(ring.View) { g.viewChanged() })
 	g.viewChanged()
-	g.running.Go(g.announce)
-	g.running.Go(g.learn)
-	g.running.Go(g.keepContact)
-	g.running.Go(g.savePeers)
+	g.running.Go(g.runAnnouncer)
+	g.running.Go(g.learnViews)
+	g.running.Go(g.runContacts)
+	g.running.Go(g.runPeerSaver)
 	if cfg.Bootstrap {
-		g.running.Go(g.makeCluster)
+		g.running.Go(g.runBootstrap)
 	}
 	return g, nil
 }
@@ -96,39 +96,39 @@ func newGossip(cfg Config, views *Views) (*Gossip, error) {
 		peersChanged:    make(chan struct{}, 1),
 		closed:          make(chan struct{}),
 	}
-	if err := g.identity().deposed(); err != nil {
+	if err := g.currentIdentity().checkAgainstLayout(); err != nil {
 		return nil, err
 	}
-	g.arrived.changed = make(chan struct{}, 1)
-	g.table = newTable(g.loadPeers())
+	g.inbox.changed = make(chan struct{}, 1)
+	g.table = newPeerTable(g.loadPeers())
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	return g, nil
 }
 
 // startMemberlist sets up the transport and starts memberlist on it.
-func (g *Gossip) listen() error {
-	lc, err := g.cfg.listConfig()
+func (g *Gossip) startMemberlist() error {
+	lc, err := g.cfg.memberlistConfig()
 	if err != nil {
 		return err
 	}
-	lc.Logger, g.keys = newListLog(g.log), lc.Keyring
+	lc.Logger, g.keys = newMemberlistLogger(g.log), lc.Keyring
 	d := delegate{g}
-	lc.Delegate, lc.Events, lc.Alive, lc.Merge, lc.Ping = d, d, d, d, &g.packets
+	lc.Delegate, lc.Events, lc.Alive, lc.Merge, lc.Ping = d, d, d, d, &g.pings
 	inner := g.cfg.Transport
 	if inner == nil {
-		if inner, err = g.cfg.sockets(lc); err != nil {
+		if inner, err = g.cfg.openSockets(lc); err != nil {
 			return err
 		}
 	}
-	g.guard = newGuard(inner)
-	lc.Transport = g.guard
+	g.transport = newGuardedTransport(inner)
+	lc.Transport = g.transport
 	ip, port, err := inner.FinalAdvertiseAddr(lc.AdvertiseAddr, lc.AdvertisePort)
 	if err != nil {
-		return errors.Join(fmt.Errorf("gossip: no address to advertise, set one: %w", err), g.guard.Shutdown())
+		return errors.Join(fmt.Errorf("gossip: no address to advertise, set one: %w", err), g.transport.Shutdown())
 	}
 	g.address = net.JoinHostPort(ip.String(), strconv.Itoa(port))
 	if g.list, err = memberlist.Create(lc); err != nil {
-		return errors.Join(fmt.Errorf("start gossip: %w", err), g.guard.Shutdown())
+		return errors.Join(fmt.Errorf("start gossip: %w", err), g.transport.Shutdown())
 	}
 	return nil
 }
@@ -139,16 +139,16 @@ func (g *Gossip) Address() string { return g.address }
 // Alive reports whether gossip considers a node alive. This node itself counts as alive. The result may be
 // wrong, so callers should not give up on a node only because it is false.
 func (g *Gossip) Alive(id kv.NodeID) bool {
-	p, ok := g.table.roster().identified(id)
+	p, ok := g.table.snapshot().findByID(id)
 	return ok && p.State == Alive
 }
 
 // Peers returns every node seen so far, including this one, sorted by name. A node that has gossiped under an
 // alias and later under its plain name is listed once.
 func (g *Gossip) Peers() []Peer {
-	r := g.table.roster()
+	r := g.table.snapshot()
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool {
-		now, _ := r.identified(p.ID)
+		now, _ := r.findByID(p.ID)
 		return p.alias && !now.alias
 	})
 }
@@ -157,7 +157,7 @@ func (g *Gossip) Peers() []Peer {
 // or, if gossip has never seen the node, the newest layout that contains it. It returns false if the node is
 // unknown.
 func (g *Gossip) Resolve(id kv.NodeID) (address string, ok bool) {
-	if p, ok := g.table.roster().identified(id); ok {
+	if p, ok := g.table.snapshot().findByID(id); ok {
 		return p.PeerAddress, true
 	}
 	m, ok := g.views.Current().Member(id)
@@ -176,10 +176,10 @@ func (g *Gossip) Ready() (ready bool, reason string) {
 	if g.views.Durable().Newest() != nil {
 		return true, ""
 	}
-	if waits := g.waiting.Load(); waits != nil && *waits != "" {
-		return false, *waits
+	if waitReason := g.bootstrapStatus.Load(); waitReason != nil && *waitReason != "" {
+		return false, *waitReason
 	}
-	if why := g.isolation.Load(); why != nil && g.alone() {
+	if why := g.isolation.Load(); why != nil && g.isAlone() {
 		return false, *why
 	}
 	if cluster, bound := g.views.Cluster(); bound {
@@ -190,9 +190,9 @@ func (g *Gossip) Ready() (ready bool, reason string) {
 }
 
 // Alone reports whether no other node seems alive.
-func (g *Gossip) Alone() bool { return g.alone() }
+func (g *Gossip) Alone() bool { return g.isAlone() }
 
-func (g *Gossip) alone() bool { return len(g.table.roster().live()) == 1 }
+func (g *Gossip) isAlone() bool { return len(g.table.snapshot().livePeers()) == 1 }
 
 // Fatal returns a channel that receives one error if this node must stop. The error is an [*IdentityError],
 // or the error passed to [Gossip.Yield].
@@ -200,7 +200,7 @@ func (g *Gossip) Fatal() <-chan error { return g.fatal }
 
 // reportFatal marks this node as not ready, and sends err to the Fatal channel. Only the first call has an
 // effect.
-func (g *Gossip) fail(err error) {
+func (g *Gossip) reportFatal(err error) {
 	if g.failure.CompareAndSwap(nil, &err) {
 		g.log.Info("this node must stop", zap.Error(err)) // the receiver of Fatal decides how severe this is
 		g.fatal <- err
@@ -208,13 +208,13 @@ func (g *Gossip) fail(err error) {
 }
 
 // currentIdentity returns this node's identity, with its current cluster and layouts.
-func (g *Gossip) identity() identity {
-	i := identity{name: g.cfg.Name, shared: g.cfg.Shared, id: g.cfg.ID, gone: g.cfg.Gone}.under(g.views.Current())
+func (g *Gossip) currentIdentity() identity {
+	i := identity{name: g.cfg.Name, sharesName: g.cfg.Shared, id: g.cfg.ID, gone: g.cfg.Gone}.withView(g.views.Current())
 	i.cluster, _ = g.views.Cluster()
 	return i
 }
 
-func newest(v ring.View) *ring.Layout {
+func newestLayout(v ring.View) *ring.Layout {
 	if active := v.Active(); len(active) > 0 {
 		return active[0]
 	}
@@ -224,8 +224,8 @@ func newest(v ring.View) *ring.Layout {
 // currentMetadata returns the metadata that this node should announce. It reads the view before the cluster
 // id. A node is bound to a cluster before it stores a view, so the result never has a view digest without a
 // cluster id.
-func (g *Gossip) metadata() metadata {
-	m := g.cfg.metadata()
+func (g *Gossip) currentMetadata() metadata {
+	m := g.cfg.initialMetadata()
 	m.digest = g.views.Durable().Digest()
 	cluster, bound := g.views.Cluster()
 	m.cluster = cluster
@@ -237,8 +237,8 @@ func (g *Gossip) metadata() metadata {
 // viewChanged reacts to a new durable view. It checks this node's identity against the view, and wakes the
 // goroutines that announce and spread the view.
 func (g *Gossip) viewChanged() {
-	if err := g.identity().deposed(); err != nil {
-		g.fail(err)
+	if err := g.currentIdentity().checkAgainstLayout(); err != nil {
+		g.reportFatal(err)
 	}
 	g.refreshSelf()
 	notify.Set(g.metadataChanged)
@@ -246,12 +246,12 @@ func (g *Gossip) viewChanged() {
 }
 
 // selfBinding returns the gossip name, id and start number of this process.
-func (g *Gossip) self() binding {
-	return binding{name: g.cfg.handle(), id: g.cfg.ID, start: g.cfg.Start}
+func (g *Gossip) selfBinding() binding {
+	return binding{name: g.cfg.gossipName(), id: g.cfg.ID, start: g.cfg.Start}
 }
 
 func (g *Gossip) refreshSelf() {
-	g.table.refresh(g.cfg.handle(), func() Peer { return newPeer(g.cfg.handle(), g.address, g.metadata()) })
+	g.table.refreshPeer(g.cfg.gossipName(), func() Peer { return newPeer(g.cfg.gossipName(), g.address, g.currentMetadata()) })
 }
 
 // announceTimeout limits the wait for memberlist to broadcast an announcement. After the timeout, the
@@ -259,20 +259,20 @@ func (g *Gossip) refreshSelf() {
 const announceTimeout = time.Second
 
 // runAnnouncer broadcasts this node's metadata whenever it changes, until Close.
-func (g *Gossip) announce() {
+func (g *Gossip) runAnnouncer() {
 	for {
 		select {
 		case <-g.ctx.Done():
 			return
 		case <-g.metadataChanged:
 		}
-		g.update(announceTimeout)
+		g.announceMetadata(announceTimeout)
 	}
 }
 
-func (g *Gossip) update(timeout time.Duration) {
+func (g *Gossip) announceMetadata(timeout time.Duration) {
 	g.refreshSelf()
-	now := string(g.metadata().encode())
+	now := string(g.currentMetadata().encode())
 	if before := g.announced.Load(); before != nil && *before == now {
 		return
 	}
@@ -283,8 +283,8 @@ func (g *Gossip) update(timeout time.Duration) {
 
 // These timeouts limit the two steps of Close that wait for the network.
 const (
-	sayLeaving = 500 * time.Millisecond
-	sayGone    = time.Second
+	leavingAnnounceTimeout = 500 * time.Millisecond
+	leaveTimeout           = time.Second
 )
 
 // Close announces that this node is shutting down, and stops gossiping. The node remains a member of the
@@ -303,10 +303,10 @@ func (g *Gossip) Close() error {
 	// A node that is stopping because another node has its name must leave silently, or the others would
 	// think that the other node had left. Announcing is safe under an alias, which is unique, and for a
 	// removed node, which held the name rightfully until its removal.
-	if g.failure.Load() == nil || g.cfg.Shared || g.identity().isGone(g.cfg.ID) {
+	if g.failure.Load() == nil || g.cfg.Shared || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
-		g.update(sayLeaving)
-		if leave := g.list.Leave(sayGone); leave != nil {
+		g.announceMetadata(leavingAnnounceTimeout)
+		if leave := g.list.Leave(leaveTimeout); leave != nil {
 			g.log.Debug("left without telling", zap.Error(leave))
 		}
 	}

@@ -10,40 +10,40 @@ import (
 
 func TestPartitionHeals(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
+		nodes := w.startCluster(5)
 		few, many := nodes[:2], nodes[2:]
-		w.net.Partition(addrs(few...), addrs(many...))
-		noticed := w.within(30*time.Second, "each side takes the other for dead", func() bool {
+		w.net.Partition(addrsOf(few...), addrsOf(many...))
+		noticed := w.waitFor(30*time.Second, "each side takes the other for dead", func() bool {
 			return nobodySees(nodes[0], many...) && nobodySees(nodes[4], few...)
 		})
-		w.pass(10 * time.Minute)
+		w.sleep(10 * time.Minute)
 		w.net.Heal()
-		healed := w.within(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
+		healed := w.waitFor(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
 		t.Logf("cut noticed after %v, healed after %v", noticed, healed)
 	})
 }
 
-func TestOneWayCutHeals(t *testing.T) {
+func TestOneWayPartitionHeals(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		for _, n := range nodes[1:] {
 			w.net.Cut(nodes[0].addr, n.addr) // node 0 can receive, but cannot send
 		}
-		w.within(30*time.Second, "it is taken for dead", func() bool { return nobodySees(nodes[0], nodes[1:]...) })
-		w.pass(3 * time.Minute)
+		w.waitFor(30*time.Second, "it is taken for dead", func() bool { return nobodySees(nodes[0], nodes[1:]...) })
+		w.sleep(3 * time.Minute)
 		w.net.Heal()
-		w.within(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
+		w.waitFor(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
 	})
 }
 
 func TestKilledNodeIsNoticed(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
-		w.pass(time.Minute)
+		nodes := w.startCluster(5)
+		w.sleep(time.Minute)
 		victim, rest := nodes[4], nodes[:4]
 		began := time.Now()
 		victim.kill()
-		w.within(10*time.Second, "all notice", func() bool { return nobodySees(victim, rest...) })
+		w.waitFor(10*time.Second, "all notice", func() bool { return nobodySees(victim, rest...) })
 		t.Logf("noticed after %v", time.Since(began))
 		for _, n := range rest {
 			if got := peerOf(n, victim).State; got != membership.Dead {
@@ -55,7 +55,7 @@ func TestKilledNodeIsNoticed(t *testing.T) {
 
 func TestNodeThatLeavesIsNoticedAtOnce(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
+		nodes := w.startCluster(5)
 		leaver, rest := nodes[4], nodes[:4]
 		began := time.Now()
 		for range 2 { // the second Close must do nothing
@@ -66,7 +66,7 @@ func TestNodeThatLeavesIsNoticedAtOnce(t *testing.T) {
 		if took := time.Since(began); took > 4*time.Second {
 			t.Errorf("Close took %v", took)
 		}
-		w.within(2*time.Second, "all notice", func() bool { return nobodySees(leaver, rest...) })
+		w.waitFor(2*time.Second, "all notice", func() bool { return nobodySees(leaver, rest...) })
 		for _, n := range rest {
 			if got := peerOf(n, leaver).State; got != membership.Left {
 				t.Errorf("%s takes it for %s, want left", n.cfg.Name, got)
@@ -78,10 +78,10 @@ func TestNodeThatLeavesIsNoticedAtOnce(t *testing.T) {
 	})
 }
 
-func TestCloseIsBoundedUnderACut(t *testing.T) {
+func TestCloseIsBoundedDuringPartition(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		w.net.Partition(addrs(nodes[0]), addrs(nodes[1:]...))
+		nodes := w.startCluster(3)
+		w.net.Partition(addrsOf(nodes[0]), addrsOf(nodes[1:]...))
 		began := time.Now()
 		if err := nodes[0].Close(); err != nil {
 			t.Fatal(err)
@@ -110,21 +110,21 @@ func TestKilledNodeReturns(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, func(w *world) {
-				nodes := w.cluster(5)
+				nodes := w.startCluster(5)
 				back := nodes[4]
 				if c.leave {
 					back.Close()
 				} else {
 					back.kill()
 				}
-				w.pass(c.away)
+				w.sleep(c.away)
 				if c.move {
-					back.addr, back.cfg.PeerAddress = addr(50), "10.0.0.50:7947"
+					back.addr, back.cfg.PeerAddress = gossipAddr(50), "10.0.0.50:7947"
 				}
 				back.cfg.Seeds = nil // the node must rely on its stored peers
 				back.start()
-				took := w.within(15*time.Second, "all see this start of it", func() bool {
-					return allAlive(nodes...) && knowStart(back, nodes...)
+				took := w.waitFor(15*time.Second, "all see this start of it", func() bool {
+					return allAlive(nodes...) && allKnowStart(back, nodes...)
 				})
 				t.Logf("back after %v", took)
 				for _, n := range nodes {
@@ -139,7 +139,7 @@ func TestKilledNodeReturns(t *testing.T) {
 
 func TestAllKilledReturn(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
+		nodes := w.startCluster(5)
 		layout := nodes[0].views.Durable().Digest()
 		for _, n := range nodes {
 			n.kill()
@@ -147,8 +147,8 @@ func TestAllKilledReturn(t *testing.T) {
 		for _, n := range nodes {
 			n.start() // the first node still has Bootstrap set
 		}
-		w.within(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
-		if !agree(nodes...) || nodes[0].views.Durable().Digest() != layout {
+		w.waitFor(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+		if !allAgree(nodes...) || nodes[0].views.Durable().Digest() != layout {
 			t.Error("the layout has changed")
 		}
 	})
@@ -156,7 +156,7 @@ func TestAllKilledReturn(t *testing.T) {
 
 func TestViewSpreads(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
+		nodes := w.startCluster(5)
 		next := nextLayout(t, nodes[3].views.Current(), func(members []ring.Member) []ring.Member {
 			members[0].Weight = 2
 			return members
@@ -164,11 +164,11 @@ func TestViewSpreads(t *testing.T) {
 		if err := nodes[3].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		took := w.within(3*time.Second, "all know it", func() bool {
-			return agree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
+		took := w.waitFor(3*time.Second, "all know it", func() bool {
+			return allAgree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
 		})
 		t.Logf("spread after %v", took)
-		w.within(2*time.Second, "all say so", func() bool {
+		w.waitFor(2*time.Second, "all say so", func() bool {
 			for _, n := range nodes {
 				for _, p := range n.Peers() {
 					if p.ViewDigest != next.Digest() {
@@ -181,11 +181,11 @@ func TestViewSpreads(t *testing.T) {
 	})
 }
 
-func TestViewReachesWhoWasAway(t *testing.T) {
+func TestViewReachesPartitionedNode(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(5)
-		w.net.Partition(addrs(nodes[0]), addrs(nodes[1:]...))
-		w.pass(5 * time.Minute)
+		nodes := w.startCluster(5)
+		w.net.Partition(addrsOf(nodes[0]), addrsOf(nodes[1:]...))
+		w.sleep(5 * time.Minute)
 		next := nextLayout(t, nodes[3].views.Current(), func(members []ring.Member) []ring.Member {
 			members[0].Weight = 2
 			return members
@@ -194,17 +194,17 @@ func TestViewReachesWhoWasAway(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.net.Heal()
-		w.within(7*time.Second, "all know it", func() bool {
-			return agree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
+		w.waitFor(7*time.Second, "all know it", func() bool {
+			return allAgree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
 		})
 	})
 }
 
-func TestSpareAdoptsTheCluster(t *testing.T) {
+func TestNonMemberLearnsTheLayout(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		spare := w.add(9, 2).start()
-		w.within(5*time.Second, "it knows the layout", func() bool { return agree(append(nodes, spare)...) })
+		nodes := w.startCluster(3)
+		spare := w.addNode(9, 2).start()
+		w.waitFor(5*time.Second, "it knows the layout", func() bool { return allAgree(append(nodes, spare)...) })
 		if _, member := spare.views.Current().Active()[0].Member(spare.cfg.ID); member {
 			t.Error("it is in the layout, which nobody changed")
 		}
@@ -213,7 +213,7 @@ func TestSpareAdoptsTheCluster(t *testing.T) {
 
 func TestResolve(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		n := nodes[0]
 		if at, ok := n.Resolve(0xdead); ok {
 			t.Errorf("a node that nobody knows is resolved to %s", at)
@@ -236,8 +236,8 @@ func TestResolve(t *testing.T) {
 
 func TestPeers(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		w.pass(time.Second)
+		nodes := w.startCluster(3)
+		w.sleep(time.Second)
 		cluster, _ := nodes[0].views.Cluster()
 		peers := nodes[1].Peers()
 		if len(peers) != 3 {

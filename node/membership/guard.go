@@ -18,11 +18,11 @@ const maxStreams = 64
 
 // guardedTransport wraps memberlist's transport. It limits the number of incoming connections and the time to
 // dial. Its Shutdown closes all connections, which unblocks the goroutines that are using them.
-type guard struct {
+type guardedTransport struct {
 	memberlist.NodeAwareTransport
 	incoming chan net.Conn
 	known    preauth.Known // addresses that this node has dialed successfully
-	lobby    *preauth.Lobby
+	pool     *preauth.Lobby
 
 	done    chan struct{}
 	relayed sync.WaitGroup
@@ -32,26 +32,26 @@ type guard struct {
 	closed bool
 }
 
-func newGuard(inner memberlist.NodeAwareTransport) *guard {
-	g := &guard{
+func newGuardedTransport(inner memberlist.NodeAwareTransport) *guardedTransport {
+	g := &guardedTransport{
 		NodeAwareTransport: inner,
 		incoming:           make(chan net.Conn),
 		done:               make(chan struct{}),
 		open:               make(map[*guardedConn]bool),
 	}
-	g.lobby = preauth.New(maxStreams, &g.known)
-	g.relayed.Go(g.relay)
+	g.pool = preauth.New(maxStreams, &g.known)
+	g.relayed.Go(g.relayStreams)
 	return g
 }
 
 // relayStreams forwards incoming connections to memberlist, until Shutdown.
-func (g *guard) relay() {
+func (g *guardedTransport) relayStreams() {
 	for {
 		select {
 		case c := <-g.NodeAwareTransport.StreamCh():
-			guardedConn := &guardedConn{Conn: c, guard: g}
-			guardedConn.guest = g.lobby.Enter(guardedConn)
-			if !g.admit(guardedConn) {
+			guardedConn := &guardedConn{Conn: c, transport: g}
+			guardedConn.poolEntry = g.pool.Enter(guardedConn)
+			if !g.trackConn(guardedConn) {
 				_ = guardedConn.Close()
 				continue
 			}
@@ -67,7 +67,7 @@ func (g *guard) relay() {
 	}
 }
 
-func (g *guard) admit(c *guardedConn) bool {
+func (g *guardedTransport) trackConn(c *guardedConn) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.closed {
@@ -77,24 +77,24 @@ func (g *guard) admit(c *guardedConn) bool {
 }
 
 // StreamCh returns the channel of admitted incoming connections.
-func (g *guard) StreamCh() <-chan net.Conn { return g.incoming }
+func (g *guardedTransport) StreamCh() <-chan net.Conn { return g.incoming }
 
 // DialTimeout is like DialAddressTimeout, but takes a plain address.
-func (g *guard) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
+func (g *guardedTransport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	return g.DialAddressTimeout(memberlist.Address{Addr: addr}, timeout)
 }
 
 var errClosed = errors.New("gossip is closed")
 
 // DialAddressTimeout connects to addr. It waits for the shorter of timeout and connectTimeout.
-func (g *guard) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
+func (g *guardedTransport) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	c, err := g.NodeAwareTransport.DialAddressTimeout(addr, min(timeout, connectTimeout))
 	if err != nil {
 		return nil, err
 	}
 	g.known.Add(c.RemoteAddr())
-	guardedConn := &guardedConn{Conn: c, guard: g}
-	if !g.admit(guardedConn) {
+	guardedConn := &guardedConn{Conn: c, transport: g}
+	if !g.trackConn(guardedConn) {
 		_ = c.Close()
 		return nil, errClosed
 	}
@@ -102,7 +102,7 @@ func (g *guard) DialAddressTimeout(addr memberlist.Address, timeout time.Duratio
 }
 
 // Shutdown closes the transport and all its connections. It may be called more than once.
-func (g *guard) Shutdown() error {
+func (g *guardedTransport) Shutdown() error {
 	g.mu.Lock()
 	if g.closed {
 		g.mu.Unlock()
@@ -127,16 +127,16 @@ func (g *guard) Shutdown() error {
 // guardedConn is a connection that a guardedTransport tracks until it is closed.
 type guardedConn struct {
 	net.Conn
-	guard *guard
-	guest *preauth.Guest // nil for an outgoing connection
+	transport *guardedTransport
+	poolEntry *preauth.Guest // nil for an outgoing connection
 }
 
 func (c *guardedConn) Close() error {
-	c.guard.mu.Lock()
-	delete(c.guard.open, c)
-	c.guard.mu.Unlock()
-	if c.guest != nil {
-		c.guest.Leave()
+	c.transport.mu.Lock()
+	delete(c.transport.open, c)
+	c.transport.mu.Unlock()
+	if c.poolEntry != nil {
+		c.poolEntry.Leave()
 	}
 	return c.Conn.Close()
 }

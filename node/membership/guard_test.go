@@ -12,30 +12,30 @@ import (
 )
 
 // pipeTransport is a fake transport whose connections are in-memory pipes.
-type pipes struct {
+type pipeTransport struct {
 	memberlist.NodeAwareTransport
-	streams chan net.Conn
-	dialled time.Duration // timeout passed to the most recent dial
-	far     net.Conn
-	shut    int
+	streams     chan net.Conn
+	dialTimeout time.Duration // timeout passed to the most recent dial
+	far         net.Conn
+	shutdowns   int
 }
 
-func (p *pipes) StreamCh() <-chan net.Conn { return p.streams }
+func (p *pipeTransport) StreamCh() <-chan net.Conn { return p.streams }
 
-func (p *pipes) DialAddressTimeout(_ memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	p.dialled = timeout
+func (p *pipeTransport) DialAddressTimeout(_ memberlist.Address, timeout time.Duration) (net.Conn, error) {
+	p.dialTimeout = timeout
 	near, far := net.Pipe()
 	p.far = far
 	return near, nil
 }
 
-func (p *pipes) Shutdown() error { p.shut++; return nil }
+func (p *pipeTransport) Shutdown() error { p.shutdowns++; return nil }
 
 // A connection beyond the limit evicts an open connection. Closed connections do not count toward the limit.
-func TestGuardBoundsStreams(t *testing.T) {
+func TestTransportLimitsConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{streams: make(chan net.Conn)}
-		g := newGuard(p)
+		p := &pipeTransport{streams: make(chan net.Conn)}
+		g := newGuardedTransport(p)
 		defer g.Shutdown()
 		open := func() (near, taken net.Conn) {
 			near, far := net.Pipe()
@@ -50,12 +50,12 @@ func TestGuardBoundsStreams(t *testing.T) {
 			first.Close()
 		}
 		second, _ := open()
-		if g.lobby.PutOut() != 0 {
+		if g.pool.PutOut() != 0 {
 			t.Error("there was room")
 		}
 		open()
-		if g.lobby.PutOut() != 1 {
-			t.Errorf("%d have given way, want 1", g.lobby.PutOut())
+		if g.pool.PutOut() != 1 {
+			t.Errorf("%d have given way, want 1", g.pool.PutOut())
 		}
 		_ = second.SetReadDeadline(time.Now().Add(time.Second))
 		if _, err := second.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {
@@ -67,26 +67,26 @@ func TestGuardBoundsStreams(t *testing.T) {
 	})
 }
 
-func TestGuardEndsStreams(t *testing.T) {
+func TestTransportShutdownClosesConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{streams: make(chan net.Conn)}
-		g := newGuard(p)
+		p := &pipeTransport{streams: make(chan net.Conn)}
+		g := newGuardedTransport(p)
 		near, far := net.Pipe()
 		p.streams <- far // memberlist never accepts this connection
 		own, err := g.DialTimeout("x", time.Minute)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if p.dialled != connectTimeout {
-			t.Errorf("dialled for %v, want %v", p.dialled, connectTimeout)
+		if p.dialTimeout != connectTimeout {
+			t.Errorf("dialled for %v, want %v", p.dialTimeout, connectTimeout)
 		}
 		for range 2 {
 			if err := g.Shutdown(); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if p.shut != 1 {
-			t.Errorf("the transport was shut down %d times", p.shut)
+		if p.shutdowns != 1 {
+			t.Errorf("the transport was shut down %d times", p.shutdowns)
 		}
 		for _, c := range []net.Conn{near, own} {
 			if _, err := c.Read(make([]byte, 1)); err == nil {

@@ -20,10 +20,10 @@ const (
 	TakenID                      // the node's id belongs to another node, so its data directory is a copy
 	TooMany                      // the limit on known nodes has been reached
 	Gone                         // the node's id was permanently removed from the cluster
-	reasons
+	numReasons
 )
 
-var reasonNames = [reasons]string{"bad_metadata", "foreign_cluster", "taken_name", "taken_id", "too_many", "gone"}
+var reasonNames = [numReasons]string{"bad_metadata", "foreign_cluster", "taken_name", "taken_id", "too_many", "gone"}
 
 // String returns the reason in the form used as a metric label.
 func (r Reason) String() string { return reasonNames[r] }
@@ -38,7 +38,7 @@ type refusal struct {
 
 func (r *refusal) Error() string { return r.text }
 
-func refuse(reason Reason, name, format string, args ...any) *refusal {
+func newRefusal(reason Reason, name, format string, args ...any) *refusal {
 	return &refusal{reason: reason, name: name, text: fmt.Sprintf(format, args...)}
 }
 
@@ -70,22 +70,22 @@ func (e *IdentityError) Error() string {
 // Yield stops this node from serving, because another process or data directory has taken over its identity.
 // [Gossip.Fatal] receives why. A later Close does not announce the shutdown, since the others would attribute
 // it to the other process.
-func (g *Gossip) Yield(why error) { g.fail(why) }
+func (g *Gossip) Yield(why error) { g.reportFatal(why) }
 
 // identity holds this node's name, id, cluster and layouts, which determine the nodes that it admits. Its
 // methods have no side effects.
 type identity struct {
-	name    string
-	shared  bool // whether this node is replacing a member with the same name
-	id      kv.NodeID
-	cluster ring.ClusterID // cluster that this node is bound to; zero if none
-	layout  *ring.Layout   // newest active layout; nil if none is known
-	older   []*ring.Layout // the other active layouts
-	gone    func(kv.NodeID) bool
+	name       string
+	sharesName bool // whether this node is replacing a member with the same name
+	id         kv.NodeID
+	cluster    ring.ClusterID // cluster that this node is bound to; zero if none
+	layout     *ring.Layout   // newest active layout; nil if none is known
+	older      []*ring.Layout // the other active layouts
+	gone       func(kv.NodeID) bool
 }
 
 // withView returns a copy of i that uses the active layouts of v.
-func (i identity) under(v ring.View) identity {
+func (i identity) withView(v ring.View) identity {
 	i.layout, i.older = nil, nil
 	if active := v.Active(); len(active) > 0 {
 		i.layout, i.older = active[0], active[1:]
@@ -99,39 +99,39 @@ func (i identity) isGone(id kv.NodeID) bool { return i.gone != nil && i.gone(id)
 // checkNode returns a refusal if the announced node must not be admitted, given the known nodes in others. A
 // name or id belongs to the node that the layout assigns it to, or else to the live node that uses it. A
 // permanently removed node has no claim to its name.
-func (i identity) judge(handle string, m metadata, others *roster) *refusal {
-	if !isName(handle) {
-		return refuse(BadMetadata, "", "a node is named %q", handle)
+func (i identity) checkNode(gossipName string, m metadata, others *roster) *refusal {
+	if !isValidName(gossipName) {
+		return newRefusal(BadMetadata, "", "a node is named %q", gossipName)
 	}
-	name, shared := nameOf(handle, m.id)
+	name, shared := parseGossipName(gossipName, m.id)
 	if name == i.name && m.id == i.id {
 		return nil // our own announcement, possibly from an earlier start
 	}
-	if err := m.check(); err != nil {
-		return refuse(BadMetadata, name, "%v", err)
+	if err := m.validate(); err != nil {
+		return newRefusal(BadMetadata, name, "%v", err)
 	}
-	if r := i.judgeCluster(name, m.cluster, others); r != nil {
+	if r := i.checkCluster(name, m.cluster, others); r != nil {
 		return r
 	}
 	if i.isGone(m.id) {
-		return refuseGone(name, m.id)
+		return newGoneRefusal(name, m.id)
 	}
-	if holder, ok := i.holderOf(name, shared, m.id, others); ok {
+	if holder, ok := i.findHolder(name, shared, m.id, others); ok {
 		if holder.id == m.id {
-			return refuse(TakenID, name, "node id %s belongs to node %s, so that node %s is refused: "+
+			return newRefusal(TakenID, name, "node id %s belongs to node %s, so that node %s is refused: "+
 				"its data directory is a copy; start it with another, empty one", m.id, holder.name, name)
 		}
-		return refuse(TakenName, name, "name %s belongs to node %s, so that node %s is refused: "+
+		return newRefusal(TakenName, name, "name %s belongs to node %s, so that node %s is refused: "+
 			"start it with the data directory of that name, or under another name", name, holder.id, m.id)
 	}
-	if _, known := others.named(handle); !known && len(others.peers) >= maxLive {
-		return refuse(TooMany, name, "node %s is refused: %d nodes are known already", name, maxLive)
+	if _, known := others.findByName(gossipName); !known && len(others.peers) >= maxPeers {
+		return newRefusal(TooMany, name, "node %s is refused: %d nodes are known already", name, maxPeers)
 	}
 	return nil
 }
 
-func refuseGone(name string, id kv.NodeID) *refusal {
-	return refuse(Gone, name, "node %s is refused: its id %s is gone for good; started again, it gets another one", name, id)
+func newGoneRefusal(name string, id kv.NodeID) *refusal {
+	return newRefusal(Gone, name, "node %s is refused: its id %s is gone for good; started again, it gets another one", name, id)
 }
 
 // isMember reports whether any active layout contains this node's id.
@@ -145,29 +145,29 @@ func (i identity) isMember() bool {
 // checkCluster returns a refusal if the named node belongs to another cluster. If this node is not yet bound
 // to a cluster, it uses the cluster of the first bound node that it met, so that it never connects two
 // clusters.
-func (i identity) judgeCluster(name string, cluster ring.ClusterID, others *roster) *refusal {
+func (i identity) checkCluster(name string, cluster ring.ClusterID, others *roster) *refusal {
 	none := ring.ClusterID{}
-	own := cmp.Or(i.cluster, others.cluster())
+	own := cmp.Or(i.cluster, others.liveCluster())
 	if cluster == none || own == none || cluster == own {
 		return nil
 	}
-	return refuse(ForeignCluster, name, "node %s is of cluster %s, node %s of cluster %s: two clusters never merge; "+
+	return newRefusal(ForeignCluster, name, "node %s is of cluster %s, node %s of cluster %s: two clusters never merge; "+
 		"check the seeds; a node changes its cluster by starting with another, empty data directory", name, cluster, i.name, own)
 }
 
 // findHolder returns another node that holds name or id, if there is one. Equal names do not conflict if one
 // of the two nodes is replacing the other.
-func (i identity) holderOf(name string, shared bool, id kv.NodeID, others *roster) (binding, bool) {
-	if name == i.name && !shared && !i.shared || id == i.id {
+func (i identity) findHolder(name string, shared bool, id kv.NodeID, others *roster) (binding, bool) {
+	if name == i.name && !shared && !i.sharesName || id == i.id {
 		return binding{name: i.name, id: i.id}, true
 	}
-	if b, ok := i.holderIn(name, shared, id); ok {
+	if b, ok := i.findHolderInLayouts(name, shared, id); ok {
 		return b, b.name != name || b.id != id
 	}
-	if p, ok := others.named(name); ok && !shared && p.State == Alive && p.ID != id && !i.isGone(p.ID) {
+	if p, ok := others.findByName(name); ok && !shared && p.State == Alive && p.ID != id && !i.isGone(p.ID) {
 		return p.binding(), true
 	}
-	if p, ok := others.identified(id); ok && p.State == Alive && p.Name != name {
+	if p, ok := others.findByID(id); ok && p.State == Alive && p.Name != name {
 		return p.binding(), true
 	}
 	return binding{}, false
@@ -175,7 +175,7 @@ func (i identity) holderOf(name string, shared bool, id kv.NodeID, others *roste
 
 // findHolderInLayouts returns the layout member that has name or id. While a member is being replaced by a
 // node with the same name, both hold that name, each in a different active layout.
-func (i identity) holderIn(name string, shared bool, id kv.NodeID) (binding, bool) {
+func (i identity) findHolderInLayouts(name string, shared bool, id kv.NodeID) (binding, bool) {
 	if i.layout == nil {
 		return binding{}, false
 	}
@@ -193,25 +193,25 @@ func (i identity) holderIn(name string, shared bool, id kv.NodeID) (binding, boo
 
 // checkAgainstLayout returns an [*IdentityError] if the layout assigns this node's name or id to another
 // node. It returns nil for a permanently removed node, which stops because of its removal instead.
-func (i identity) deposed() error {
-	holder, ok := i.holderIn(i.name, i.shared, i.id)
+func (i identity) checkAgainstLayout() error {
+	holder, ok := i.findHolderInLayouts(i.name, i.sharesName, i.id)
 	if !ok || i.isGone(i.id) || holder.name == i.name && holder.id == i.id {
 		return nil
 	}
-	return i.lostTo(holder, "the layout")
+	return i.newIdentityError(holder, "the layout")
 }
 
-func (i identity) lostTo(holder binding, source string) *IdentityError {
+func (i identity) newIdentityError(holder binding, source string) *IdentityError {
 	return &IdentityError{Name: i.name, ID: i.id, Holder: holder.name, HeldBy: holder.id, Source: source}
 }
 
 // conflictsWith reports whether b is a different node that uses this node's name or id.
-func (i identity) conflicts(b binding) bool {
-	name, shared := nameOf(b.name, b.id)
+func (i identity) conflictsWith(b binding) bool {
+	name, shared := parseGossipName(b.name, b.id)
 	if b.id == i.id {
 		return name != i.name
 	}
-	return name == i.name && !shared && !i.shared
+	return name == i.name && !shared && !i.sharesName
 }
 
 // checkAgainstState returns an [*IdentityError] if another node's state shows that this node's name or id
@@ -222,12 +222,12 @@ func (i identity) conflicts(b binding) bool {
 // A node that the layout lists with this name and id always keeps them. Otherwise a third node's state is
 // decisive, because that node admitted the rival first. If the state comes from the rival itself, both nodes
 // reach the same verdict with [claim.beats].
-func (i identity) contested(s sharedState, live int) error {
-	if holder, ok := i.holderIn(i.name, i.shared, i.id); ok && holder.name == i.name && holder.id == i.id {
+func (i identity) checkAgainstState(s gossipState, live int) error {
+	if holder, ok := i.findHolderInLayouts(i.name, i.sharesName, i.id); ok && holder.name == i.name && holder.id == i.id {
 		return nil
 	}
 	for _, b := range s.live {
-		if !i.conflicts(b) || i.isGone(b.id) {
+		if !i.conflictsWith(b) || i.isGone(b.id) {
 			continue
 		}
 		own := claim{bound: i.cluster != (ring.ClusterID{}), live: live, id: i.id, name: i.name}
@@ -235,7 +235,7 @@ func (i identity) contested(s sharedState, live int) error {
 		if b.name == s.sender.name && b.id == s.sender.id && own.beats(other) {
 			continue
 		}
-		lost := i.lostTo(b, "node "+s.sender.name)
+		lost := i.newIdentityError(b, "node "+s.sender.name)
 		lost.Alive = true
 		return lost
 	}

@@ -15,15 +15,15 @@ import (
 )
 
 // addImpostor creates a node with an empty disk that uses the given name, which belongs to another node.
-func (w *world) impostor(i int, name string, seeds ...int) *node {
-	n := w.add(i, seeds...)
+func (w *world) addImpostor(i int, name string, seeds ...int) *node {
+	n := w.addNode(i, seeds...)
 	n.cfg.Name = name
 	return n
 }
 
 func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 	w.t.Helper()
-	w.within(10*time.Second, "the node stops", func() bool { return n.logged("must stop") })
+	w.waitFor(10*time.Second, "the node stops", func() bool { return n.hasLogged("must stop") })
 	id := fatalOf(n)
 	if id == nil || id.Name != name || id.HeldBy != holder || !strings.Contains(id.Error(), "choose another name") {
 		w.t.Fatalf("fatal error %v, want one that says that %s belongs to %s", id, name, holder)
@@ -38,11 +38,11 @@ func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 // throughout.
 func requireUntouched(t *testing.T, nodes ...*node) {
 	t.Helper()
-	if !agree(nodes...) || !allAlive(nodes...) {
+	if !allAgree(nodes...) || !allAlive(nodes...) {
 		t.Error("the cluster has suffered")
 	}
 	for _, n := range nodes {
-		if n.logged("node is gone") {
+		if n.hasLogged("node is gone") {
 			t.Errorf("%s took a node for gone", n.cfg.Name)
 		}
 	}
@@ -50,16 +50,16 @@ func requireUntouched(t *testing.T, nodes ...*node) {
 
 func TestNameOfALiveMember(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		// The impostor's seed is first a third node, and then the name's rightful holder.
 		for i, seed := range []int{1, 2} {
-			n := w.impostor(20+i, "n2", seed).start()
+			n := w.addImpostor(20+i, "n2", seed).start()
 			requireFatal(w, n, "n2", 0xa2)
 			n.Close()
 		}
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		requireUntouched(t, nodes...)
-		if nodes[0].Stats().Refused[membership.TakenName] == 0 || !nodes[0].logged("name n2 belongs to node") {
+		if nodes[0].Stats().Refused[membership.TakenName] == 0 || !nodes[0].hasLogged("name n2 belongs to node") {
 			t.Error("n1 does not say that it refused the newcomer")
 		}
 	})
@@ -67,43 +67,43 @@ func TestNameOfALiveMember(t *testing.T) {
 
 func TestNameOfADeadMember(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		nodes[1].kill()
-		w.pass(5 * time.Minute)
-		n := w.impostor(20, "n2", 1).start()
+		w.sleep(5 * time.Minute)
+		n := w.addImpostor(20, "n2", 1).start()
 		requireFatal(w, n, "n2", 0xa2)
 		n.Close()
 		nodes[1].start()
-		w.within(10*time.Second, "its owner is back", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "its owner is back", func() bool { return allAlive(nodes...) })
 	})
 }
 
 // Two nodes with the same name join through different members. The layout does not contain the name, so the
 // first node keeps it.
-func TestNameOfALiveSpare(t *testing.T) {
+func TestNameOfALiveNonMember(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		spare := w.add(9, 1).start()
-		w.within(5*time.Second, "it is in", func() bool { return allAlive(append(nodes, spare)...) })
-		n := w.impostor(20, "n9", 2).start()
+		nodes := w.startCluster(3)
+		spare := w.addNode(9, 1).start()
+		w.waitFor(5*time.Second, "it is in", func() bool { return allAlive(append(nodes, spare)...) })
+		n := w.addImpostor(20, "n9", 2).start()
 		requireFatal(w, n, "n9", 0xa9)
 		n.Close()
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		requireUntouched(t, append(nodes, spare)...)
 	})
 }
 
 func TestTwoNewcomersOfOneName(t *testing.T) {
 	inWorld(t, func(w *world) {
-		hub := w.add(1).start()
-		a, b := w.impostor(20, "n9", 1).start(), w.impostor(21, "n9", 1).start()
-		w.within(15*time.Second, "one of them stops", func() bool { return a.logged("must stop") != b.logged("must stop") })
-		w.pass(time.Minute)
-		if a.logged("must stop") && b.logged("must stop") {
+		hub := w.addNode(1).start()
+		a, b := w.addImpostor(20, "n9", 1).start(), w.addImpostor(21, "n9", 1).start()
+		w.waitFor(15*time.Second, "one of them stops", func() bool { return a.hasLogged("must stop") != b.hasLogged("must stop") })
+		w.sleep(time.Minute)
+		if a.hasLogged("must stop") && b.hasLogged("must stop") {
 			t.Error("both have stopped")
 		}
 		winner := a
-		if a.logged("must stop") {
+		if a.hasLogged("must stop") {
 			winner = b
 		}
 		if peerOf(hub, winner).ID != winner.cfg.ID || !hub.Alive(winner.cfg.ID) {
@@ -115,12 +115,12 @@ func TestTwoNewcomersOfOneName(t *testing.T) {
 // Two nodes with the same name meet, and there is no third node to decide between them.
 func TestTwoNodesOfOneNameAlone(t *testing.T) {
 	inWorld(t, func(w *world) {
-		a, b := w.impostor(20, "n9"), w.impostor(21, "n9", 20)
+		a, b := w.addImpostor(20, "n9"), w.addImpostor(21, "n9", 20)
 		a.start()
 		b.start()
 		requireFatal(w, b, "n9", a.cfg.ID) // with otherwise equal claims, the smaller id wins
-		w.pass(time.Minute)
-		if a.logged("must stop") {
+		w.sleep(time.Minute)
+		if a.hasLogged("must stop") {
 			t.Error("both have stopped")
 		}
 	})
@@ -128,12 +128,12 @@ func TestTwoNodesOfOneNameAlone(t *testing.T) {
 
 func TestCopiedDirectory(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		disk := new(membershiptest.Disk)
-		c := w.add(20, 1)
+		c := w.addNode(20, 1)
 		c.cfg.ID, c.disk, c.cfg.Peers = nodes[1].cfg.ID, disk, disk
 		c.start()
-		w.within(10*time.Second, "the node stops", func() bool { return c.logged("must stop") })
+		w.waitFor(10*time.Second, "the node stops", func() bool { return c.hasLogged("must stop") })
 		id := fatalOf(c)
 		if id == nil || id.Holder != "n2" || !strings.Contains(id.Error(), "empty data directory") {
 			t.Errorf("fatal error %v, want one that says that the id belongs to n2", id)
@@ -144,13 +144,13 @@ func TestCopiedDirectory(t *testing.T) {
 }
 
 // A new node replaces a member with the same name. Both are members until the older layout is retired.
-func TestLayoutGivesTheNameAway(t *testing.T) {
+func TestLayoutReassignsName(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		by := w.add(99, 1)
+		nodes := w.startCluster(3)
+		by := w.addNode(99, 1)
 		by.cfg.Name, by.cfg.ID, by.cfg.Shared = "n2", 0xb2, true
 		by.start()
-		w.within(5*time.Second, "all see both", func() bool { return allAlive(append(nodes, by)...) })
+		w.waitFor(5*time.Second, "all see both", func() bool { return allAlive(append(nodes, by)...) })
 		next := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member {
 			for i := range members {
 				if members[i].Name == "n2" {
@@ -162,9 +162,9 @@ func TestLayoutGivesTheNameAway(t *testing.T) {
 		if err := nodes[0].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		w.within(10*time.Second, "both know the layout", func() bool { return agree(append(nodes, by)...) })
-		w.pass(time.Minute)
-		if nodes[1].logged("must stop") || !allAlive(append(nodes, by)...) {
+		w.waitFor(10*time.Second, "both know the layout", func() bool { return allAgree(append(nodes, by)...) })
+		w.sleep(time.Minute)
+		if nodes[1].hasLogged("must stop") || !allAlive(append(nodes, by)...) {
 			t.Error("one of the two is not taken for a member")
 		}
 		next, err := next.Retire(nodes[0].views.Current().Active()[1].Hash())
@@ -174,7 +174,7 @@ func TestLayoutGivesTheNameAway(t *testing.T) {
 		if err := nodes[0].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		w.within(10*time.Second, "the replaced node stops", func() bool { return nodes[1].logged("must stop") })
+		w.waitFor(10*time.Second, "the replaced node stops", func() bool { return nodes[1].hasLogged("must stop") })
 		if id := fatalOf(nodes[1]); id == nil || id.HeldBy != 0xb2 {
 			t.Errorf("fatal error %v, want one that says that n2 belongs to b2", id)
 		}
@@ -192,50 +192,50 @@ func TestLayoutGivesTheNameAway(t *testing.T) {
 
 func TestWrongSecret(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		n := w.add(9, 1)
+		nodes := w.startCluster(3)
+		n := w.addNode(9, 1)
 		n.cfg.Secrets = secret.Set{[]byte(strings.Repeat("another secret ", 3))}
 		n.start()
-		w.pass(time.Minute)
+		w.sleep(time.Minute)
 		requireUnready(t, n, "another cluster secret")
 		if !nobodySees(n, nodes...) || !nobodySees(nodes[0], n) {
 			t.Error("they have met")
 		}
-		if !agree(nodes...) || !allAlive(nodes...) {
+		if !allAgree(nodes...) || !allAlive(nodes...) {
 			t.Error("the cluster has suffered")
 		}
 	})
 }
 
-func TestNobodyInReach(t *testing.T) {
+func TestNoNodeReachable(t *testing.T) {
 	inWorld(t, func(w *world) {
-		n := w.add(9, 1).start()
-		w.pass(10 * time.Second)
+		n := w.addNode(9, 1).start()
+		w.sleep(10 * time.Second)
 		requireUnready(t, n, "no member could be reached or the cluster secret differs")
-		requireUnready(t, n, addr(1))
+		requireUnready(t, n, gossipAddr(1))
 	})
 }
 
 // A node whose stored peer list is damaged still starts, and rejoins through its seeds.
 func TestPeersThatCannotBeRead(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		nodes[2].kill()
 		if err := nodes[2].disk.SavePeers([]byte("\x01\x09damage")); err != nil {
 			t.Fatal(err)
 		}
 		nodes[2].start()
-		if !nodes[2].logged("going by the seeds") {
+		if !nodes[2].hasLogged("going by the seeds") {
 			t.Error("it does not say that it could not read them")
 		}
-		w.within(10*time.Second, "it is back", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "it is back", func() bool { return allAlive(nodes...) })
 	})
 }
 
 func TestRestartWithoutSeeds(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
-		w.pass(2 * time.Second) // the peer list is saved at most once a second
+		nodes := w.startCluster(3)
+		w.sleep(2 * time.Second) // the peer list is saved at most once a second
 		for _, n := range nodes {
 			n.kill()
 			n.cfg.Seeds = nil
@@ -243,13 +243,13 @@ func TestRestartWithoutSeeds(t *testing.T) {
 		for _, n := range nodes {
 			n.start()
 		}
-		w.within(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
 	})
 }
 
 func TestViewThatCannotBeStored(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := w.cluster(3)
+		nodes := w.startCluster(3)
 		nodes[1].disk.Fail(membershiptest.DuringView)
 		next := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member {
 			members[0].Weight = 2
@@ -258,7 +258,7 @@ func TestViewThatCannotBeStored(t *testing.T) {
 		if err := nodes[0].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		w.within(10*time.Second, "it knows the layout and says that it is not stored", func() bool {
+		w.waitFor(10*time.Second, "it knows the layout and says that it is not stored", func() bool {
 			ready, why := nodes[1].Ready()
 			return !ready && strings.Contains(why, "could not be stored") && nodes[1].views.Current().Digest() == next.Digest()
 		})
@@ -269,9 +269,9 @@ func TestViewThatCannotBeStored(t *testing.T) {
 }
 
 // A removed node may have created a layout on its own. The remaining nodes must not learn that layout.
-func TestGoneNodeBringsNothing(t *testing.T) {
+func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 	inWorld(t, func(w *world) {
-		nodes := []*node{w.add(1, 2, 3), w.add(2, 1, 3), w.add(3, 1, 2)}
+		nodes := []*node{w.addNode(1, 2, 3), w.addNode(2, 1, 3), w.addNode(3, 1, 2)}
 		nodes[0].cfg.Bootstrap, nodes[0].cfg.Expect, nodes[0].cfg.Partitions = true, 3, 64
 		var removed atomic.Bool
 		for _, n := range nodes {
@@ -280,17 +280,17 @@ func TestGoneNodeBringsNothing(t *testing.T) {
 			}
 			n.start()
 		}
-		w.within(10*time.Second, "all know one layout", func() bool { return agree(nodes...) })
+		w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes...) })
 		removed.Store(true)
 		nodes[2].kill()
-		w.within(time.Minute, "it is down", func() bool { return nobodySees(nodes[2], nodes[:2]...) })
+		w.waitFor(time.Minute, "it is down", func() bool { return nobodySees(nodes[2], nodes[:2]...) })
 		own := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member { return members[2:] })
 		if err := nodes[2].views.Learn(own); err != nil {
 			t.Fatal(err)
 		}
 		nodes[2].start()
-		w.pass(30 * time.Second)
-		if !nobodySees(nodes[2], nodes[:2]...) || !agree(nodes[:2]...) || nodes[0].views.Durable().Newest().Version() != 1 {
+		w.sleep(30 * time.Second)
+		if !nobodySees(nodes[2], nodes[:2]...) || !allAgree(nodes[:2]...) || nodes[0].views.Durable().Newest().Version() != 1 {
 			t.Error("it is taken for a member, or its layout for one of the cluster")
 		}
 		if nodes[0].Stats().Refused[membership.Gone] == 0 {

@@ -27,17 +27,17 @@ func layoutOf(t *testing.T, members map[string]kv.NodeID) *ring.Layout {
 	return l
 }
 
-func alive(name string, id kv.NodeID, cluster ring.ClusterID) Peer {
+func alivePeer(name string, id kv.NodeID, cluster ring.ClusterID) Peer {
 	return newPeer(name, name+":7946", metadata{id: id, cluster: cluster})
 }
 
-func dead(name string, id kv.NodeID, cluster ring.ClusterID) Peer {
-	p := alive(name, id, cluster)
+func deadPeer(name string, id kv.NodeID, cluster ring.ClusterID) Peer {
+	p := alivePeer(name, id, cluster)
 	p.State = Dead
 	return p
 }
 
-func TestJudge(t *testing.T) {
+func TestCheckNode(t *testing.T) {
 	none := ring.ClusterID{}
 	members := layoutOf(t, map[string]kv.NodeID{"n1": 1, "n2": 2, "n3": 3})
 	former := layoutOf(t, map[string]kv.NodeID{"n1": 1, "n2": 2, "n7": 7})
@@ -61,10 +61,10 @@ func TestJudge(t *testing.T) {
 		{name: "another cluster", bound: ours, layout: members, node: "n9", id: 9, cluster: theirs, want: "foreign_cluster"},
 		{name: "a cluster, at a node of none", node: "n9", id: 9, cluster: theirs},
 		{
-			name: "a second cluster, at a node of none", known: []Peer{alive("n2", 2, ours)},
+			name: "a second cluster, at a node of none", known: []Peer{alivePeer("n2", 2, ours)},
 			node: "n9", id: 9, cluster: theirs, want: "foreign_cluster",
 		},
-		{name: "a second cluster, after the first is dead", known: []Peer{dead("n2", 2, ours)}, node: "n9", id: 9, cluster: theirs},
+		{name: "a second cluster, after the first is dead", known: []Peer{deadPeer("n2", 2, ours)}, node: "n9", id: 9, cluster: theirs},
 
 		{name: "own name", node: "n1", id: 9, want: "taken_name"},
 		{name: "own id", node: "n9", id: 1, want: "taken_id"},
@@ -72,18 +72,18 @@ func TestJudge(t *testing.T) {
 		{name: "id of a member", bound: ours, layout: members, node: "n9", id: 2, cluster: ours, want: "taken_id"},
 		{name: "name of one member, id of another", bound: ours, layout: members, node: "n2", id: 3, cluster: ours, want: "taken_name"},
 		{
-			name: "member whose name another one goes by", bound: ours, layout: members, known: []Peer{alive("n2", 9, none)},
+			name: "member whose name another one goes by", bound: ours, layout: members, known: []Peer{alivePeer("n2", 9, none)},
 			node: "n2", id: 2, cluster: ours,
 		},
-		{name: "name of a live node", known: []Peer{alive("n2", 2, none)}, node: "n2", id: 9, want: "taken_name"},
-		{name: "id of a live node", known: []Peer{alive("n2", 2, none)}, node: "n9", id: 2, want: "taken_id"},
-		{name: "name of a dead node", known: []Peer{dead("n2", 2, none)}, node: "n2", id: 9},
-		{name: "id of a dead node", known: []Peer{dead("n2", 2, none)}, node: "n9", id: 2},
+		{name: "name of a live node", known: []Peer{alivePeer("n2", 2, none)}, node: "n2", id: 9, want: "taken_name"},
+		{name: "id of a live node", known: []Peer{alivePeer("n2", 2, none)}, node: "n9", id: 2, want: "taken_id"},
+		{name: "name of a dead node", known: []Peer{deadPeer("n2", 2, none)}, node: "n2", id: 9},
+		{name: "id of a dead node", known: []Peer{deadPeer("n2", 2, none)}, node: "n9", id: 2},
 
 		{name: "gone", bound: ours, node: "n7", id: 7, cluster: ours, want: "gone"},
 		{name: "gone, and a member still", bound: ours, layout: former, node: "n7", id: 7, cluster: ours, want: "gone"},
 		{name: "name of a member that is gone", bound: ours, layout: former, node: "n7", id: 9, cluster: ours},
-		{name: "name of a live node that is gone", known: []Peer{alive("n7", 7, none)}, node: "n7", id: 9},
+		{name: "name of a live node that is gone", known: []Peer{alivePeer("n7", 7, none)}, node: "n7", id: 9},
 
 		{name: "no name", node: "", id: 9, want: "bad_metadata"},
 		{name: "name with a newline", node: "n\n9", id: 9, want: "bad_metadata"},
@@ -91,7 +91,7 @@ func TestJudge(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			self := identity{name: "n1", id: 1, cluster: c.bound, layout: c.layout, gone: func(id kv.NodeID) bool { return id == 7 }}
-			r := self.judge(c.node, metadata{id: c.id, cluster: c.cluster, peerAddress: "h:1"}, newRoster(c.known))
+			r := self.checkNode(c.node, metadata{id: c.id, cluster: c.cluster, peerAddress: "h:1"}, newRoster(c.known))
 			got := ""
 			if r != nil {
 				got = r.reason.String()
@@ -103,21 +103,21 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func TestJudgeBoundsTheNodes(t *testing.T) {
-	known := make([]Peer, maxLive)
+func TestCheckNodeLimitsPeers(t *testing.T) {
+	known := make([]Peer, maxPeers)
 	for i := range known {
-		known[i] = alive(kv.NodeID(i).String(), kv.NodeID(100+i), ring.ClusterID{})
+		known[i] = alivePeer(kv.NodeID(i).String(), kv.NodeID(100+i), ring.ClusterID{})
 	}
 	self := identity{name: "n1", id: 1}
-	if r := self.judge("n2", metadata{id: 2, peerAddress: "h:1"}, newRoster(known)); r == nil || r.reason != TooMany {
+	if r := self.checkNode("n2", metadata{id: 2, peerAddress: "h:1"}, newRoster(known)); r == nil || r.reason != TooMany {
 		t.Errorf("one node more: %v", r)
 	}
-	if r := self.judge(known[7].Name, metadata{id: known[7].ID, peerAddress: "h:1"}, newRoster(known)); r != nil {
+	if r := self.checkNode(known[7].Name, metadata{id: known[7].ID, peerAddress: "h:1"}, newRoster(known)); r != nil {
 		t.Errorf("a known node: %v", r)
 	}
 }
 
-func TestContested(t *testing.T) {
+func TestCheckAgainstState(t *testing.T) {
 	members := layoutOf(t, map[string]kv.NodeID{"n1": 1, "n2": 2})
 	me, other, third := binding{name: "n1", id: 1}, binding{name: "n1", id: 9}, binding{name: "n3", id: 3}
 	copied := binding{name: "n8", id: 1}
@@ -150,7 +150,7 @@ func TestContested(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			self := identity{name: "n1", id: 1, cluster: c.bound, layout: c.layout, gone: func(id kv.NodeID) bool { return id == 7 }}
-			err := self.contested(sharedState{sender: c.sender, cluster: c.cluster, live: c.lists}, c.live)
+			err := self.checkAgainstState(gossipState{sender: c.sender, cluster: c.cluster, live: c.lists}, c.live)
 			var id *IdentityError
 			errors.As(err, &id)
 			switch {
@@ -164,7 +164,7 @@ func TestContested(t *testing.T) {
 }
 
 // Two nodes that claim the same name agree on the winner, so exactly one continues.
-func TestOneOfTwoClaimsStands(t *testing.T) {
+func TestExactlyOneClaimWins(t *testing.T) {
 	gen := rapid.Custom(func(t *rapid.T) claim {
 		return claim{
 			bound: rapid.Bool().Draw(t, "bound"),
@@ -184,34 +184,34 @@ func TestOneOfTwoClaimsStands(t *testing.T) {
 	})
 }
 
-func TestFounders(t *testing.T) {
+func TestChooseFounders(t *testing.T) {
 	self := identity{name: "n1", id: 1}
-	boots := alive("n4", 4, ring.ClusterID{})
+	boots := alivePeer("n4", 4, ring.ClusterID{})
 	boots.bootstraps = true
-	me, n2, n3 := alive("n1", 1, ring.ClusterID{}), alive("n2", 2, ring.ClusterID{}), alive("n3", 3, ring.ClusterID{})
-	mine := alive("n1", 1, ours) // this node was bound to the cluster before a crash
+	me, n2, n3 := alivePeer("n1", 1, ring.ClusterID{}), alivePeer("n2", 2, ring.ClusterID{}), alivePeer("n3", 3, ring.ClusterID{})
+	mine := alivePeer("n1", 1, ours) // this node was bound to the cluster before a crash
 	mine.bootstraps = true
 	for _, c := range []struct {
-		name   string
-		expect int
-		live   []Peer
-		want   int    // expected number of founding members
-		waits  string // substring of the expected reason for waiting
+		name       string
+		expect     int
+		live       []Peer
+		want       int    // expected number of founding members
+		waitReason string // substring of the expected reason for waiting
 	}{
 		{name: "one of one", expect: 1, live: []Peer{me}, want: 1},
-		{name: "too few", expect: 3, live: []Peer{me, n2}, waits: "expects 3 nodes, 2 are alive"},
+		{name: "too few", expect: 3, live: []Peer{me, n2}, waitReason: "expects 3 nodes, 2 are alive"},
 		{name: "enough", expect: 3, live: []Peer{me, n2, n3}, want: 3},
 		{name: "more than enough", expect: 2, live: []Peer{me, n2, n3}, want: 3},
-		{name: "two names of one node", expect: 3, live: []Peer{me, n2, alive("n5", 2, ring.ClusterID{})}, waits: "2 are alive"},
-		{name: "another bootstrap", expect: 2, live: []Peer{me, n2, boots}, waits: "nodes n1 and n4 were both told to bootstrap"},
-		{name: "a cluster exists", expect: 2, live: []Peer{me, alive("n2", 2, theirs)}, waits: "is of cluster " + theirs.String() + " already"},
+		{name: "two names of one node", expect: 3, live: []Peer{me, n2, alivePeer("n5", 2, ring.ClusterID{})}, waitReason: "2 are alive"},
+		{name: "another bootstrap", expect: 2, live: []Peer{me, n2, boots}, waitReason: "nodes n1 and n4 were both told to bootstrap"},
+		{name: "a cluster exists", expect: 2, live: []Peer{me, alivePeer("n2", 2, theirs)}, waitReason: "is of cluster " + theirs.String() + " already"},
 		{name: "going on after a crash", expect: 2, live: []Peer{mine, n2}, want: 2},
-		{name: "the layout was out before the crash", expect: 2, live: []Peer{mine, alive("n2", 2, ours)}, waits: "waiting to learn its layout"},
+		{name: "the layout was out before the crash", expect: 2, live: []Peer{mine, alivePeer("n2", 2, ours)}, waitReason: "waiting to learn its layout"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			members, waits := founders(self, c.expect, c.live)
-			if len(members) != c.want || !strings.Contains(waits, c.waits) || (waits == "") != (c.want > 0) {
-				t.Errorf("%d members, waits %q; want %d, %q", len(members), waits, c.want, c.waits)
+			members, waitReason := chooseFounders(self, c.expect, c.live)
+			if len(members) != c.want || !strings.Contains(waitReason, c.waitReason) || (waitReason == "") != (c.want > 0) {
+				t.Errorf("%d members, waits %q; want %d, %q", len(members), waitReason, c.want, c.waitReason)
 			}
 		})
 	}

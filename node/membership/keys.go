@@ -23,14 +23,14 @@ func gossipKeys(secrets secret.Set) [][]byte {
 // SetSecrets replaces the cluster secrets. Outgoing gossip is encrypted with the first secret, and incoming
 // gossip may use any of them.
 func (g *Gossip) Use(secrets secret.Set) error {
-	if err := rekey(g.keys, gossipKeys(secrets)); err != nil {
+	if err := replaceKeys(g.keys, gossipKeys(secrets)); err != nil {
 		return fmt.Errorf("gossip keys: %w", err)
 	}
 	return nil
 }
 
 // replaceKeys makes the keyring hold exactly keys, in the given order.
-func rekey(ring *memberlist.Keyring, keys [][]byte) error {
+func replaceKeys(ring *memberlist.Keyring, keys [][]byte) error {
 	for _, key := range keys {
 		if err := ring.AddKey(key); err != nil {
 			return err

@@ -15,8 +15,8 @@ import (
 var ErrNoPacket = errors.New("it takes connections, and answers no packets")
 
 const (
-	knockTime  = 2 * time.Second // time limit for connecting to a seed
-	knockTries = 3               // more than one ping, because packets may be lost
+	probeDialTimeout = 2 * time.Second // time limit for connecting to a seed
+	probeAttempts    = 3               // more than one ping, because packets may be lost
 )
 
 // ProbeSeeds tests whether a node with this configuration could gossip with its seeds. The node must not be
@@ -28,13 +28,13 @@ func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	lc, err := cfg.listConfig()
+	lc, err := cfg.memberlistConfig()
 	if err != nil {
 		return nil, err
 	}
-	lc.Logger = newListLog(cfg.Log)
+	lc.Logger = newMemberlistLogger(cfg.Log)
 	lc.UDPBufferSize = 1 // leave no room to piggyback this node's announcement on a ping
-	sockets, err := cfg.sockets(lc)
+	sockets, err := cfg.openSockets(lc)
 	if err != nil {
 		return nil, err
 	}
@@ -44,19 +44,19 @@ func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
 		return nil, errors.Join(fmt.Errorf("start gossip: %w", err), sockets.Shutdown())
 	}
 	seeds = make([]error, len(cfg.Seeds))
-	var asking errgroup.Group
+	var probes errgroup.Group
 	for i, seed := range cfg.Seeds {
-		asking.Go(func() error {
-			seeds[i] = knock(ctx, list, seed)
+		probes.Go(func() error {
+			seeds[i] = probeSeed(ctx, list, seed)
 			return nil
 		})
 	}
-	_ = asking.Wait() // the goroutines always return nil
+	_ = probes.Wait() // the goroutines always return nil
 	return seeds, list.Shutdown()
 }
 
-func knock(ctx context.Context, list *memberlist.Memberlist, seed string) error {
-	conn, err := (&net.Dialer{Timeout: knockTime}).DialContext(ctx, "tcp", seed)
+func probeSeed(ctx context.Context, list *memberlist.Memberlist, seed string) error {
+	conn, err := (&net.Dialer{Timeout: probeDialTimeout}).DialContext(ctx, "tcp", seed)
 	if err != nil {
 		return err
 	}
@@ -64,7 +64,7 @@ func knock(ctx context.Context, list *memberlist.Memberlist, seed string) error 
 	if err := conn.Close(); err != nil {
 		return err
 	}
-	for range knockTries {
+	for range probeAttempts {
 		if _, err = list.Ping("", at); err == nil {
 			return nil
 		}

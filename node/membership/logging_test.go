@@ -9,7 +9,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 )
 
-func TestListLines(t *testing.T) {
+func TestMemberlistLogLines(t *testing.T) {
 	for _, c := range []struct {
 		line  string
 		level zapcore.Level
@@ -26,7 +26,7 @@ func TestListLines(t *testing.T) {
 		{"", zapcore.InfoLevel, "", ""},
 	} {
 		core, logs := observer.New(zapcore.DebugLevel)
-		if _, err := (logLine{zap.New(core)}).Write([]byte(c.line)); err != nil {
+		if _, err := (logAdapter{zap.New(core)}).Write([]byte(c.line)); err != nil {
 			t.Fatal(err)
 		}
 		e := logs.All()[0]
@@ -37,9 +37,9 @@ func TestListLines(t *testing.T) {
 	}
 }
 
-func TestListLinesAreSampled(t *testing.T) {
+func TestMemberlistLogIsSampled(t *testing.T) {
 	core, logs := observer.New(zapcore.DebugLevel)
-	l := newListLog(zap.New(core))
+	l := newMemberlistLogger(zap.New(core))
 	for range 100 {
 		l.Print("[WARN] memberlist: the same from=elsewhere")
 	}
@@ -50,16 +50,16 @@ func TestListLinesAreSampled(t *testing.T) {
 }
 
 // A refusal that keeps recurring is logged as a warning, once a minute.
-func TestRefusalsThatGoOnAreWarnings(t *testing.T) {
-	var l ledger
+func TestRepeatedRefusalsAreWarnings(t *testing.T) {
+	var l refusalLog
 	start := time.Unix(0, 0)
-	passing, staying := refuse(TakenName, "n2", ""), refuse(ForeignCluster, "n2", "")
+	passing, staying := newRefusal(TakenName, "n2", ""), newRefusal(ForeignCluster, "n2", "")
 	warnings := 0
 	warns := func(now time.Time, r *refusal) bool {
-		level, log := l.note(now, r)
+		level, log := l.addRefusal(now, r)
 		return log && level == zap.WarnLevel
 	}
-	if level, log := l.note(start, passing); !log || level != zap.InfoLevel {
+	if level, log := l.addRefusal(start, passing); !log || level != zap.InfoLevel {
 		t.Error("the first refusal is no information")
 	}
 	for s := range 150 {
@@ -78,17 +78,17 @@ func TestRefusalsThatGoOnAreWarnings(t *testing.T) {
 		t.Error("a warning when it is met again")
 	}
 	for i := range 10 * maxRefusals {
-		l.note(start, refuse(TakenName, string(rune('a'+i)), ""))
+		l.addRefusal(start, newRefusal(TakenName, string(rune('a'+i)), ""))
 	}
-	if len(l.met) > maxRefusals {
-		t.Errorf("%d refusals kept", len(l.met))
+	if len(l.series) > maxRefusals {
+		t.Errorf("%d refusals kept", len(l.series))
 	}
 }
 
-func TestLastingTroubleIsToldOnce(t *testing.T) {
-	var l trouble
+func TestLastingProblemWarnsOnce(t *testing.T) {
+	var l problemTimer
 	start := time.Unix(0, 0)
-	at := func(s int, why string) bool { return l.warn(start.Add(time.Duration(s)*time.Second), why) }
+	at := func(s int, why string) bool { return l.shouldWarn(start.Add(time.Duration(s)*time.Second), why) }
 	for _, step := range []struct {
 		second int
 		why    string

@@ -112,27 +112,27 @@ func readClusterID(r *wire.Reader) (id ring.ClusterID) {
 }
 
 // validate returns an error if m has a value that is not allowed in a layout, or is not safe to display.
-func (m metadata) check() error {
+func (m metadata) validate() error {
 	switch {
 	case !isHostPort(m.peerAddress):
 		return fmt.Errorf("peer address %q: use host:port", m.peerAddress)
 	case m.clientURL != "" && !isURL(m.clientURL):
 		return fmt.Errorf("client URL %q: use http://host:port or https://host:port", m.clientURL)
-	case m.zone != "" && !isName(m.zone):
+	case m.zone != "" && !isValidName(m.zone):
 		return fmt.Errorf("zone %q: use at most %d of A-Z a-z 0-9 . _ -", m.zone, ring.MaxNameLen)
 	}
 	return nil
 }
 
 // isValidName reports whether s is allowed as a node or zone name in a layout.
-func isName(s string) bool {
+func isValidName(s string) bool {
 	const allowed = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
 	return s != "" && len(s) <= ring.MaxNameLen && strings.Trim(s, allowed) == ""
 }
 
 func isHostPort(s string) bool {
 	host, port, err := net.SplitHostPort(s)
-	return err == nil && host != "" && isPort(port) && isVisible(s)
+	return err == nil && host != "" && isPort(port) && isGraphicASCII(s)
 }
 
 func isPort(s string) bool {
@@ -142,10 +142,10 @@ func isPort(s string) bool {
 
 func isURL(s string) bool {
 	u, err := url.Parse(s)
-	return err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" && isVisible(s)
+	return err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" && isGraphicASCII(s)
 }
 
 // isGraphicASCII reports whether s consists of printable ASCII characters other than space.
-func isVisible(s string) bool {
+func isGraphicASCII(s string) bool {
 	return !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }

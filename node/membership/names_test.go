@@ -26,7 +26,7 @@ func TestNameIsUsedAgain(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, func(w *world) {
 				var removed atomic.Bool
-				nodes := []*node{w.add(1, 2, 3), w.add(2, 1, 3), w.add(3, 1, 2), w.add(9, 1, 2), w.add(9, 1, 2)}
+				nodes := []*node{w.addNode(1, 2, 3), w.addNode(2, 1, 3), w.addNode(3, 1, 2), w.addNode(9, 1, 2), w.addNode(9, 1, 2)}
 				members, former, next := nodes[:3], nodes[3], nodes[4]
 				members[0].cfg.Bootstrap, members[0].cfg.Expect, members[0].cfg.Partitions = true, 3, 64
 				for _, n := range nodes {
@@ -35,18 +35,18 @@ func TestNameIsUsedAgain(t *testing.T) {
 				for _, n := range nodes[:4] {
 					n.start()
 				}
-				w.within(10*time.Second, "all see all alive", func() bool { return agree(nodes[:4]...) && allAlive(nodes[:4]...) })
-				w.pass(time.Minute)
+				w.waitFor(10*time.Second, "all see all alive", func() bool { return allAgree(nodes[:4]...) && allAlive(nodes[:4]...) })
+				w.sleep(time.Minute)
 				removed.Store(true)
 				if c.leave {
 					former.Close()
 				} else {
 					former.kill()
 				}
-				w.pass(c.away)
+				w.sleep(c.away)
 				next.cfg.ID = 0xb9
 				next.start()
-				w.within(time.Second, "all see it", func() bool { return allAlive(append(members, next)...) })
+				w.waitFor(time.Second, "all see it", func() bool { return allAlive(append(members, next)...) })
 			})
 		})
 	}
@@ -58,7 +58,7 @@ func TestNameIsUsedAgain(t *testing.T) {
 func TestNameIsShared(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var removed atomic.Bool
-		nodes := []*node{w.add(1, 2, 3), w.add(2, 1, 3), w.add(3, 1, 2), w.add(9, 1)}
+		nodes := []*node{w.addNode(1, 2, 3), w.addNode(2, 1, 3), w.addNode(3, 1, 2), w.addNode(9, 1)}
 		members, lost, next := nodes[:2], nodes[2], nodes[3]
 		nodes[0].cfg.Bootstrap, nodes[0].cfg.Expect, nodes[0].cfg.Partitions = true, 3, 64
 		for _, n := range nodes {
@@ -67,11 +67,11 @@ func TestNameIsShared(t *testing.T) {
 		for _, n := range nodes[:3] {
 			n.start()
 		}
-		w.within(10*time.Second, "all know one layout", func() bool { return agree(nodes[:3]...) && allAlive(nodes[:3]...) })
+		w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes[:3]...) && allAlive(nodes[:3]...) })
 
 		next.cfg.Name, next.cfg.Curious = "n3", true
 		next.start()
-		w.within(10*time.Second, "it stops", func() bool { return next.logged("must stop") })
+		w.waitFor(10*time.Second, "it stops", func() bool { return next.hasLogged("must stop") })
 		if id := fatalOf(next); id == nil || id.HeldBy != lost.cfg.ID || id.Alive {
 			t.Errorf("it stops for %v", id)
 		}
@@ -82,9 +82,9 @@ func TestNameIsShared(t *testing.T) {
 
 		next.cfg.Shared = true
 		next.start()
-		w.within(5*time.Second, "all see both", func() bool { return allAlive(nodes...) })
-		w.pass(time.Minute)
-		if !allAlive(nodes...) || lost.logged("must stop") || next.logged("must stop") {
+		w.waitFor(5*time.Second, "all see both", func() bool { return allAlive(nodes...) })
+		w.sleep(time.Minute)
+		if !allAlive(nodes...) || lost.hasLogged("must stop") || next.hasLogged("must stop") {
 			t.Error("one of the two does not stay")
 		}
 		if p := peerOfID(members[0], next.cfg.ID); p.Name != "n3" || p.PeerAddress != next.cfg.PeerAddress {
@@ -92,14 +92,14 @@ func TestNameIsShared(t *testing.T) {
 		}
 
 		lost.kill()
-		w.within(10*time.Second, "it is down", func() bool { return nobodySees(lost, members...) && members[0].Alive(next.cfg.ID) })
+		w.waitFor(10*time.Second, "it is down", func() bool { return nobodySees(lost, members...) && members[0].Alive(next.cfg.ID) })
 		removed.Store(true)
 		next.Close()
 		next.cfg.Shared = false
-		next.addr, next.cfg.PeerAddress = addr(50), "10.0.0.50:7947"
+		next.addr, next.cfg.PeerAddress = gossipAddr(50), "10.0.0.50:7947"
 		next.start()
-		w.within(5*time.Second, "all see it", func() bool { return allAlive(members[0], members[1], next) })
-		w.pass(time.Minute)
+		w.waitFor(5*time.Second, "all see it", func() bool { return allAlive(members[0], members[1], next) })
+		w.sleep(time.Minute)
 		if p := peerOfID(members[0], next.cfg.ID); p.State != membership.Alive {
 			t.Errorf("it is known as %+v, too", p)
 		}

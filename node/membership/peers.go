@@ -25,7 +25,7 @@ func appendPeers(dst []byte, peers []Peer) []byte {
 	dst = append(dst, peersEncoding)
 	dst = binary.AppendUvarint(dst, uint64(len(peers)))
 	for _, p := range peers {
-		dst = wire.AppendString(dst, p.handle())
+		dst = wire.AppendString(dst, p.gossipName())
 		dst = wire.AppendString(dst, p.Address)
 		dst = wire.AppendBytes(dst, metadata{
 			id:          p.ID,
@@ -46,15 +46,15 @@ func decodePeers(b []byte) ([]Peer, error) {
 	if v := r.Byte(); v != peersEncoding && r.Err() == nil {
 		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
 	}
-	n := r.Count(3, maxLive)
+	n := r.Count(3, maxPeers)
 	var peers []Peer
 	for i := 0; i < n && r.Err() == nil; i++ {
-		handle, address := r.String(ring.MaxNameLen), r.String(ring.MaxAddressLen)
+		gossipName, address := r.String(ring.MaxNameLen), r.String(ring.MaxAddressLen)
 		m, err := decodeMetadata(r.Bytes(memberlist.MetaMaxSize))
 		if err != nil {
 			r.Fail(err)
 		}
-		p := newPeer(handle, address, m)
+		p := newPeer(gossipName, address, m)
 		p.State = Dead
 		peers = append(peers, p)
 	}
@@ -84,10 +84,10 @@ func (g *Gossip) loadPeers() []Peer {
 const saveInterval = time.Second
 
 // runPeerSaver saves the peer list whenever it changes, and one last time during Close.
-func (g *Gossip) savePeers() {
+func (g *Gossip) runPeerSaver() {
 	saved := ""
 	save := func() {
-		now := string(appendPeers(nil, g.others()))
+		now := string(appendPeers(nil, g.peersToSave()))
 		if now == saved {
 			return
 		}
@@ -115,12 +115,12 @@ func (g *Gossip) savePeers() {
 // isTransient reports whether p is not worth contacting or saving. That applies to a node that is neither
 // alive nor a member of the layout, because it knows where to find the members if it returns. It also applies
 // to an outdated entry, such as an alias, of a node that is alive under another gossip name.
-func (g *Gossip) passing(p Peer) bool {
-	layout := newest(g.views.Current())
+func (g *Gossip) isTransient(p Peer) bool {
+	layout := newestLayout(g.views.Current())
 	if layout == nil || p.State == Alive {
 		return false
 	}
-	if now, _ := g.table.roster().identified(p.ID); now.State == Alive {
+	if now, _ := g.table.snapshot().findByID(p.ID); now.State == Alive {
 		return true
 	}
 	_, member := layout.Member(p.ID)
@@ -128,10 +128,10 @@ func (g *Gossip) passing(p Peer) bool {
 }
 
 // peersToSave returns the known peers, without this node and without transient ones.
-func (g *Gossip) others() []Peer {
+func (g *Gossip) peersToSave() []Peer {
 	var others []Peer
-	for _, p := range g.table.roster().peers {
-		if p.handle() != g.cfg.handle() && !g.passing(p) {
+	for _, p := range g.table.snapshot().peers {
+		if p.gossipName() != g.cfg.gossipName() && !g.isTransient(p) {
 			others = append(others, p)
 		}
 	}

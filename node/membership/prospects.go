@@ -18,33 +18,33 @@ type Prospects struct {
 	current atomic.Pointer[ring.Prospect] // written only inside Journal.Update
 	durable atomic.Pointer[ring.Prospect] // never ahead of current
 
-	ahead, compared, present outlook
+	pendingCache, antiEntropyCache, activeCache viewCache
 
 	mu        sync.Mutex // serializes writes to durable, and guards listeners
 	listeners []func()
 }
 
 // viewCache caches the most recent result of deriveView.
-type outlook struct{ last atomic.Pointer[derived] }
+type viewCache struct{ last atomic.Pointer[cachedView] }
 
 // cachedView is a derived view, along with the inputs from which it was computed.
-type derived struct {
-	of       uint64 // digest of the input view
-	prospect *ring.Prospect
-	view     ring.View
+type cachedView struct {
+	baseDigest uint64 // digest of the input view
+	pending    *ring.Prospect
+	view       ring.View
 }
 
 // deriveView returns v with the pending changes in p applied. Removed nodes are always left out, and the
 // proposed layout is added only if withProposal is set.
-func (o *outlook) from(v ring.View, p *ring.Prospect, proposal bool) ring.View {
-	if last := o.last.Load(); last != nil && last.of == v.Digest() && last.prospect == p {
+func (o *viewCache) deriveView(v ring.View, p *ring.Prospect, withProposal bool) ring.View {
+	if last := o.last.Load(); last != nil && last.baseDigest == v.Digest() && last.pending == p {
 		return last.view
 	}
 	known := *p
-	if !proposal {
+	if !withProposal {
 		known = ring.Prospect{Gone: p.Gone}
 	}
-	next := &derived{of: v.Digest(), prospect: p, view: v.Ahead(known)}
+	next := &cachedView{baseDigest: v.Digest(), pending: p, view: v.Ahead(known)}
 	o.last.Store(next)
 	return next.view
 }
@@ -90,13 +90,13 @@ func (p *Prospects) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load(
 // PendingView returns the current view with the proposed layout added and the removed nodes left out. Repairs
 // use it, so that new replicas receive their data before they count toward quorums.
 func (p *Prospects) Ahead() ring.View {
-	return p.ahead.from(p.views.Current(), p.current.Load(), true)
+	return p.pendingCache.deriveView(p.views.Current(), p.current.Load(), true)
 }
 
 // ActiveView returns the current view with the removed nodes left out. It does not include the proposed
 // layout.
 func (p *Prospects) Present() ring.View {
-	return p.present.from(p.views.Current(), p.current.Load(), false)
+	return p.activeCache.deriveView(p.views.Current(), p.current.Load(), false)
 }
 
 // AntiEntropyView returns the view that replicas use to compare their data. It differs from
@@ -110,7 +110,7 @@ func (p *Prospects) Present() ring.View {
 // committed, so the comparison includes them.
 func (p *Prospects) Compared() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
-	return p.compared.from(view, known, !known.Paused() || len(view.Active()) > 1)
+	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)
 }
 
 // OnChange registers f to be called after the pending changes are updated. f runs on the goroutine that
@@ -126,7 +126,7 @@ func (p *Prospects) OnChange(f func()) {
 // cluster.
 func (p *Prospects) Learn(in ring.Prospect) error {
 	if in.Proposed != nil {
-		if err := p.views.bind(in.Proposed.Cluster()); err != nil {
+		if err := p.views.bindCluster(in.Proposed.Cluster()); err != nil {
 			return err
 		}
 	}

@@ -18,11 +18,11 @@ func TestProposeAgain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := views.Learn(viewOf(t, layout(t, ours, 1, "one"))); err != nil {
+	if err := views.Learn(viewOf(t, newLayout(t, ours, 1, "one"))); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 8 {
-		next := layout(t, ours, 2, "two"+strconv.Itoa(i))
+		next := newLayout(t, ours, 2, "two"+strconv.Itoa(i))
 		if err := p.Learn(ring.Prospect{Proposed: next}); err != nil {
 			t.Fatal(err)
 		}
@@ -43,7 +43,7 @@ func TestPause(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	one, two, three := layout(t, ours, 1, "one"), layout(t, ours, 2, "two"), layout(t, ours, 3, "three")
+	one, two, three := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two"), newLayout(t, ours, 3, "three")
 	if err := errors.Join(views.Learn(viewOf(t, one)), p.Learn(ring.Prospect{Proposed: three, Pauses: 1})); err != nil {
 		t.Fatal(err)
 	}

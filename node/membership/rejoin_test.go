@@ -10,17 +10,17 @@ import (
 	"pgregory.net/rapid"
 )
 
-func zero() uint64 { return 0 }
+func noJitter() uint64 { return 0 }
 
-func TestAgenda(t *testing.T) {
+func TestContactSchedule(t *testing.T) {
 	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	at := start.Add
-	a := newAgenda(zero) // without jitter, every delay is the maximum
-	missing := []want{{address: "x"}}
+	a := newContactSchedule(noJitter) // without jitter, every delay is the maximum
+	missing := []contactRequest{{address: "x"}}
 
-	expect := func(now time.Duration, wanted []want, due []string, wake time.Duration) {
+	expect := func(now time.Duration, wanted []contactRequest, due []string, wake time.Duration) {
 		t.Helper()
-		gotDue, gotWake := a.plan(at(now), wanted, 8)
+		gotDue, gotWake := a.takeDue(at(now), wanted, 8)
 		wantWake := time.Time{}
 		if wake != 0 {
 			wantWake = at(wake)
@@ -33,12 +33,12 @@ func TestAgenda(t *testing.T) {
 	expect(0, missing, nil, 2*time.Second)
 	expect(2*time.Second, missing, []string{"x"}, 0)
 	expect(2500*time.Millisecond, missing, nil, 0) // the contact is still in progress
-	a.finished(at(3*time.Second), "x")
+	a.markFinished(at(3*time.Second), "x")
 	expect(3*time.Second, missing, nil, 6500*time.Millisecond)
 	// An urgent request does not wait for the other address's backoff.
-	both := []want{{address: "x"}, {address: "y", urgent: true, cause: 7}}
+	both := []contactRequest{{address: "x"}, {address: "y", urgent: true, cause: 7}}
 	expect(4*time.Second, both, []string{"y"}, 6500*time.Millisecond)
-	a.finished(at(5*time.Second), "y")
+	a.markFinished(at(5*time.Second), "y")
 	// A new cause resets the backoff.
 	both[1].cause = 8
 	expect(5*time.Second, both, []string{"y"}, 6500*time.Millisecond)
@@ -47,8 +47,8 @@ func TestAgenda(t *testing.T) {
 	if len(a.entries) != 1 || !a.entries["y"].busy {
 		t.Errorf("entries %v, want y alone", a.entries)
 	}
-	a.finished(at(7*time.Second), "y")
-	a.finished(at(7*time.Second), "unheard of")
+	a.markFinished(at(7*time.Second), "y")
+	a.markFinished(at(7*time.Second), "unheard of")
 	expect(7*time.Second, nil, nil, 0)
 	if len(a.entries) != 0 {
 		t.Errorf("entries %v, want none", a.entries)
@@ -57,13 +57,13 @@ func TestAgenda(t *testing.T) {
 
 // An address that stays requested is contacted again at most maxBackoff after its previous contact ended, and
 // the number of concurrent contacts never exceeds the limit.
-func TestAgendaKeepsTrying(t *testing.T) {
+func TestContactScheduleKeepsTrying(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
-		a := newAgenda(rng.Uint64)
-		room := rapid.IntRange(1, 4).Draw(t, "room")
-		addresses := rapid.IntRange(1, room).Draw(t, "addresses")
-		wanted := make([]want, addresses)
+		a := newContactSchedule(rng.Uint64)
+		limit := rapid.IntRange(1, 4).Draw(t, "room")
+		addresses := rapid.IntRange(1, limit).Draw(t, "addresses")
+		wanted := make([]contactRequest, addresses)
 		now := time.Unix(0, 0)
 		ready := make(map[string]time.Time) // when each address's previous contact ended
 		for i := range wanted {
@@ -72,23 +72,23 @@ func TestAgendaKeepsTrying(t *testing.T) {
 		}
 		var busy []string
 		for range 200 {
-			due, wake := a.plan(now, wanted, room-len(busy))
+			due, wake := a.takeDue(now, wanted, limit-len(busy))
 			for _, address := range due {
 				if slices.Contains(busy, address) {
 					t.Fatalf("%s is contacted twice at a time", address)
 				}
-				if late := now.Sub(ready[address]); late > lastWait {
+				if late := now.Sub(ready[address]); late > maxBackoff {
 					t.Fatalf("%s is contacted %v after it could be", address, late)
 				}
 				busy = append(busy, address)
 			}
-			if len(busy) > room {
-				t.Fatalf("%d contacts under way, room for %d", len(busy), room)
+			if len(busy) > limit {
+				t.Fatalf("%d contacts under way, room for %d", len(busy), limit)
 			}
 			// Either finish a contact, or advance the clock to the schedule's wake time.
 			if len(busy) > 0 && (wake.IsZero() || rng.IntN(2) == 0) {
 				ready[busy[0]] = now
-				a.finished(now, busy[0])
+				a.markFinished(now, busy[0])
 				busy = busy[1:]
 			} else if !wake.IsZero() {
 				now = wake

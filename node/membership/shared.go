@@ -11,9 +11,9 @@ import (
 // SharedTable durably stores this node's copy of a table that all nodes replicate by merging, such as the
 // bucket properties. It is safe for concurrent use.
 type Shared[T tablesync.Table[T]] struct {
-	what    string // names the table in error messages
-	journal Journal
-	tidied  func(T) T // returns the table without its expired entries
+	description string // names the table in error messages
+	journal     Journal
+	prune       func(T) T // returns the table without its expired entries
 
 	current atomic.Pointer[T] // written only inside Journal.Update
 	durable atomic.Pointer[T] // never ahead of current
@@ -24,17 +24,17 @@ type Shared[T tablesync.Table[T]] struct {
 // table in error messages. prune returns a table without its expired entries, which each node drops
 // independently.
 func OpenShared[T tablesync.Table[T]](
-	what string, journal Journal, decode func([]byte) (T, error), tidied func(T) T,
+	description string, journal Journal, decode func([]byte) (T, error), prune func(T) T,
 ) (*Shared[T], error) {
 	stored, err := journal.Load()
 	if err != nil {
-		return nil, fmt.Errorf("load %s: %w", what, err)
+		return nil, fmt.Errorf("load %s: %w", description, err)
 	}
 	t, err := decode(stored)
 	if err != nil {
-		return nil, fmt.Errorf("what is stored of %s cannot be read: %w", what, err)
+		return nil, fmt.Errorf("what is stored of %s cannot be read: %w", description, err)
 	}
-	s := &Shared[T]{what: what, journal: journal, tidied: tidied}
+	s := &Shared[T]{description: description, journal: journal, prune: prune}
 	s.current.Store(&t)
 	s.durable.Store(&t)
 	return s, nil
@@ -49,7 +49,7 @@ func (s *Shared[T]) Durable() T { return *s.durable.Load() }
 // Learn merges another node's copy of the table, and returns once the result is durable. If the copy contains
 // nothing new, it returns without writing.
 func (s *Shared[T]) Learn(in T) error {
-	if known := s.Durable(); s.tidied(known.Merge(in)).Digest() == known.Digest() {
+	if known := s.Durable(); s.prune(known.Merge(in)).Digest() == known.Digest() {
 		return nil
 	}
 	return s.Change(func(now T) (T, error) { return now.Merge(in), nil })
@@ -71,7 +71,7 @@ func (s *Shared[T]) Change(fn func(T) (T, error)) error {
 		if next, refused = fn(s.Current()); refused != nil {
 			return nil, refused
 		}
-		next = s.tidied(next)
+		next = s.prune(next)
 		s.current.Store(&next)
 		return next.Append(nil), nil
 	})
@@ -79,11 +79,11 @@ func (s *Shared[T]) Change(fn func(T) (T, error)) error {
 	case refused != nil:
 		return refused
 	case err != nil:
-		return fmt.Errorf("change %s: %w", s.what, err)
+		return fmt.Errorf("change %s: %w", s.description, err)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	durable := s.tidied(s.Durable().Merge(next))
+	durable := s.prune(s.Durable().Merge(next))
 	s.durable.Store(&durable)
 	return nil
 }

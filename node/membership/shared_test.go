@@ -12,7 +12,7 @@ import (
 
 // A stored change survives a restart. A change that could not be stored takes effect but is not reported as
 // durable, and is stored by the next successful write.
-func TestSharedOutlivesTheNode(t *testing.T) {
+func TestSharedTableSurvivesRestart(t *testing.T) {
 	disk := new(membershiptest.Disk)
 	b := openBuckets(t, disk)
 	create := func(name string) error {

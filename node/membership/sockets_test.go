@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 )
 
-func loopback(name string, id kv.NodeID, seeds ...string) membership.Config {
+func loopbackConfig(name string, id kv.NodeID, seeds ...string) membership.Config {
 	var mu sync.Mutex
 	rng := rand.New(rand.NewPCG(uint64(id), 0))
 	return membership.Config{
@@ -21,7 +21,7 @@ func loopback(name string, id kv.NodeID, seeds ...string) membership.Config {
 		Bind:        "127.0.0.1:0",
 		PeerAddress: "127.0.0.1:" + map[string]string{"n1": "9001", "n2": "9002", "n3": "9003"}[name],
 		Seeds:       seeds,
-		Secrets:     shared,
+		Secrets:     testSecrets,
 		Random: func() uint64 {
 			mu.Lock()
 			defer mu.Unlock()
@@ -51,12 +51,12 @@ func startReal(t *testing.T, cfg membership.Config) (*membership.Gossip, *member
 }
 
 func TestRealSockets(t *testing.T) {
-	cfg := loopback("n1", 1)
+	cfg := loopbackConfig("n1", 1)
 	cfg.Bootstrap, cfg.Expect, cfg.Partitions = true, 3, 64
 	first, firstViews := startReal(t, cfg)
 	all := map[*membership.Gossip]*membership.Views{first: firstViews}
 	for name, id := range map[string]kv.NodeID{"n2": 2, "n3": 3} {
-		g, views := startReal(t, loopback(name, id, "localhost:"+port(first.Address())))
+		g, views := startReal(t, loopbackConfig(name, id, "localhost:"+portOf(first.Address())))
 		all[g] = views
 	}
 	eventually(t, "all know one layout and see all alive", func() bool {
@@ -69,7 +69,7 @@ func TestRealSockets(t *testing.T) {
 		return true
 	})
 
-	stranger := loopback("n9", 9, first.Address())
+	stranger := loopbackConfig("n9", 9, first.Address())
 	stranger.PeerAddress = "127.0.0.1:9009"
 	stranger.Secrets = secret.Set{[]byte(strings.Repeat("wrong", 10))}
 	g, _ := startReal(t, stranger)
@@ -83,8 +83,8 @@ func TestRealSockets(t *testing.T) {
 }
 
 func TestAddressInUse(t *testing.T) {
-	first, _ := startReal(t, loopback("n1", 1))
-	cfg := loopback("n2", 2)
+	first, _ := startReal(t, loopbackConfig("n1", 1))
+	cfg := loopbackConfig("n2", 2)
 	cfg.Bind = first.Address()
 	disk := new(membershiptest.Disk)
 	views, err := membership.OpenViews(disk, disk)
@@ -97,7 +97,7 @@ func TestAddressInUse(t *testing.T) {
 }
 
 func TestAdvertisedAddress(t *testing.T) {
-	cfg := loopback("n1", 1)
+	cfg := loopbackConfig("n1", 1)
 	cfg.Advertise = "192.0.2.1:4711"
 	g, _ := startReal(t, cfg)
 	if got := g.Address(); got != cfg.Advertise {
@@ -105,7 +105,7 @@ func TestAdvertisedAddress(t *testing.T) {
 	}
 }
 
-func port(address string) string { return address[strings.LastIndexByte(address, ':')+1:] }
+func portOf(address string) string { return address[strings.LastIndexByte(address, ':')+1:] }
 
 // eventually waits in real time until cond is true, and fails the test after 30 seconds.
 func eventually(t *testing.T, what string, cond func() bool) {

@@ -15,7 +15,7 @@ import (
 const maxStateLen = 12 << 20
 
 // maxViewLen is the largest encoded view that fits into a gossipState along with the other fields.
-const maxViewLen = maxStateLen - 128*maxLive
+const maxViewLen = maxStateLen - 128*maxPeers
 
 // gossipState is the data that this package adds to memberlist's state exchange (push/pull) between two
 // nodes. The encoding is:
@@ -28,7 +28,7 @@ const maxViewLen = maxStateLen - 128*maxLive
 //	rest      encoded view; empty if there is none, it is too large, or all nodes have it
 //
 // A binding is a string with the gossip name, 8 bytes of node id and 8 bytes of start number.
-type sharedState struct {
+type gossipState struct {
 	sender  binding
 	cluster ring.ClusterID
 	digest  uint64
@@ -45,9 +45,9 @@ type binding struct {
 
 // listsAlive reports whether the sender considers the process b alive. If not, the sender has refused that
 // node, considers it dead, or knows only an earlier start of it.
-func (s sharedState) lists(b binding) bool { return slices.Contains(s.live, b) }
+func (s gossipState) listsAlive(b binding) bool { return slices.Contains(s.live, b) }
 
-func bindings(peers []Peer) []binding {
+func bindingsOf(peers []Peer) []binding {
 	bs := make([]binding, len(peers))
 	for i, p := range peers {
 		bs[i] = p.binding()
@@ -57,10 +57,10 @@ func bindings(peers []Peer) []binding {
 
 const (
 	stateEncoding = 1
-	maxLive       = 2 * ring.MaxMembers // leaves room for nodes that are not members of the layout
+	maxPeers      = 2 * ring.MaxMembers // leaves room for nodes that are not members of the layout
 )
 
-func (s sharedState) encode() []byte {
+func (s gossipState) encode() []byte {
 	dst := make([]byte, 0, len(s.view)+128*(len(s.live)+1))
 	dst = append(dst, stateEncoding)
 	dst = appendBinding(dst, s.sender)
@@ -80,7 +80,7 @@ func appendBinding(dst []byte, b binding) []byte {
 }
 
 // decodeState decodes the output of [gossipState.encode]. The view in the result aliases b.
-func decodeState(b []byte) (sharedState, error) {
+func decodeState(b []byte) (gossipState, error) {
 	r := wire.NewReader(b)
 	if len(b) > maxStateLen {
 		r.Fail(wire.ErrTooLarge)
@@ -88,15 +88,15 @@ func decodeState(b []byte) (sharedState, error) {
 	if v := r.Byte(); v != stateEncoding && r.Err() == nil {
 		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
 	}
-	s := sharedState{sender: readBinding(r), cluster: readClusterID(r), digest: r.Uint64()}
-	const least = 1 + 8 + 8 // size of an encoded binding with an empty name
-	n := r.Count(least, maxLive+1)
+	s := gossipState{sender: readBinding(r), cluster: readClusterID(r), digest: r.Uint64()}
+	const minBindingLen = 1 + 8 + 8 // size of an encoded binding with an empty name
+	n := r.Count(minBindingLen, maxPeers+1)
 	for i := 0; i < n && r.Err() == nil; i++ {
 		s.live = append(s.live, readBinding(r))
 	}
 	s.view = r.Rest()
 	if err := r.Err(); err != nil {
-		return sharedState{}, fmt.Errorf("gossip state: %w", err)
+		return gossipState{}, fmt.Errorf("gossip state: %w", err)
 	}
 	return s, nil
 }

@@ -8,11 +8,11 @@ import (
 )
 
 // fixedBinder is a Binder that is already bound to a cluster.
-type bound ring.ClusterID
+type fixedBinder ring.ClusterID
 
-func (b bound) Cluster() (ring.ClusterID, bool) { return ring.ClusterID(b), true }
+func (b fixedBinder) Cluster() (ring.ClusterID, bool) { return ring.ClusterID(b), true }
 
-func (bound) Bind(ring.ClusterID) error { return errors.New("it is bound") }
+func (fixedBinder) Bind(ring.ClusterID) error { return errors.New("it is bound") }
 
 // A state exchange includes the view only during a join, or if a live node has a different view.
 func TestStateCarriesViewIfNeeded(t *testing.T) {
@@ -25,9 +25,9 @@ func TestStateCarriesViewIfNeeded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	views := &Views{binder: bound(id)}
+	views := &Views{binder: fixedBinder(id)}
 	views.durable.Store(&view)
-	d := delegate{&Gossip{cfg: Config{Name: "n1", ID: 1}, views: views, table: newTable(nil)}}
+	d := delegate{&Gossip{cfg: Config{Name: "n1", ID: 1}, views: views, table: newPeerTable(nil)}}
 	for _, tt := range []struct {
 		what  string
 		other Peer
@@ -39,7 +39,7 @@ func TestStateCarriesViewIfNeeded(t *testing.T) {
 		{"one knows another", Peer{Name: "n2", ViewDigest: 5}, false, true},
 		{"one that knew another is dead", Peer{Name: "n2", ViewDigest: 5, State: Dead}, false, false},
 	} {
-		d.table.put(tt.other)
+		d.table.putPeer(tt.other)
 		s, err := decodeState(d.LocalState(tt.join))
 		if err != nil || s.digest != view.Digest() || s.cluster != id {
 			t.Errorf("%s: %+v, %v", tt.what, s, err)

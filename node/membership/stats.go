@@ -19,19 +19,19 @@ type Stats struct {
 }
 
 type counters struct {
-	refused                  [reasons]atomic.Uint64
+	refused                  [numReasons]atomic.Uint64
 	contacts, contactsFailed atomic.Uint64
 }
 
 // Stats returns the current gossip counters.
 func (g *Gossip) Stats() Stats {
 	s := Stats{
-		Refused:        make(map[Reason]uint64, reasons),
+		Refused:        make(map[Reason]uint64, numReasons),
 		Contacts:       g.stats.contacts.Load(),
 		ContactsFailed: g.stats.contactsFailed.Load(),
-		StreamsRefused: g.guard.lobby.PutOut(),
+		StreamsRefused: g.transport.pool.PutOut(),
 	}
-	for r := range reasons {
+	for r := range numReasons {
 		s.Refused[r] = g.stats.refused[r].Load()
 	}
 	return s
@@ -41,15 +41,15 @@ func (g *Gossip) Stats() Stats {
 // the problem and exits, or is waiting to replace a member that is down. Refusals that continue for
 // refusalWarnAfter are logged as a warning, once per refusalInterval.
 const (
-	refusalInterval = time.Minute
-	refusalPatience = 20 * time.Second
-	maxRefusals     = 256 // most refusal series that a refusalLog remembers
+	refusalInterval  = time.Minute
+	refusalWarnAfter = 20 * time.Second
+	maxRefusals      = 256 // most refusal series that a refusalLog remembers
 )
 
 // refusalLog remembers recent refusals of other nodes, to limit how often they are logged.
-type ledger struct {
-	mu  sync.Mutex
-	met map[refusalKey]refusals
+type refusalLog struct {
+	mu     sync.Mutex
+	series map[refusalKey]refusalSeries
 }
 
 type refusalKey struct {
@@ -59,34 +59,34 @@ type refusalKey struct {
 
 // refusalSeries describes repeated refusals of one node for one reason. The series ends after a minute
 // without a refusal.
-type refusals struct{ first, last, warned time.Time }
+type refusalSeries struct{ first, last, warned time.Time }
 
 // addRefusal records r, and reports whether and at which level to log it.
-func (l *ledger) note(now time.Time, r *refusal) (level zapcore.Level, log bool) {
+func (l *refusalLog) addRefusal(now time.Time, r *refusal) (level zapcore.Level, log bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	key := refusalKey{r.name, r.reason}
-	row, ok := l.met[key]
+	row, ok := l.series[key]
 	if !ok || now.Sub(row.last) >= refusalInterval {
-		row, level, log = refusals{first: now}, zap.InfoLevel, true
+		row, level, log = refusalSeries{first: now}, zap.InfoLevel, true
 	}
 	row.last = now
-	if now.Sub(row.first) >= refusalPatience && now.Sub(row.warned) >= refusalInterval {
+	if now.Sub(row.first) >= refusalWarnAfter && now.Sub(row.warned) >= refusalInterval {
 		row.warned, level, log = now, zap.WarnLevel, true
 	}
-	if l.met == nil || !ok && len(l.met) >= maxRefusals {
-		l.met = make(map[refusalKey]refusals)
+	if l.series == nil || !ok && len(l.series) >= maxRefusals {
+		l.series = make(map[refusalKey]refusalSeries)
 	}
-	l.met[key] = row
+	l.series[key] = row
 	return level, log
 }
 
 // clearNameConflict forgets the refusals of other nodes that claimed name. It is called when the name's
 // rightful holder comes alive.
-func (l *ledger) settle(name string) {
+func (l *refusalLog) clearNameConflict(name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.met, refusalKey{name, TakenName})
+	delete(l.series, refusalKey{name, TakenName})
 }
 
 // NameConflicts returns the node names that a node with the wrong id, and thus another data directory, has
@@ -94,7 +94,7 @@ func (l *ledger) settle(name string) {
 func (g *Gossip) Usurped(within time.Duration) (names []string) {
 	g.refusals.mu.Lock()
 	defer g.refusals.mu.Unlock()
-	for key, row := range g.refusals.met {
+	for key, row := range g.refusals.series {
 		if key.reason == TakenName && time.Since(row.last) < within {
 			names = append(names, key.name)
 		}
@@ -104,9 +104,9 @@ func (g *Gossip) Usurped(within time.Duration) (names []string) {
 }
 
 // recordRefusal counts a refusal, and logs it unless the same refusal was logged recently.
-func (g *Gossip) refused(r *refusal) {
+func (g *Gossip) recordRefusal(r *refusal) {
 	g.stats.refused[r.reason].Add(1)
-	if level, log := g.refusals.note(time.Now(), r); log {
+	if level, log := g.refusals.addRefusal(time.Now(), r); log {
 		g.log.Log(level, "another node is refused", zap.Stringer("reason", r.reason), zap.String("node", r.name), zap.String("why", r.text))
 	}
 }

@@ -55,8 +55,8 @@ type Peer struct {
 }
 
 // newPeer returns the Peer for an announcement with the given gossip name, address and metadata.
-func newPeer(handle, address string, m metadata) Peer {
-	name, alias := nameOf(handle, m.id)
+func newPeer(gossipName, address string, m metadata) Peer {
+	name, alias := parseGossipName(gossipName, m.id)
 	p := Peer{
 		Name:        name,
 		alias:       alias,
@@ -78,15 +78,15 @@ func newPeer(handle, address string, m metadata) Peer {
 }
 
 // gossipName returns the name under which memberlist knows p. Unlike p.Name, it is unique.
-func (p Peer) handle() string {
+func (p Peer) gossipName() string {
 	if p.alias {
-		return aliasOf(p.Name, p.ID)
+		return makeAlias(p.Name, p.ID)
 	}
 	return p.Name
 }
 
 func (p Peer) binding() binding {
-	return binding{name: p.handle(), id: p.ID, start: p.Start}
+	return binding{name: p.gossipName(), id: p.ID, start: p.Start}
 }
 
 // roster is an immutable snapshot of a peerTable.
@@ -98,7 +98,7 @@ type roster struct {
 }
 
 func newRoster(peers []Peer) *roster {
-	slices.SortFunc(peers, func(a, b Peer) int { return cmp.Compare(a.handle(), b.handle()) })
+	slices.SortFunc(peers, func(a, b Peer) int { return cmp.Compare(a.gossipName(), b.gossipName()) })
 	r := &roster{peers: peers, byID: make(map[kv.NodeID]int, len(peers))}
 	for i, p := range peers {
 		if other, dup := r.byID[p.ID]; !dup || peers[other].State != Alive && (p.State == Alive || !p.alias) {
@@ -108,15 +108,15 @@ func newRoster(peers []Peer) *roster {
 	return r
 }
 
-func (r *roster) named(handle string) (Peer, bool) {
-	i, ok := slices.BinarySearchFunc(r.peers, handle, func(p Peer, handle string) int { return cmp.Compare(p.handle(), handle) })
+func (r *roster) findByName(gossipName string) (Peer, bool) {
+	i, ok := slices.BinarySearchFunc(r.peers, gossipName, func(p Peer, gossipName string) int { return cmp.Compare(p.gossipName(), gossipName) })
 	if !ok {
 		return Peer{}, false
 	}
 	return r.peers[i], true
 }
 
-func (r *roster) identified(id kv.NodeID) (Peer, bool) {
+func (r *roster) findByID(id kv.NodeID) (Peer, bool) {
 	i, ok := r.byID[id]
 	if !ok {
 		return Peer{}, false
@@ -125,13 +125,13 @@ func (r *roster) identified(id kv.NodeID) (Peer, bool) {
 }
 
 // livePeers returns the peers that are alive, sorted by gossip name.
-func (r *roster) live() []Peer {
+func (r *roster) livePeers() []Peer {
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool { return p.State != Alive })
 }
 
 // liveCluster returns the cluster id of the live peers, or zero if none is bound to a cluster. All bound
 // peers have the same id, because nodes of a second cluster are refused.
-func (r *roster) cluster() ring.ClusterID {
+func (r *roster) liveCluster() ring.ClusterID {
 	for _, p := range r.peers {
 		if p.State == Alive && p.Cluster != (ring.ClusterID{}) {
 			return p.Cluster
@@ -142,41 +142,41 @@ func (r *roster) cluster() ring.ClusterID {
 
 // peerTable holds every node seen so far. Reads take no lock, and each write copies the whole table. That is
 // cheap enough, because writes are much rarer than reads and a cluster has at most a few thousand nodes.
-type table struct {
-	mu  sync.Mutex // serializes writes
-	now atomic.Pointer[roster]
+type peerTable struct {
+	mu      sync.Mutex // serializes writes
+	current atomic.Pointer[roster]
 }
 
-func newTable(peers []Peer) *table {
-	t := new(table)
-	t.now.Store(newRoster(peers))
+func newPeerTable(peers []Peer) *peerTable {
+	t := new(peerTable)
+	t.current.Store(newRoster(peers))
 	return t
 }
 
-func (t *table) roster() *roster { return t.now.Load() }
+func (t *peerTable) snapshot() *roster { return t.current.Load() }
 
 // putPeer adds p, replacing any entry with the same gossip name.
-func (t *table) put(p Peer) { t.refresh(p.handle(), func() Peer { return p }) }
+func (t *peerTable) putPeer(p Peer) { t.refreshPeer(p.gossipName(), func() Peer { return p }) }
 
 // refreshPeer stores the result of latest under gossipName. It calls latest under the lock, so that a
 // concurrent call cannot overwrite a newer result with an older one.
-func (t *table) refresh(handle string, latest func() Peer) {
+func (t *peerTable) refreshPeer(gossipName string, latest func() Peer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	peers := slices.DeleteFunc(slices.Clone(t.roster().peers), func(p Peer) bool { return p.handle() == handle })
-	t.now.Store(newRoster(append(peers, latest())))
+	peers := slices.DeleteFunc(slices.Clone(t.snapshot().peers), func(p Peer) bool { return p.gossipName() == gossipName })
+	t.current.Store(newRoster(append(peers, latest())))
 }
 
 // markDead records that a node has stopped responding. A node that has announced its shutdown stays in the
 // state [Left].
-func (t *table) lost(handle string) {
+func (t *peerTable) markDead(gossipName string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	peers := slices.Clone(t.roster().peers)
+	peers := slices.Clone(t.snapshot().peers)
 	for i := range peers {
-		if peers[i].handle() == handle && peers[i].State == Alive {
+		if peers[i].gossipName() == gossipName && peers[i].State == Alive {
 			peers[i].State = Dead
 		}
 	}
-	t.now.Store(newRoster(peers))
+	t.current.Store(newRoster(peers))
 }

@@ -10,15 +10,15 @@ import (
 
 func TestTable(t *testing.T) {
 	none := ring.ClusterID{}
-	tab := newTable([]Peer{dead("n3", 3, none), dead("n1", 1, none)})
-	tab.put(alive("n2", 2, none))
-	tab.put(alive("n3", 3, ours))
-	before := tab.roster()
-	tab.lost("n2")
-	tab.lost("n9") // an unknown node must be ignored
+	tab := newPeerTable([]Peer{deadPeer("n3", 3, none), deadPeer("n1", 1, none)})
+	tab.putPeer(alivePeer("n2", 2, none))
+	tab.putPeer(alivePeer("n3", 3, ours))
+	before := tab.snapshot()
+	tab.markDead("n2")
+	tab.markDead("n9") // an unknown node must be ignored
 
 	got := make([]string, 0, 3)
-	for _, p := range tab.roster().peers {
+	for _, p := range tab.snapshot().peers {
 		got = append(got, p.Name+" "+p.State.String())
 	}
 	want := []string{"n1 dead", "n2 dead", "n3 alive"}
@@ -27,27 +27,27 @@ func TestTable(t *testing.T) {
 			t.Fatalf("peers %q, want %q", got, want)
 		}
 	}
-	if p, _ := before.named("n2"); p.State != Alive {
+	if p, _ := before.findByName("n2"); p.State != Alive {
 		t.Error("a snapshot has changed")
 	}
-	if c := tab.roster().cluster(); c != ours {
+	if c := tab.snapshot().liveCluster(); c != ours {
 		t.Errorf("cluster of the live peers %s, want %s", c, ours)
 	}
-	if _, ok := tab.roster().named("n9"); ok {
+	if _, ok := tab.snapshot().findByName("n9"); ok {
 		t.Error("a node that was never seen is there")
 	}
 }
 
 func TestNodeThatLeftIsNotDead(t *testing.T) {
 	leaving := newPeer("n1", "a:1", metadata{id: 1, leaving: true})
-	tab := newTable(nil)
-	tab.put(leaving)
-	tab.lost("n1")
-	if p, _ := tab.roster().named("n1"); p.State != Left {
+	tab := newPeerTable(nil)
+	tab.putPeer(leaving)
+	tab.markDead("n1")
+	if p, _ := tab.snapshot().findByName("n1"); p.State != Left {
 		t.Errorf("it is %s, want left", p.State)
 	}
-	tab.put(alive("n1", 1, ring.ClusterID{}))
-	if p, _ := tab.roster().named("n1"); p.State != Alive {
+	tab.putPeer(alivePeer("n1", 1, ring.ClusterID{}))
+	if p, _ := tab.snapshot().findByName("n1"); p.State != Alive {
 		t.Errorf("it is %s after it came back, want alive", p.State)
 	}
 }
@@ -55,50 +55,50 @@ func TestNodeThatLeftIsNotDead(t *testing.T) {
 // If a node has restarted under another name, a lookup by id returns the live entry.
 func TestTwoNamesOfOneID(t *testing.T) {
 	for _, peers := range [][]Peer{
-		{alive("new", 1, ours), dead("old", 1, ours)},
-		{dead("a-old", 1, ours), alive("new", 1, ours)},
+		{alivePeer("new", 1, ours), deadPeer("old", 1, ours)},
+		{deadPeer("a-old", 1, ours), alivePeer("new", 1, ours)},
 	} {
-		if p, ok := newRoster(peers).identified(1); !ok || p.Name != "new" {
+		if p, ok := newRoster(peers).findByID(1); !ok || p.Name != "new" {
 			t.Errorf("identified %q, want the live one", p.Name)
 		}
 	}
 }
 
 func TestTableChangesConcurrently(t *testing.T) {
-	tab := newTable(nil)
+	tab := newPeerTable(nil)
 	var all sync.WaitGroup
 	for i := range 50 {
 		all.Go(func() {
 			id := kv.NodeID(i + 1)
-			tab.put(alive(id.String(), id, ours))
-			if _, ok := tab.roster().identified(id); !ok {
+			tab.putPeer(alivePeer(id.String(), id, ours))
+			if _, ok := tab.snapshot().findByID(id); !ok {
 				t.Errorf("%s is not there", id)
 			}
 		})
 	}
 	all.Wait()
-	if n := len(tab.roster().live()); n != 50 {
+	if n := len(tab.snapshot().livePeers()); n != 50 {
 		t.Errorf("%d live peers, want 50", n)
 	}
 }
 
-func TestDoubts(t *testing.T) {
-	var d doubts
+func TestStaleTracker(t *testing.T) {
+	var d staleTracker
 	known := Peer{Name: "n2", Address: "old:1", Start: 3}
 	expect := func(want string) {
 		t.Helper()
-		if at, doubtful := d.about(known); doubtful != (want != "") || doubtful && at != want {
-			t.Errorf("about = %q, %t; want %q", at, doubtful, want)
+		if at, stale := d.staleAddress(known); stale != (want != "") || stale && at != want {
+			t.Errorf("about = %q, %t; want %q", at, stale, want)
 		}
 	}
 	expect("")
-	d.heard("n2", announcement{start: 4, address: "new:1"})
+	d.noteAnnouncement("n2", announcement{start: 4, address: "new:1"})
 	expect("new:1")
 	known.Start, known.Address = 4, "new:1" // memberlist has accepted the announcement
 	expect("")
-	d.listed("n2", false)
+	d.noteListing("n2", false)
 	expect("new:1")
-	d.listed("n2", true)
+	d.noteListing("n2", true)
 	expect("")
 }
 
@@ -106,9 +106,9 @@ func BenchmarkAlive(b *testing.B) {
 	peers := make([]Peer, 0, 1000)
 	for i := range 1000 {
 		id := kv.NodeID(i + 1)
-		peers = append(peers, alive(id.String(), id, ours))
+		peers = append(peers, alivePeer(id.String(), id, ours))
 	}
-	g := &Gossip{table: newTable(peers)}
+	g := &Gossip{table: newPeerTable(peers)}
 	b.ReportAllocs()
 	for b.Loop() {
 		if !g.Alive(500) {

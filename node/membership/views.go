@@ -63,29 +63,29 @@ type Views struct {
 
 	mu        sync.Mutex // serializes writes to durable, and guards the next three fields
 	listeners []func(ring.View)
-	learning  map[uint64]*moment // by view digest; fires when the attempt to store that view ends
-	grown     *moment            // fires when the current view changes
+	learning  map[uint64]*staggeredEvent // by view digest; fires when the attempt to store that view ends
+	changed   *staggeredEvent            // fires when the current view changes
 
 	followers sync.WaitGroup
 }
 
 // staggeredEvent is a one-time event whose waiters resume one at a time, each after a different delay. If
 // they all resumed at once, simulated runs would not be deterministic.
-type moment struct {
-	come    chan struct{} // closed when the event occurs
+type staggeredEvent struct {
+	fired   chan struct{} // closed when the event occurs
 	waiting int
 }
 
 // wakeInterval is the delay before the first waiter of a staggeredEvent resumes, and between consecutive
 // waiters.
-const apart = time.Microsecond
+const wakeInterval = time.Microsecond
 
-func newMoment() *moment { return &moment{come: make(chan struct{})} }
+func newStaggeredEvent() *staggeredEvent { return &staggeredEvent{fired: make(chan struct{})} }
 
 // addWaiter registers a waiter, and returns how long it must sleep after the event fires.
-func (m *moment) place() time.Duration {
+func (m *staggeredEvent) addWaiter() time.Duration {
 	m.waiting++
-	return time.Duration(m.waiting) * apart
+	return time.Duration(m.waiting) * wakeInterval
 }
 
 // OpenViews loads the view from journal. It fails if the stored view is damaged, or belongs to a different
@@ -101,9 +101,9 @@ func OpenViews(journal Journal, binder Binder) (*Views, error) {
 			return nil, fmt.Errorf("the stored view of the layouts is damaged (%w): %s", err, kv.KeepDirectory)
 		}
 	}
-	v := &Views{journal: journal, binder: binder, learning: make(map[uint64]*moment), grown: newMoment()}
+	v := &Views{journal: journal, binder: binder, learning: make(map[uint64]*staggeredEvent), changed: newStaggeredEvent()}
 	if view.Cluster() != (ring.ClusterID{}) {
-		if err := v.bind(view.Cluster()); err != nil {
+		if err := v.bindCluster(view.Cluster()); err != nil {
 			return nil, fmt.Errorf("stored view: %w", err)
 		}
 	}
@@ -137,7 +137,7 @@ var ErrForeign = errors.New("the layouts are those of nodes that were removed, a
 // block.
 func (v *Views) Refuse(f func(ring.View) bool) { v.foreign.Store(&f) }
 
-func (v *Views) refuses(in ring.View) bool {
+func (v *Views) isForeign(in ring.View) bool {
 	f := v.foreign.Load()
 	return f != nil && (*f)(in)
 }
@@ -153,23 +153,23 @@ func (v *Views) Learn(in ring.View) error {
 	if cluster == (ring.ClusterID{}) {
 		return nil
 	}
-	if err := v.bind(cluster); err != nil {
+	if err := v.bindCluster(cluster); err != nil {
 		return err
 	}
 	if v.Durable().Contains(in) {
 		return nil
 	}
-	if v.refuses(in) {
+	if v.isForeign(in) {
 		return ErrForeign
 	}
 	for {
-		tried, place, first := v.begin(in.Digest())
+		attempt, delay, first := v.beginLearning(in.Digest())
 		if first {
-			defer v.end(in.Digest())
+			defer v.endLearning(in.Digest())
 			return v.Change(func(now ring.View) (ring.View, error) { return now.Merge(in) })
 		}
-		<-tried.come
-		time.Sleep(place)
+		<-attempt.fired
+		time.Sleep(delay)
 		if v.Durable().Contains(in) {
 			return nil
 		}
@@ -179,37 +179,37 @@ func (v *Views) Learn(in ring.View) error {
 // Follow is like Learn, but returns as soon as the view is in effect, so that a request need not wait for the
 // sync. Data that the node stores afterwards cannot become durable before the view does.
 func (v *Views) Follow(in ring.View) error {
-	learnt := make(chan error, 1)
-	for begun := false; ; begun = true {
-		grown, place := v.growth()
+	learned := make(chan error, 1)
+	for started := false; ; started = true {
+		changed, delay := v.watchChange()
 		if v.Current().Contains(in) {
 			return nil
 		}
-		if !begun {
-			v.followers.Go(func() { learnt <- v.Learn(in) })
+		if !started {
+			v.followers.Go(func() { learned <- v.Learn(in) })
 		}
 		select {
-		case err := <-learnt:
+		case err := <-learned:
 			return err
-		case <-grown.come:
-			time.Sleep(place)
+		case <-changed.fired:
+			time.Sleep(delay)
 		}
 	}
 }
 
-func (v *Views) growth() (grown *moment, place time.Duration) {
+func (v *Views) watchChange() (changed *staggeredEvent, delay time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return v.grown, v.grown.place()
+	return v.changed, v.changed.addWaiter()
 }
 
 // setCurrent makes now the current view, and wakes the callers of Follow.
-func (v *Views) enforce(now *ring.View) {
+func (v *Views) setCurrent(now *ring.View) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.current.Store(now)
-	close(v.grown.come)
-	v.grown = newMoment()
+	close(v.changed.fired)
+	v.changed = newStaggeredEvent()
 }
 
 // Wait blocks until the views passed to Follow have been stored. Follow must not be called concurrently or
@@ -219,20 +219,20 @@ func (v *Views) Wait() { v.followers.Wait() }
 // beginLearning elects one caller to store the view with the given digest. That caller gets first = true and
 // must call endLearning. The others get an event to wait for, and a delay to sleep after it. This saves
 // syncs, each of which delays all writes, when many requests bring the same new view at once.
-func (v *Views) begin(digest uint64) (tried *moment, place time.Duration, first bool) {
+func (v *Views) beginLearning(digest uint64) (attempt *staggeredEvent, delay time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if running, ok := v.learning[digest]; ok {
-		return running, running.place(), false
+		return running, running.addWaiter(), false
 	}
-	v.learning[digest] = newMoment()
+	v.learning[digest] = newStaggeredEvent()
 	return nil, 0, true
 }
 
-func (v *Views) end(digest uint64) {
+func (v *Views) endLearning(digest uint64) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	close(v.learning[digest].come)
+	close(v.learning[digest].fired)
 	delete(v.learning, digest)
 }
 
@@ -240,12 +240,12 @@ func (v *Views) end(digest uint64) {
 // once, serialized with the node's writes, and must only add information to the view. If fn fails, Change
 // returns its error and changes nothing.
 func (v *Views) Change(fn func(ring.View) (ring.View, error)) error {
-	return v.commit(fn)
+	return v.commitView(fn)
 }
 
 // bindCluster binds this node to cluster if it is unbound. It fails if the node is bound to a different
 // cluster.
-func (v *Views) bind(cluster ring.ClusterID) error {
+func (v *Views) bindCluster(cluster ring.ClusterID) error {
 	bound, ok := v.binder.Cluster()
 	switch {
 	case !ok:
@@ -256,7 +256,7 @@ func (v *Views) bind(cluster ring.ClusterID) error {
 	return nil
 }
 
-func (v *Views) commit(fn func(ring.View) (ring.View, error)) error {
+func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 	var merged *ring.View // set once the new view is in effect
 	err := v.journal.Update(func([]byte) ([]byte, error) {
 		now := v.Current()
@@ -267,7 +267,7 @@ func (v *Views) commit(fn func(ring.View) (ring.View, error)) error {
 		if err != nil {
 			return nil, err
 		}
-		v.enforce(&next)
+		v.setCurrent(&next)
 		merged = &next
 		return next.Append(nil), nil
 	})
@@ -279,13 +279,13 @@ func (v *Views) commit(fn func(ring.View) (ring.View, error)) error {
 		return fmt.Errorf("learn layouts: %w", err)
 	}
 	v.failed.Store(false) // the stored view includes any that failed to be stored earlier
-	v.publish(merged)
+	v.publishDurable(merged)
 	return nil
 }
 
 // publishDurable makes merged the durable view, unless a later view has already been published, and calls the
 // listeners.
-func (v *Views) publish(merged *ring.View) {
+func (v *Views) publishDurable(merged *ring.View) {
 	v.mu.Lock()
 	if !v.Durable().Contains(*merged) {
 		v.durable.Store(merged)

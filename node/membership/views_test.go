@@ -20,7 +20,7 @@ import (
 var ours, theirs = ring.ClusterID{1}, ring.ClusterID{2}
 
 // newLayout returns a layout with a single member, whose name distinguishes it from other layouts.
-func layout(t *testing.T, cluster ring.ClusterID, version uint64, member string) *ring.Layout {
+func newLayout(t *testing.T, cluster ring.ClusterID, version uint64, member string) *ring.Layout {
 	t.Helper()
 	l, err := ring.Compute(cluster, version, []ring.Member{{ID: 1, Name: member, Address: "h:1", Weight: 1}}, 1, nil)
 	if err != nil {
@@ -58,7 +58,7 @@ func TestLearn(t *testing.T) {
 	var heard []uint64
 	v.OnChange(func(now ring.View) { heard = append(heard, now.Digest()) })
 
-	one, two := layout(t, ours, 1, "one"), layout(t, ours, 2, "two")
+	one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
 	for _, in := range []ring.View{{}, viewOf(t, one), viewOf(t, two), viewOf(t, one)} {
 		if err := v.Learn(in); err != nil {
 			t.Fatal(err)
@@ -86,19 +86,19 @@ func TestLearnRefusesAnotherCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	var foreign *ring.ClusterError
-	if err := v.Learn(viewOf(t, layout(t, theirs, 1, "x"))); !errors.As(err, &foreign) || foreign.Want != ours || foreign.Got != theirs {
+	if err := v.Learn(viewOf(t, newLayout(t, theirs, 1, "x"))); !errors.As(err, &foreign) || foreign.Want != ours || foreign.Got != theirs {
 		t.Errorf("Learn returned %v", err)
 	}
-	if stored(t, d) != nil || v.Current().Digest() != 0 {
+	if loadStored(t, d) != nil || v.Current().Digest() != 0 {
 		t.Error("the foreign view was stored")
 	}
 }
 
 // A view takes effect when it is committed, but counts as durable only after the sync.
-func TestViewIsInForceBeforeItIsDurable(t *testing.T) {
+func TestViewTakesEffectBeforeItIsDurable(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
-	in := viewOf(t, layout(t, ours, 1, "one"))
+	in := viewOf(t, newLayout(t, ours, 1, "one"))
 	synced := false
 	d.Sync = func() error {
 		synced = true
@@ -121,7 +121,7 @@ func TestManyLearnOneViewWithOneSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
 		v := openViews(t, d)
-		in := viewOf(t, layout(t, ours, 1, "one"))
+		in := viewOf(t, newLayout(t, ours, 1, "one"))
 		var syncs atomic.Int64
 		d.Sync = func() error {
 			syncs.Add(1)
@@ -148,7 +148,7 @@ func TestFollowReturnsBeforeTheSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
 		v := openViews(t, d)
-		in := viewOf(t, layout(t, ours, 1, "one"))
+		in := viewOf(t, newLayout(t, ours, 1, "one"))
 		d.Sync = func() error {
 			time.Sleep(time.Second)
 			return nil
@@ -163,7 +163,7 @@ func TestFollowReturnsBeforeTheSync(t *testing.T) {
 		if v.Wait(); v.Durable().Digest() != in.Digest() {
 			t.Error("the view is not durable")
 		}
-		foreign := viewOf(t, layout(t, theirs, 1, "x"))
+		foreign := viewOf(t, newLayout(t, theirs, 1, "x"))
 		if err := v.Follow(foreign); err == nil {
 			t.Error("followed another cluster")
 		}
@@ -173,7 +173,7 @@ func TestFollowReturnsBeforeTheSync(t *testing.T) {
 func TestViewThatWasNotSynced(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
-	one, two := viewOf(t, layout(t, ours, 1, "one")), viewOf(t, layout(t, ours, 2, "two"))
+	one, two := viewOf(t, newLayout(t, ours, 1, "one")), viewOf(t, newLayout(t, ours, 2, "two"))
 	broken := errors.New("broken disk")
 	d.Sync = func() error { return broken }
 	if err := v.Learn(one); !errors.Is(err, membership.ErrViewNotDurable) || !errors.Is(err, broken) {
@@ -198,7 +198,7 @@ func TestViewThatWasNotSynced(t *testing.T) {
 func TestDurableNeverGoesBack(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
-	one, two := viewOf(t, layout(t, ours, 1, "one")), viewOf(t, layout(t, ours, 2, "two"))
+	one, two := viewOf(t, newLayout(t, ours, 1, "one")), viewOf(t, newLayout(t, ours, 2, "two"))
 	first := true
 	d.Sync = func() error {
 		if first {
@@ -222,7 +222,7 @@ func TestLearnConcurrently(t *testing.T) {
 		var all ring.View
 		ins := make([]ring.View, rapid.IntRange(1, 8).Draw(rt, "layouts"))
 		for i := range ins {
-			in := viewOf(t, layout(t, ours, uint64(1+i/2), fmt.Sprintf("m%d", i)))
+			in := viewOf(t, newLayout(t, ours, uint64(1+i/2), fmt.Sprintf("m%d", i)))
 			ins[i] = in
 			all, _ = all.Merge(in)
 		}
@@ -242,7 +242,7 @@ func TestLearnConcurrently(t *testing.T) {
 }
 
 func TestOpenViews(t *testing.T) {
-	view := viewOf(t, layout(t, ours, 1, "one")).Append(nil)
+	view := viewOf(t, newLayout(t, ours, 1, "one")).Append(nil)
 	for _, c := range []struct {
 		name    string
 		cluster ring.ClusterID // cluster that the data directory is bound to
@@ -279,7 +279,7 @@ func TestOpenViews(t *testing.T) {
 	}
 }
 
-func stored(t *testing.T, d *membershiptest.Disk) []byte {
+func loadStored(t *testing.T, d *membershiptest.Disk) []byte {
 	t.Helper()
 	b, err := d.Load()
 	if err != nil {
@@ -290,8 +290,8 @@ func stored(t *testing.T, d *membershiptest.Disk) []byte {
 
 // The two sides of a network partition have each retired the other's layout. Merging their views would leave
 // no layout, so a node keeps its own.
-func TestALayoutStays(t *testing.T) {
-	one, two := layout(t, ours, 1, "one"), layout(t, ours, 2, "two")
+func TestLastLayoutIsNeverRetired(t *testing.T) {
+	one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
 	here, err := viewOf(t, one).Withdraw(two)
 	if err != nil {
 		t.Fatal(err)

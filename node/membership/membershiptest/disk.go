@@ -55,13 +55,13 @@ func (d *Disk) Load() ([]byte, error) {
 
 // Update replaces the stored view.
 func (d *Disk) Update(fn func(old []byte) ([]byte, error)) error {
-	if err := d.update(fn); err != nil || d.Sync == nil {
+	if err := d.applyUpdate(fn); err != nil || d.Sync == nil {
 		return err
 	}
 	return d.Sync()
 }
 
-func (d *Disk) update(fn func(old []byte) ([]byte, error)) error {
+func (d *Disk) applyUpdate(fn func(old []byte) ([]byte, error)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.fault == BeforeView {

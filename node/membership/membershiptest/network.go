@@ -28,10 +28,10 @@ type Network struct {
 	// the first Listen.
 	Latency func(from, to string) time.Duration
 
-	mu   sync.Mutex
-	ends map[string]*Transport
-	cuts map[link]bool
-	open map[*stream]bool
+	mu         sync.Mutex
+	transports map[string]*Transport
+	cuts       map[link]bool
+	open       map[*stream]bool
 }
 
 type link struct{ from, to string }
@@ -45,11 +45,11 @@ func (n *Network) Listen(addr string) (*Transport, error) {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.ends[addr] != nil {
+	if n.transports[addr] != nil {
 		return nil, fmt.Errorf("listen at %s: address already in use", addr)
 	}
-	if n.ends == nil {
-		n.ends, n.cuts, n.open = map[string]*Transport{}, map[link]bool{}, map[*stream]bool{}
+	if n.transports == nil {
+		n.transports, n.cuts, n.open = map[string]*Transport{}, map[link]bool{}, map[*stream]bool{}
 	}
 	t := &Transport{
 		net:     n,
@@ -57,7 +57,7 @@ func (n *Network) Listen(addr string) (*Transport, error) {
 		packets: make(chan *memberlist.Packet, inboxPackets),
 		streams: make(chan net.Conn, inboxStreams),
 	}
-	n.ends[addr] = t
+	n.transports[addr] = t
 	return t, nil
 }
 
@@ -71,8 +71,8 @@ func (n *Network) Cut(from, to string) {
 	}
 	n.cuts[link{from, to}] = true
 	for s := range n.open {
-		if s.across(from, to) {
-			s.end()
+		if s.isBetween(from, to) {
+			s.closeLocked()
 		}
 	}
 }
@@ -95,14 +95,14 @@ func (n *Network) Heal() {
 }
 
 // transportAt returns the transport that listens at addr, or nil if there is none.
-func (n *Network) at(addr string) *Transport {
+func (n *Network) transportAt(addr string) *Transport {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.ends[addr]
+	return n.transports[addr]
 }
 
 // isCut reports whether traffic from one address to another is blocked.
-func (n *Network) cut(from, to string) bool {
+func (n *Network) isCut(from, to string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.cuts[link{from, to}]
@@ -134,15 +134,15 @@ func (t *Transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 func (t *Transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	from := t.at.String()
 	packet := &memberlist.Packet{Buf: append([]byte(nil), b...), From: net.UDPAddrFromAddrPort(t.at)}
-	if t.net.at(from) == t && !t.net.cut(from, addr) {
-		time.AfterFunc(t.net.latency(from, addr), func() { t.net.deliver(packet, from, addr) })
+	if t.net.transportAt(from) == t && !t.net.isCut(from, addr) {
+		time.AfterFunc(t.net.latency(from, addr), func() { t.net.deliverPacket(packet, from, addr) })
 	}
 	return time.Now(), nil
 }
 
-func (n *Network) deliver(p *memberlist.Packet, from, to string) {
-	end := n.at(to)
-	if end == nil || n.cut(from, to) {
+func (n *Network) deliverPacket(p *memberlist.Packet, from, to string) {
+	end := n.transportAt(to)
+	if end == nil || n.isCut(from, to) {
 		return
 	}
 	p.Timestamp = time.Now()
@@ -172,12 +172,12 @@ func (t *Transport) DialAddressTimeout(addr memberlist.Address, timeout time.Dur
 // blocked or too slow, it fails after timeout.
 func (t *Transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	from := t.at.String()
-	trip := t.net.latency(from, addr) + t.net.latency(addr, from)
-	if t.net.cut(from, addr) || t.net.cut(addr, from) || trip > timeout {
+	roundTrip := t.net.latency(from, addr) + t.net.latency(addr, from)
+	if t.net.isCut(from, addr) || t.net.isCut(addr, from) || roundTrip > timeout {
 		<-time.After(timeout)
 		return nil, dialError(addr, errTimeout)
 	}
-	<-time.After(trip)
+	<-time.After(roundTrip)
 	return t.connect(addr)
 }
 
@@ -185,8 +185,8 @@ func (t *Transport) connect(to string) (net.Conn, error) {
 	n, from := t.net, t.at.String()
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	end := n.ends[to]
-	if n.ends[from] != t || end == nil || n.cuts[link{from, to}] || n.cuts[link{to, from}] {
+	end := n.transports[to]
+	if n.transports[from] != t || end == nil || n.cuts[link{from, to}] || n.cuts[link{to, from}] {
 		return nil, dialError(to, errRefused)
 	}
 	near, far := net.Pipe()
@@ -206,12 +206,12 @@ func (t *Transport) Shutdown() error {
 	n, own := t.net, t.at.String()
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.ends[own] == t {
-		delete(n.ends, own)
+	if n.transports[own] == t {
+		delete(n.transports, own)
 	}
 	for s := range n.open {
 		if s.from == own || s.to == own {
-			s.end()
+			s.closeLocked()
 		}
 	}
 	return nil
@@ -224,12 +224,12 @@ type stream struct {
 	near, far net.Conn
 }
 
-func (s *stream) across(from, to string) bool {
+func (s *stream) isBetween(from, to string) bool {
 	return s.from == from && s.to == to || s.from == to && s.to == from
 }
 
 // closeLocked closes both ends of the stream. The caller must hold the network's lock.
-func (s *stream) end() {
+func (s *stream) closeLocked() {
 	s.near.Close()
 	s.far.Close()
 	delete(s.net.open, s)
@@ -245,7 +245,7 @@ type conn struct {
 func (c *conn) Close() error {
 	c.stream.net.mu.Lock()
 	defer c.stream.net.mu.Unlock()
-	c.stream.end()
+	c.stream.closeLocked()
 	return nil
 }
 

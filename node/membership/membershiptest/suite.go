@@ -31,7 +31,7 @@ func TestJournal(t *testing.T, open func(t *testing.T) membership.Journal) {
 	}
 	requireStored(t, j, []byte("one"))
 
-	countUp(t, j)
+	appendConcurrently(t, j)
 	j = open(t)
 	requireStored(t, j, append([]byte("one"), bytes.Repeat([]byte{'+'}, writers)...))
 }
@@ -40,7 +40,7 @@ const writers = 50
 
 // appendConcurrently runs concurrent updates that each append one byte, so that the caller can detect a lost
 // update.
-func countUp(t *testing.T, j membership.Journal) {
+func appendConcurrently(t *testing.T, j membership.Journal) {
 	t.Helper()
 	var all sync.WaitGroup
 	for range writers {

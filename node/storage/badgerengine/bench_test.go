@@ -21,7 +21,7 @@ const benchKeys = 100_000
 func benchStore(b *testing.B) *storage.Store {
 	b.Helper()
 	d := newDisk(b)
-	e, err := d.open(Options{})
+	e, err := d.openWith(Options{})
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func benchSlot(n uint64) kv.Slot {
 
 // overwriteWith returns an update function that replaces a key's current value, like a client write with an
 // up-to-date context token.
-func overwrite(value []byte, mint func() vclock.Actor) func(kv.Record, uint64) (storage.Change, error) {
+func overwriteWith(value []byte, mint func() vclock.Actor) func(kv.Record, uint64) (storage.Change, error) {
 	return func(old kv.Record, session uint64) (storage.Change, error) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 3, Length: uint64(len(value)), Inline: value}
 		next, _ := old.Put(s, old.Clock, session, mint, time.Time{})
@@ -61,7 +61,7 @@ func BenchmarkUpdate(b *testing.B) {
 				s := benchStore(b)
 				before, cpu := s.Stats(), cpuTime(b)
 				b.ResetTimer()
-				update(b, s, b.N, size, sync)
+				submitUpdates(b, s, b.N, size, sync)
 				b.StopTimer()
 				n, after := float64(b.N), s.Stats()
 				b.ReportMetric(n/b.Elapsed().Seconds(), "updates/s")
@@ -74,18 +74,18 @@ func BenchmarkUpdate(b *testing.B) {
 }
 
 // submitUpdates submits n updates of random keys and waits for them.
-func update(b *testing.B, s *storage.Store, n, size int, sync bool) {
+func submitUpdates(b *testing.B, s *storage.Store, n, size int, sync bool) {
 	b.Helper()
-	updateFor(b, s, 0, n, size, sync)
+	submitUpdatesFor(b, s, 0, n, size, sync)
 }
 
 // submitUpdatesFor is like submitUpdates, but writes fallback records for the node target. A target of 0
 // writes the node's own records.
-func updateFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sync bool) {
+func submitUpdatesFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sync bool) {
 	b.Helper()
 	var actor atomic.Uint64
 	mint := func() vclock.Actor { return vclock.Actor(actor.Add(1)) }
-	each(n, func(random *rand.Rand, next func() bool) {
+	runWorkers(n, func(random *rand.Rand, next func() bool) {
 		done := make(chan error, 1)
 		value := make([]byte, size)
 		for next() {
@@ -93,7 +93,7 @@ func updateFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sy
 			at.Target = target
 			u := storage.Update{
 				Slot: at, Sync: sync, Size: size,
-				Apply: overwrite(value, mint), Done: func(err error) { done <- err },
+				Apply: overwriteWith(value, mint), Done: func(err error) { done <- err },
 			}
 			err := s.Submit(u)
 			if err == nil {
@@ -116,14 +116,14 @@ func BenchmarkTrees(b *testing.B) {
 		b.Run(fmt.Sprintf("100B/sync=%v", sync), func(b *testing.B) {
 			stores := [2]*storage.Store{benchStore(b), benchStore(b)}
 			for target, s := range stores {
-				updateFor(b, s, kv.NodeID(target), benchKeys, 100, false)
+				submitUpdatesFor(b, s, kv.NodeID(target), benchKeys, 100, false)
 			}
 			var wall, cpu [2]time.Duration
 			b.ResetTimer()
 			for n := 0; n < b.N; n += turn {
 				for target, s := range stores {
 					start, used := time.Now(), cpuTime(b)
-					updateFor(b, s, kv.NodeID(target), turn, 100, sync)
+					submitUpdatesFor(b, s, kv.NodeID(target), turn, 100, sync)
 					wall[target] += time.Since(start)
 					cpu[target] += cpuTime(b) - used
 				}
@@ -139,7 +139,7 @@ func BenchmarkTrees(b *testing.B) {
 func BenchmarkMissed(b *testing.B) {
 	const batch = 1000
 	s, n := benchStore(b), uint64(0)
-	update(b, s, benchKeys, 100, false)
+	submitUpdates(b, s, benchKeys, 100, false)
 	b.ReportAllocs()
 	before := cpuTime(b)
 	b.ResetTimer()
@@ -167,16 +167,16 @@ const million = 1_000_000
 
 // newMillionKeyDisk returns the disk of a node that stored a million keys and then stopped without a final
 // checkpoint, as if it had been killed.
-func newMillion(b *testing.B) *disk {
+func newMillionKeyDisk(b *testing.B) *disk {
 	b.Helper()
 	d := newDisk(b)
-	s, _ := reopen(b, d, storage.Options{})
+	s, _ := openStoreTimed(b, d, storage.Options{})
 	var n, actor atomic.Uint64
-	each(million, func(_ *rand.Rand, next func() bool) {
+	runWorkers(million, func(_ *rand.Rand, next func() bool) {
 		done := make(chan error, 1)
 		mint := func() vclock.Actor { return vclock.Actor(actor.Add(1)) }
 		for next() {
-			u := storage.Update{Slot: benchSlot(n.Add(1)), Apply: overwrite(make([]byte, 100), mint), Done: func(err error) { done <- err }}
+			u := storage.Update{Slot: benchSlot(n.Add(1)), Apply: overwriteWith(make([]byte, 100), mint), Done: func(err error) { done <- err }}
 			err := s.Submit(u)
 			if err == nil {
 				err = <-done
@@ -187,34 +187,34 @@ func newMillion(b *testing.B) *disk {
 			}
 		}
 	})
-	abandon(b, d, s)
+	abandonStore(b, d, s)
 	return d
 }
 
 // BenchmarkStart measures opening the store of a killed node. It reports the time for badger and for the
 // store separately.
 func BenchmarkStart(b *testing.B) {
-	d := newMillion(b)
-	var engine, store time.Duration
+	d := newMillionKeyDisk(b)
+	var engineTime, storeTime time.Duration
 	for b.Loop() {
 		start := time.Now()
-		s, opened := reopen(b, d, storage.Options{})
-		engine += opened.Sub(start)
-		store += time.Since(opened)
+		s, opened := openStoreTimed(b, d, storage.Options{})
+		engineTime += opened.Sub(start)
+		storeTime += time.Since(opened)
 		if count := s.Trees(0)[0].Count; count < million/1024/2 || s.Stats().Rebuilt > 0 {
 			b.Errorf("%d keys in a partition, %d leaves were rebuilt", count, s.Stats().Rebuilt)
 		}
-		abandon(b, d, s)
+		abandonStore(b, d, s)
 	}
-	b.ReportMetric(float64(engine.Milliseconds())/float64(b.N), "engine-ms")
-	b.ReportMetric(float64(store.Milliseconds())/float64(b.N), "store-ms")
+	b.ReportMetric(float64(engineTime.Milliseconds())/float64(b.N), "engine-ms")
+	b.ReportMetric(float64(storeTime.Milliseconds())/float64(b.N), "store-ms")
 	b.ReportMetric(0, "ns/op")
 }
 
 // BenchmarkWarm measures warming up the record cache after a start, and the hit rate afterwards.
 func BenchmarkWarm(b *testing.B) {
 	const reads = 100_000
-	d := newMillion(b)
+	d := newMillionKeyDisk(b)
 	for _, size := range []int{224 << 20, 512 << 20} {
 		b.Run(fmt.Sprintf("%dMiB", size>>20), func(b *testing.B) {
 			var cpu, wall time.Duration
@@ -224,13 +224,13 @@ func BenchmarkWarm(b *testing.B) {
 				if err != nil {
 					b.Fatal(err)
 				}
-				s, opened := reopen(b, d, storage.Options{Cache: cache, Warm: size})
+				s, opened := openStoreTimed(b, d, storage.Options{Cache: cache, Warm: size})
 				before := cpuTime(b)
 				n, last := awaitWarm(s)
 				warmed += float64(n)
 				wall += last.Sub(opened)
 				cpu += cpuTime(b) - before
-				each(reads, func(random *rand.Rand, next func() bool) {
+				runWorkers(reads, func(random *rand.Rand, next func() bool) {
 					for next() {
 						if _, err := s.Get(benchSlot(1 + random.Uint64N(million))); err != nil {
 							b.Error(err)
@@ -238,7 +238,7 @@ func BenchmarkWarm(b *testing.B) {
 					}
 				})
 				hits += float64(s.Stats().CacheHits)
-				abandon(b, d, s)
+				abandonStore(b, d, s)
 			}
 			n := float64(b.N)
 			b.ReportMetric(float64(cpu.Milliseconds())/n, "cpu-ms")
@@ -265,7 +265,7 @@ func awaitWarm(s *storage.Store) (warmed uint64, last time.Time) {
 
 // abandonStore simulates a kill by closing the engine first, so that the store cannot write a final
 // checkpoint.
-func abandon(b *testing.B, d *disk, s *storage.Store) {
+func abandonStore(b *testing.B, d *disk, s *storage.Store) {
 	b.Helper()
 	if err := d.live.Close(); err != nil {
 		b.Fatal(err)
@@ -274,9 +274,9 @@ func abandon(b *testing.B, d *disk, s *storage.Store) {
 }
 
 // openStoreTimed opens a store, and also returns the time at which its engine finished opening.
-func reopen(b *testing.B, d *disk, o storage.Options) (*storage.Store, time.Time) {
+func openStoreTimed(b *testing.B, d *disk, o storage.Options) (*storage.Store, time.Time) {
 	b.Helper()
-	e, err := d.open(Options{})
+	e, err := d.openWith(Options{})
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -290,7 +290,7 @@ func reopen(b *testing.B, d *disk, o storage.Options) (*storage.Store, time.Time
 }
 
 // runWorkers runs fn in 64 goroutines. Their next function returns true n times in total.
-func each(n int, fn func(random *rand.Rand, next func() bool)) {
+func runWorkers(n int, fn func(random *rand.Rand, next func() bool)) {
 	var left atomic.Int64
 	left.Store(int64(n))
 	var wg sync.WaitGroup
@@ -318,9 +318,9 @@ func BenchmarkGet(b *testing.B) {
 	for _, size := range []int{100, 1024} {
 		b.Run(fmt.Sprintf("%dB", size), func(b *testing.B) {
 			s := benchStore(b)
-			update(b, s, 3*benchKeys, size, false)
+			submitUpdates(b, s, 3*benchKeys, size, false)
 			b.ResetTimer()
-			each(b.N, func(random *rand.Rand, next func() bool) {
+			runWorkers(b.N, func(random *rand.Rand, next func() bool) {
 				for next() {
 					if _, err := s.Get(benchSlot(random.Uint64N(benchKeys))); err != nil {
 						b.Error(err)

@@ -23,9 +23,9 @@ import (
 // endian.
 
 const (
-	maxSum       = 6 // largest size of a trailer's protobuf message, in bytes
-	entryHead    = 4
-	versionBytes = 8
+	maxChecksumLen = 6 // largest size of a trailer's protobuf message, in bytes
+	entryHeaderLen = 4
+	versionBytes   = 8
 
 	metaDelete = 1 << 0 // badger's bitDelete flag: the entry deletes its key
 	metaTxn    = 1 << 6 // badger's bitTxn flag: the entry is part of a transaction
@@ -35,7 +35,7 @@ const (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // appendTrailer appends to dst the trailer that badger writes after data with the checksum sum.
-func appendSeal(dst []byte, sum uint32) []byte {
+func appendTrailer(dst []byte, sum uint32) []byte {
 	start := len(dst)
 	if sum != 0 {
 		dst = binary.AppendUvarint(append(dst, 2<<3), uint64(sum))
@@ -44,41 +44,41 @@ func appendSeal(dst []byte, sum uint32) []byte {
 }
 
 // isIntact reports whether b, which ends in a checksum trailer, matches that checksum.
-func intact(b []byte) bool {
+func isIntact(b []byte) bool {
 	if len(b) < 4 {
 		return false
 	}
 	end := len(b) - 4 - int(binary.BigEndian.Uint32(b[len(b)-4:]))
-	if end < 0 || end < len(b)-4-maxSum {
+	if end < 0 || end < len(b)-4-maxChecksumLen {
 		return false
 	}
-	return sealed(b[:end], b[end:])
+	return matchesTrailer(b[:end], b[end:])
 }
 
 // matchesTrailer reports whether trailer holds the checksum of data.
-func sealed(data, seal []byte) bool {
-	var want [4 + maxSum]byte
-	return bytes.Equal(appendSeal(want[:0], crc32.Checksum(data, castagnoli)), seal)
+func matchesTrailer(data, trailer []byte) bool {
+	var want [4 + maxChecksumLen]byte
+	return bytes.Equal(appendTrailer(want[:0], crc32.Checksum(data, castagnoli)), trailer)
 }
 
 // findFlippedBit returns the position of the single bit that must be flipped for b to match its checksum
 // trailer. The answer is unique, because a CRC-32C distinguishes each one-bit error from all other one-bit
 // and two-bit errors.
-func flippedBit(b []byte) (bit int, ok bool) {
-	for n := range maxSum + 1 {
+func findFlippedBit(b []byte) (bit int, ok bool) {
+	for n := range maxChecksumLen + 1 {
 		end := len(b) - 4 - n
 		if end < 0 {
 			break
 		}
 		sum := crc32.Checksum(b[:end], castagnoli)
-		if at, ok := differentBit(appendSeal(nil, sum), b[end:]); ok {
+		if at, ok := findDifferingBit(appendTrailer(nil, sum), b[end:]); ok {
 			return end*8 + at, true
 		}
-		stated, size := binary.Uvarint(b[min(end+1, len(b)):])
-		if size <= 0 || !bytes.Equal(appendSeal(nil, uint32(stated)), b[end:]) {
+		stored, size := binary.Uvarint(b[min(end+1, len(b)):])
+		if size <= 0 || !bytes.Equal(appendTrailer(nil, uint32(stored)), b[end:]) {
 			continue
 		}
-		if at, ok := bitOf(sum^uint32(stated), end*8); ok {
+		if at, ok := locateBitByCRC(sum^uint32(stored), end*8); ok {
 			return at, true
 		}
 	}
@@ -87,7 +87,7 @@ func flippedBit(b []byte) (bit int, ok bool) {
 
 // findDifferingBit returns the position of the bit in which a and b differ. It returns false unless they
 // differ in exactly one bit.
-func differentBit(a, b []byte) (bit int, ok bool) {
+func findDifferingBit(a, b []byte) (bit int, ok bool) {
 	if len(a) != len(b) {
 		return 0, false
 	}
@@ -104,7 +104,7 @@ func differentBit(a, b []byte) (bit int, ok bool) {
 // locateBitByCRC returns the position of the bit, in a message of size bits, whose flip would XOR the
 // message's CRC-32C with difference. Flipping the last bit changes the CRC by the polynomial. For each
 // earlier bit, that change passes through one more step of the CRC's shift register.
-func bitOf(difference uint32, size int) (bit int, ok bool) {
+func locateBitByCRC(difference uint32, size int) (bit int, ok bool) {
 	change := uint32(crc32.Castagnoli)
 	for bit := size - 1; bit >= 0; bit-- {
 		if change == difference {
@@ -116,17 +116,17 @@ func bitOf(difference uint32, size int) (bit int, ok bool) {
 }
 
 // blockEntry is one version of a key in a table block.
-type entry struct{ key, value []byte }
+type blockEntry struct{ key, value []byte }
 
 // userKey returns the entry's key without its version suffix.
-func (e entry) user() []byte { return e.key[:len(e.key)-versionBytes] }
+func (e blockEntry) userKey() []byte { return e.key[:len(e.key)-versionBytes] }
 
 // salvageEntries returns the entries of a damaged block that pass their own integrity checks. Their versions
 // cannot be verified, because only the block's checksum covers them. first is the block's first key, taken
 // from the table's index.
-func salvage(block, first []byte) []entry {
-	var out []entry
-	for n := range maxSum + 1 { // try every trailer length, since the stored one may be damaged
+func salvageEntries(block, first []byte) []blockEntry {
+	var out []blockEntry
+	for n := range maxChecksumLen + 1 { // try every trailer length, since the stored one may be damaged
 		if found := salvageUpTo(block, len(block)-4-n, first); len(found) > len(out) {
 			out = found
 		}
@@ -135,7 +135,7 @@ func salvage(block, first []byte) []entry {
 }
 
 // salvageUpTo is like salvageEntries, but assumes that the block's trailer begins at offset end.
-func salvageUpTo(block []byte, end int, first []byte) []entry {
+func salvageUpTo(block []byte, end int, first []byte) []blockEntry {
 	if end < 4 {
 		return nil
 	}
@@ -144,7 +144,7 @@ func salvageUpTo(block []byte, end int, first []byte) []entry {
 	if count < 1 || table < 0 {
 		return nil
 	}
-	var out []entry
+	var out []blockEntry
 	for i := range count {
 		from, to := int(binary.LittleEndian.Uint32(block[table+4*i:])), table
 		if i+1 < count {
@@ -161,25 +161,25 @@ func salvageUpTo(block []byte, end int, first []byte) []entry {
 	return out
 }
 
-func readEntry(b, first []byte) (entry, bool) {
-	if len(b) < entryHead {
-		return entry{}, false
+func readEntry(b, first []byte) (blockEntry, bool) {
+	if len(b) < entryHeaderLen {
+		return blockEntry{}, false
 	}
 	shared, rest := int(binary.LittleEndian.Uint16(b)), int(binary.LittleEndian.Uint16(b[2:]))
-	if shared > len(first) || entryHead+rest+3 > len(b) || shared+rest <= versionBytes {
-		return entry{}, false
+	if shared > len(first) || entryHeaderLen+rest+3 > len(b) || shared+rest <= versionBytes {
+		return blockEntry{}, false
 	}
-	e := entry{slices.Concat(first[:shared], b[entryHead:entryHead+rest]), b[entryHead+rest:]}
+	e := blockEntry{slices.Concat(first[:shared], b[entryHeaderLen:entryHeaderLen+rest]), b[entryHeaderLen+rest:]}
 	meta, user, expiry, stored := e.value[0], e.value[1], e.value[2], e.value[3:]
 	switch {
 	case user != 0 || expiry != 0:
-		return entry{}, false
+		return blockEntry{}, false
 	case meta&^metaTxn == metaDelete:
 		return e, len(stored) == 0
 	case meta&^metaTxn == 0:
-		return e, keys.Sealed(e.user(), stored)
+		return e, keys.Sealed(e.userKey(), stored)
 	}
-	return entry{}, false
+	return blockEntry{}, false
 }
 
 // compareKeys compares two versioned keys in badger's sort order.
@@ -194,20 +194,20 @@ func compareKeys(a, b []byte) int {
 // rebuildBlock returns a valid block of exactly size bytes that holds as many of entries as fit, or nil if it
 // cannot build one. first is the first key of the original block. The block is padded with a filler entry,
 // which has no effect because it deletes a version of a key that is older than any real version.
-func rebuild(size int, entries []entry, first []byte) []byte {
+func rebuildBlock(size int, entries []blockEntry, first []byte) []byte {
 	for {
 		if len(entries) > 0 {
 			first = entries[0].key
 		}
-		filler := entry{
+		filler := blockEntry{
 			key:   slices.Concat(first[:len(first)-versionBytes], bytes.Repeat([]byte{0xff}, versionBytes)),
 			value: []byte{metaDelete, 0, 0},
 		}
-		at, _ := slices.BinarySearchFunc(entries, filler, func(a, b entry) int { return compareKeys(a.key, b.key) })
+		at, _ := slices.BinarySearchFunc(entries, filler, func(a, b blockEntry) int { return compareKeys(a.key, b.key) })
 		all := slices.Insert(slices.Clone(entries), at, filler)
-		if room := size - len(layOut(all)) - maxSum - 4; room >= 0 {
+		if room := size - len(encodeEntries(all)) - maxChecksumLen - 4; room >= 0 {
 			all[at].value = append(all[at].value, make([]byte, room)...)
-			return sealAs(size, all, &all[at].value[1])
+			return encodeToSize(size, all, &all[at].value[1])
 		}
 		if len(entries) == 0 {
 			return nil
@@ -219,19 +219,19 @@ func rebuild(size int, entries []entry, first []byte) []byte {
 // encodeToSize encodes entries and a trailer as a block of size bytes, or returns nil. size assumes a trailer
 // of the maximum length, but some checksums have a shorter encoding. In that case encodeToSize changes the
 // meaningless byte *unused to get another checksum, and tries again.
-func sealAs(size int, entries []entry, idle *byte) []byte {
+func encodeToSize(size int, entries []blockEntry, unused *byte) []byte {
 	for range 256 {
-		b := layOut(entries)
-		if b = appendSeal(b, crc32.Checksum(b, castagnoli)); len(b) == size {
+		b := encodeEntries(entries)
+		if b = appendTrailer(b, crc32.Checksum(b, castagnoli)); len(b) == size {
 			return b
 		}
-		*idle++
+		*unused++
 	}
 	return nil
 }
 
 // encodeEntries encodes entries as a table block, without the checksum trailer.
-func layOut(entries []entry) []byte {
+func encodeEntries(entries []blockEntry) []byte {
 	var b, offsets []byte
 	for _, e := range entries {
 		shared := 0

@@ -19,7 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -44,7 +44,7 @@ func childMain() int {
 
 func childRun(path string, run func(*storage.Store) error) error {
 	d := &disk{path: path}
-	e, err := d.open(small)
+	e, err := d.openWith(smallOptions)
 	if err != nil {
 		return err
 	}
@@ -126,7 +126,7 @@ func testUpdate(n uint64, sync bool, done func(error)) storage.Update {
 	return u
 }
 
-func submit(s *storage.Store, n uint64, sync bool) error {
+func submitWrite(s *storage.Store, n uint64, sync bool) error {
 	done := make(chan error, 1)
 	if err := s.Submit(testUpdate(n, sync, func(err error) { done <- err })); err != nil {
 		return err
@@ -141,7 +141,7 @@ func readBack(s *storage.Store, n uint64) error {
 		return err
 	}
 	if len(r.Live) != 1 {
-		return fmt.Errorf("%w: write %d left %d siblings", storageengine.ErrNotFound, n, len(r.Live))
+		return fmt.Errorf("%w: write %d left %d siblings", engine.ErrNotFound, n, len(r.Live))
 	}
 	v := r.Live[0]
 	data := v.Value.Inline
@@ -166,7 +166,7 @@ func childWrite(s *storage.Store) error {
 		go func() {
 			for {
 				n := next.Add(1)
-				if err := submit(s, n, n%2 == 0); err != nil {
+				if err := submitWrite(s, n, n%2 == 0); err != nil {
 					failed <- err
 					return
 				}
@@ -187,7 +187,7 @@ func childRotate(s *storage.Store) error {
 	from := s.Starts() << 32
 	for i := uint64(0); ; i++ {
 		n, sync := from+i*rotateStep, i%200 == 199
-		if err := submit(s, n, sync); err != nil {
+		if err := submitWrite(s, n, sync); err != nil {
 			return err
 		}
 		if sync {
@@ -199,7 +199,7 @@ func childRotate(s *storage.Store) error {
 // childAsync writes without syncing, and prints the number of each acknowledged write.
 func childAsync(s *storage.Store) error {
 	for n := s.Starts() << 32; ; n++ {
-		if err := submit(s, n, false); err != nil {
+		if err := submitWrite(s, n, false); err != nil {
 			return err
 		}
 		printLine(n)

@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // These names identify the OpenTelemetry span and attribute with which badger announces a compaction.
@@ -32,37 +32,37 @@ const (
 	compactionAttribute = "Compaction"
 )
 
-var compaction = regexp.MustCompile(`^\{compactorId:\d+ t:\{baseLevel:(\d+) .* p:\{level:(\d+) .*` +
+var compactionPattern = regexp.MustCompile(`^\{compactorId:\d+ t:\{baseLevel:(\d+) .* p:\{level:(\d+) .*` +
 	` thisRange:\{left:\[([0-9 ]*)\] right:\[([0-9 ]*)\] inf:(true|false) .* nextRange:\{left:\[([0-9 ]*)\] right:\[([0-9 ]*)\] inf:`)
 
 // tracedEngines is the set of open engines in this process. A compaction trace does not identify its
 // database, so every engine handles every trace.
-var traced struct {
+var tracedEngines struct {
 	once sync.Once
 	mu   sync.Mutex
-	open map[*engine]struct{}
+	open map[*badgerEngine]struct{}
 }
 
 // registerTracing makes e verify its tables before each compaction, until unregisterTracing is called.
-func (e *engine) trace() {
-	traced.once.Do(func() {
-		traced.open = make(map[*engine]struct{})
-		otel.SetTracerProvider(compactionTracers{})
+func (e *badgerEngine) registerTracing() {
+	tracedEngines.once.Do(func() {
+		tracedEngines.open = make(map[*badgerEngine]struct{})
+		otel.SetTracerProvider(compactionTracerProvider{})
 	})
-	traced.mu.Lock()
-	defer traced.mu.Unlock()
-	traced.open[e] = struct{}{}
+	tracedEngines.mu.Lock()
+	defer tracedEngines.mu.Unlock()
+	tracedEngines.open[e] = struct{}{}
 }
 
-func (e *engine) untrace() {
-	traced.mu.Lock()
-	defer traced.mu.Unlock()
-	delete(traced.open, e)
+func (e *badgerEngine) unregisterTracing() {
+	tracedEngines.mu.Lock()
+	defer tracedEngines.mu.Unlock()
+	delete(tracedEngines.open, e)
 }
 
-type compactionTracers struct{ noop.TracerProvider }
+type compactionTracerProvider struct{ noop.TracerProvider }
 
-func (compactionTracers) Tracer(string, ...trace.TracerOption) trace.Tracer {
+func (compactionTracerProvider) Tracer(string, ...trace.TracerOption) trace.Tracer {
 	return compactionTracer{}
 }
 
@@ -78,12 +78,12 @@ func (t compactionTracer) Start(ctx context.Context, name string, o ...trace.Spa
 type compactionTrace struct {
 	noop.Span
 
-	ends []func() // functions returned by [Options.Compacting]
+	onEnd []func() // functions returned by [Options.Compacting]
 }
 
 // End is called by badger after a compaction, whether it succeeded or failed.
 func (t *compactionTrace) End(...trace.SpanEndOption) {
-	for _, end := range t.ends {
+	for _, end := range t.onEnd {
 		end()
 	}
 }
@@ -95,17 +95,17 @@ func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 		if a.Key != compactionAttribute {
 			continue
 		}
-		traced.mu.Lock()
-		open := make([]*engine, 0, len(traced.open))
-		for e := range traced.open {
+		tracedEngines.mu.Lock()
+		open := make([]*badgerEngine, 0, len(tracedEngines.open))
+		for e := range tracedEngines.open {
 			open = append(open, e)
 		}
-		traced.mu.Unlock()
+		tracedEngines.mu.Unlock()
 		for _, e := range open {
 			if e.compacting != nil {
-				t.ends = append(t.ends, e.compacting())
+				t.onEnd = append(t.onEnd, e.compacting())
 			}
-			err := e.beforeCompaction(a.Value.AsString())
+			err := e.checkCompactionInputs(a.Value.AsString())
 			if err == nil {
 				continue
 			}
@@ -123,29 +123,29 @@ var errUnreadable = errors.New("a table cannot be compacted")
 
 // checkCompactionInputs verifies and repairs the tables that a compaction is about to read. description is
 // the text of badger's trace attribute.
-func (e *engine) beforeCompaction(what string) error {
-	e.shortages.wait() // checking a table needs a file descriptor
-	tables, err := e.inspector.tables()
+func (e *badgerEngine) checkCompactionInputs(description string) error {
+	e.shortages.awaitResources() // checking a table needs a file descriptor
+	tables, err := e.inspector.listTables()
 	if err != nil {
 		return err
 	}
 	var errs []error
-	for _, t := range compacted(what, tables) {
+	for _, t := range compactionInputs(description, tables) {
 		began := time.Now()
-		err := e.inspector.check(t.id, storageengine.Range{})
-		if errors.Is(err, storageengine.ErrCorrupt) {
+		err := e.inspector.checkTable(t.id, engine.Range{})
+		if errors.Is(err, engine.ErrCorrupt) {
 			return fmt.Errorf("%w: %w", errUnreadable, err)
 		}
 		errs = append(errs, err)
-		e.pace.pause(time.Since(began))
+		e.throttle.pauseAfter(time.Since(began))
 	}
 	return errors.Join(errs...)
 }
 
 // compactionInputs returns the tables that the described compaction may read. If it cannot parse the
 // description, it returns all tables.
-func compacted(what string, tables []tableInfo) []tableInfo {
-	m := compaction.FindStringSubmatch(what)
+func compactionInputs(description string, tables []tableInfo) []tableInfo {
+	m := compactionPattern.FindStringSubmatch(description)
 	if m == nil {
 		return tables
 	}
@@ -157,7 +157,7 @@ func compacted(what string, tables []tableInfo) []tableInfo {
 	}
 	var out []tableInfo
 	for _, t := range tables {
-		if t.level == level && (m[5] == "true" || overlaps(t.keys, m[3], m[4])) || t.level == next && overlaps(t.keys, m[6], m[7]) {
+		if t.level == level && (m[5] == "true" || overlapsPrinted(t.keys, m[3], m[4])) || t.level == next && overlapsPrinted(t.keys, m[6], m[7]) {
 			out = append(out, t)
 		}
 	}
@@ -166,16 +166,16 @@ func compacted(what string, tables []tableInfo) []tableInfo {
 
 // overlapsPrinted reports whether a table's key range may overlap [from, to]. The bounds are versioned keys
 // as badger prints them in a trace.
-func overlaps(keys keyRange, from, to string) bool {
-	left, right := saidKey(from), saidKey(to)
-	return len(left) < versionBytes || len(right) < versionBytes || keys.overlaps(user(left), append(user(right), 0))
+func overlapsPrinted(keys keyRange, from, to string) bool {
+	left, right := parsePrintedKey(from), parsePrintedKey(to)
+	return len(left) < versionBytes || len(right) < versionBytes || keys.overlaps(userKey(left), append(userKey(right), 0))
 }
 
 // parsePrintedKey parses a key that was printed as space-separated decimal bytes. It returns nil if the text
 // is malformed.
-func saidKey(said string) []byte {
+func parsePrintedKey(text string) []byte {
 	var key []byte
-	for number := range strings.FieldsSeq(said) {
+	for number := range strings.FieldsSeq(text) {
 		b, err := strconv.ParseUint(number, 10, 8)
 		if err != nil {
 			return nil

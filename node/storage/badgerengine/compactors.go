@@ -10,44 +10,44 @@ import (
 
 // compactorIdleTimeout is how long the compactors keep running after a memtable fills up. It leaves time for
 // that memtable to be flushed to disk.
-const restAfter = 10 * time.Second
+const compactorIdleTimeout = 10 * time.Second
 
 // compactorSwitch runs badger's compactors only while they may have work: it starts them when a memtable
 // fills up, and stops them once no level exceeds its target size. Each compactor polls for work twenty times
 // a second, which would otherwise be most of an idle node's CPU use.
-type shift struct {
-	db     *badger.DB
-	pace   *pace
-	needed <-chan struct{} // signaled whenever a memtable fills up
-	after  time.Duration   // minimum time between that signal and stopping the compactors
-	ending chan struct{}
-	ended  chan struct{}
+type compactorSwitch struct {
+	db           *badger.DB
+	throttle     *throttle
+	memtableFull <-chan struct{} // signaled whenever a memtable fills up
+	idleTimeout  time.Duration   // minimum time between that signal and stopping the compactors
+	stop         chan struct{}
+	done         chan struct{}
 }
 
 // startCompactorSwitch starts a compactorSwitch for a newly opened database, whose compactors are running.
-func startShift(db *badger.DB, pace *pace, needed <-chan struct{}, after time.Duration) *shift {
-	s := &shift{db: db, pace: pace, needed: needed, after: after, ending: make(chan struct{}), ended: make(chan struct{})}
+func startCompactorSwitch(db *badger.DB, limiter *throttle, memtableFull <-chan struct{}, idleTimeout time.Duration) *compactorSwitch {
+	s := &compactorSwitch{db: db, throttle: limiter, memtableFull: memtableFull, idleTimeout: idleTimeout, stop: make(chan struct{}), done: make(chan struct{})}
 	go s.run()
 	return s
 }
 
-func (s *shift) run() {
-	defer close(s.ended)
+func (s *compactorSwitch) run() {
+	defer close(s.done)
 	for {
 		for working := true; working; {
 			select {
-			case <-s.ending:
+			case <-s.stop:
 				return
-			case <-s.needed:
-			case <-time.After(s.after):
-				working = !s.idle()
+			case <-s.memtableFull:
+			case <-time.After(s.idleTimeout):
+				working = !s.isIdle()
 			}
 		}
 		stopCompactions(s.db)
 		select {
-		case <-s.ending:
+		case <-s.stop:
 			return
-		case <-s.needed:
+		case <-s.memtableFull:
 		}
 		startCompactions(s.db)
 	}
@@ -56,8 +56,8 @@ func (s *shift) run() {
 // isIdle reports whether there is nothing to compact and no compaction has been active recently. Level sizes
 // are not enough to tell, because they exclude the input of a running compaction. Stopping the compactors
 // would wait for that compaction, while new tables pile up and stall writes.
-func (s *shift) idle() bool {
-	return s.pace.quiet() >= s.after && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
+func (s *compactorSwitch) isIdle() bool {
+	return s.throttle.idleTime() >= s.idleTimeout && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
 }
 
 // Badger has no public way to pause its compactors. It calls these two private methods

@@ -16,23 +16,23 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/zap"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // The compactors stop while there is nothing to compact, restart when there is, and stop again. The database
 // can be closed while they are stopped.
-func TestCompactorsRest(t *testing.T) {
-	alarm, pace := newAlarm(), newPace()
-	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
+func TestCompactorsStopWhenIdle(t *testing.T) {
+	alarm, limiter := newAlarm(), newThrottle()
+	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, limiter)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := startShift(db, pace, alarm.flushing, 10*time.Millisecond)
-	eventually(t, "compactors rest", func() bool { return !compactorsWork() })
+	s := startCompactorSwitch(db, limiter, alarm.flushing, 10*time.Millisecond)
+	eventually(t, "compactors rest", func() bool { return !compactorsRunning() })
 
 	value := make([]byte, 64<<10)
-	for version := uint64(1); pace.rested.Load() == 0; version++ {
-		if version > 10*levelZero*minMemTable/uint64(len(value)) {
+	for version := uint64(1); limiter.pauses.Load() == 0; version++ {
+		if version > 10*l0CompactionTrigger*minMemTable/uint64(len(value)) {
 			t.Fatal("nothing was compacted")
 		}
 		txn := db.NewTransactionAt(version, true)
@@ -43,12 +43,12 @@ func TestCompactorsRest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "compactors rest again", func() bool { return !compactorsWork() })
+	eventually(t, "compactors rest again", func() bool { return !compactorsRunning() })
 	if slices.ContainsFunc(db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 }) {
 		t.Error("compactors rest although a level is too large")
 	}
-	close(s.ending)
-	<-s.ended
+	close(s.stop)
+	<-s.done
 	if err := db.Close(); err != nil {
 		t.Error(err)
 	}
@@ -57,15 +57,15 @@ func TestCompactorsRest(t *testing.T) {
 // Writes that arrive just as the compactors are being stopped must restart them. Otherwise level 0 would fill
 // up and stall the writes forever.
 func TestWritesWakeCompactors(t *testing.T) {
-	alarm, pace := newAlarm(), newPace()
-	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
+	alarm, limiter := newAlarm(), newThrottle()
+	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, limiter)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	pace.db.Store(db)
-	s := startShift(db, pace, alarm.flushing, time.Millisecond)
-	value, rested := make([]byte, 400<<10), false
-	for version := range uint64(2 * stallZero * minMemTable / len(value)) {
+	limiter.db.Store(db)
+	s := startCompactorSwitch(db, limiter, alarm.flushing, time.Millisecond)
+	value, stopped := make([]byte, 400<<10), false
+	for version := range uint64(2 * l0StallTrigger * minMemTable / len(value)) {
 		txn, done := db.NewTransactionAt(version, true), make(chan error, 1)
 		if err := txn.Set(binary.BigEndian.AppendUint64(nil, version%50), value); err != nil {
 			t.Fatal(err)
@@ -81,13 +81,13 @@ func TestWritesWakeCompactors(t *testing.T) {
 		case <-time.After(time.Minute):
 			t.Fatalf("write %d waits, with %d flushed tables", version, db.Levels()[0].NumTables)
 		}
-		rested = rested || !compactorsWork()
+		stopped = stopped || !compactorsRunning()
 	}
-	if !rested {
+	if !stopped {
 		t.Error("compactors never rested")
 	}
-	close(s.ending)
-	<-s.ended
+	close(s.stop)
+	<-s.done
 	if err := db.Close(); err != nil {
 		t.Error(err)
 	}
@@ -121,7 +121,7 @@ func TestLinknamesMatchBadger(t *testing.T) {
 // readSource returns the concatenated Go files of the package in dir, without its tests.
 func readSource(t *testing.T, dir string) string {
 	t.Helper()
-	paths, err := glob(dir, ".go")
+	paths, err := filesWithSuffix(dir, ".go")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -143,21 +143,21 @@ func readSource(t *testing.T, dir string) string {
 // would keep the extra threads that it uses during compactions.
 func TestCompactionsAreAnnounced(t *testing.T) {
 	var begun, ended atomic.Int64
-	o := small
+	o := smallOptions
 	o.Compacting = func() func() {
 		begun.Add(1)
 		return func() { ended.Add(1) }
 	}
-	e, err := open(t.TempDir(), o)
+	e, err := openEngine(t.TempDir(), o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	value := make([]byte, 64<<10)
 	for i := uint64(0); begun.Load() == 0; i++ {
-		if i > 10*levelZero*minMemTable/uint64(len(value)) {
+		if i > 10*l0CompactionTrigger*minMemTable/uint64(len(value)) {
 			t.Fatal("no compaction was announced")
 		}
-		var b storageengine.Batch
+		var b engine.Batch
 		b.Set(binary.BigEndian.AppendUint64(nil, i%100), value)
 		if err := e.Commit(&b, false); err != nil {
 			t.Fatal(err)
@@ -168,7 +168,7 @@ func TestCompactionsAreAnnounced(t *testing.T) {
 	}
 }
 
-func compactorsWork() bool {
+func compactorsRunning() bool {
 	stacks := make([]byte, 1<<20)
 	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("runCompactor"))
 }

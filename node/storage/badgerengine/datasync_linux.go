@@ -19,11 +19,13 @@ func datasync(f *os.File) error {
 
 // startWriteback asks the kernel to start writing the dirty pages of f, and does not wait. The next datasync
 // reports any error.
-func beginWriting(f *os.File) { _ = unix.SyncFileRange(int(f.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) }
+func startWriteback(f *os.File) {
+	_ = unix.SyncFileRange(int(f.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)
+}
 
 // preallocate reserves disk blocks for the first bytes of a sparse file. Without them, a write through a
 // memory map kills the process with SIGBUS if another program fills the disk. If preallocate fails, the
 // store's free space check is the only protection.
-func allocate(f *os.File, bytes int64) {
+func preallocate(f *os.File, bytes int64) {
 	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, 0, bytes)
 }

@@ -9,8 +9,8 @@ import "os"
 func datasync(f *os.File) error { return f.Sync() }
 
 // startWriteback does nothing, because only Linux can start writing a file without waiting for it.
-func beginWriting(*os.File) {}
+func startWriteback(*os.File) {}
 
 // preallocate does nothing on this platform. The store's free space check is the only protection against a
 // full disk.
-func allocate(*os.File, int64) {}
+func preallocate(*os.File, int64) {}

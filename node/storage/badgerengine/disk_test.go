@@ -17,7 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
@@ -49,7 +49,7 @@ func TestDiskFull(t *testing.T) {
 	e := d.Open(t)
 	o := testOptions()
 	o.Free, o.SpaceBytes, o.QueueBytes = d.live.dir.Free, 1<<20, 4<<20
-	o.LowWater = small.Reserve(size) + uint64(o.QueueBytes)
+	o.LowWater = smallOptions.Reserve(size) + uint64(o.QueueBytes)
 	s, err := storage.Open(e, o)
 	if err != nil {
 		t.Fatal(err)
@@ -77,7 +77,7 @@ func TestDiskFull(t *testing.T) {
 
 // Another program suddenly takes all free space. Writes to the preallocated log continue until the store
 // notices.
-func TestDiskFillsAtOnce(t *testing.T) {
+func TestDiskFillsSuddenly(t *testing.T) {
 	path := mountTmpfs(t, 64<<20)
 	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
@@ -88,7 +88,7 @@ func TestDiskFillsAtOnce(t *testing.T) {
 	}
 	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
 	for i := range 100 {
-		var b storageengine.Batch
+		var b engine.Batch
 		b.Set([]byte{byte(i + 1)}, make([]byte, 8<<10))
 		if err := e.Commit(&b, true); err != nil {
 			t.Fatal(err)
@@ -104,16 +104,16 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
 	o := testOptions()
-	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, watermark.Watermark(size, small.Reserve(size))
+	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, watermark.Watermark(size, smallOptions.Reserve(size))
 	o.HighWater = watermark.HighWatermark(size, o.LowWater)
 	s, err := storage.Open(e, o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer closeStore(t, s)
-	other, editions := filepath.Join(path, "other"), 2*(size-o.LowWater)/uint64(len(edition(key, 0)))
-	for n := range editions {
-		if n%(editions/8) == 0 { // fill the disk at different points of the compaction cycle
+	other, revisions := filepath.Join(path, "other"), 2*(size-o.LowWater)/uint64(len(revisionValue(key, 0)))
+	for n := range revisions {
+		if n%(revisions/8) == 0 { // fill the disk at different points of the compaction cycle
 			if err := os.WriteFile(other, make([]byte, size-o.LowWater), 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -123,8 +123,8 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 			}
 		}
 		eventually(t, "a compaction frees space", func() bool {
-			err = writeEdition(s, key, n, false)
-			return !errors.Is(err, storageengine.ErrDiskFull)
+			err = writeRevision(s, key, n, false)
+			return !errors.Is(err, engine.ErrDiskFull)
 		})
 		if err != nil {
 			t.Fatalf("write %d: %v", n, err)
@@ -137,8 +137,8 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint64) {
 	t.Helper()
 	for n := uint64(0); s.Stats().Bytes < size; n += 25 {
-		err := submit(s, n, n%16 == 0)
-		if errors.Is(err, storageengine.ErrDiskFull) {
+		err := submitWrite(s, n, n%16 == 0)
+		if errors.Is(err, engine.ErrDiskFull) {
 			return written
 		}
 		if err != nil {
@@ -158,7 +158,7 @@ func writeOnceThereIsSpace(t *testing.T, s *storage.Store, n uint64) {
 	defer tick.Stop()
 	var err error
 	for range 1000 {
-		if err = submit(s, n, true); !errors.Is(err, storageengine.ErrDiskFull) {
+		if err = submitWrite(s, n, true); !errors.Is(err, engine.ErrDiskFull) {
 			break
 		}
 		<-tick.C
@@ -173,7 +173,7 @@ func TestOpenOnAFullDisk(t *testing.T) {
 	path := mountTmpfs(t, 64<<20)
 	d := &disk{path: filepath.Join(path, "data")}
 	s := openStore(t, d)
-	fill(t, s, 0, 100)
+	fillStore(t, s, 0, 100)
 	closeStore(t, s)
 	other := filepath.Join(path, "other")
 	free, _, err := datadir.DiskSpace(path)
@@ -183,35 +183,35 @@ func TestOpenOnAFullDisk(t *testing.T) {
 	if err := os.WriteFile(other, make([]byte, free-(1<<20)), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := d.open(small); !errors.Is(err, storageengine.ErrDiskFull) {
+	if _, err := d.openWith(smallOptions); !errors.Is(err, engine.ErrDiskFull) {
 		t.Errorf("open: %v, want ErrDiskFull", err)
 	}
 	if err := os.Remove(other); err != nil {
 		t.Fatal(err)
 	}
 	s = openStore(t, d)
-	verify(t, s, 100)
+	verifyWrites(t, s, 100)
 	closeStore(t, s)
 }
 
 // loopDisk is an ext4 file system on a loop device, on which a test can simulate a power failure.
-type loop struct{ image, path string }
+type loopDisk struct{ image, path string }
 
-func newLoop(t *testing.T) loop {
+func newLoopDisk(t *testing.T) loopDisk {
 	t.Helper()
-	l := loop{image: filepath.Join(t.TempDir(), "image"), path: t.TempDir()}
+	l := loopDisk{image: filepath.Join(t.TempDir(), "image"), path: t.TempDir()}
 	if err := errors.Join(os.WriteFile(l.image, nil, 0o600), os.Truncate(l.image, 400<<20)); err != nil {
 		t.Fatal(err)
 	}
 	if out, err := exec.Command("mkfs.ext4", "-q", "-F", l.image).CombinedOutput(); err != nil {
 		t.Skipf("NOT TESTED: a power cut: making a file system: %v %s", err, out)
 	}
-	l.mount(t)
+	l.mountDisk(t)
 	t.Cleanup(func() { _ = unix.Unmount(l.path, 0) })
 	return l
 }
 
-func (l loop) mount(t *testing.T) {
+func (l loopDisk) mountDisk(t *testing.T) {
 	t.Helper()
 	if out, err := exec.Command("mount", "-o", "loop", l.image, l.path).CombinedOutput(); err != nil {
 		t.Skipf("NOT TESTED: a power cut: mounting a file system needs root: %v %s", err, out)
@@ -220,7 +220,7 @@ func (l loop) mount(t *testing.T) {
 
 // cutPower stops all writes to the disk immediately, so that data in the page cache is lost. It uses the
 // shutdown ioctl that ext4 and XFS provide for testing.
-func (l loop) cut(t *testing.T) {
+func (l loopDisk) cutPower(t *testing.T) {
 	t.Helper()
 	const shutdown, noLogFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN is _IOR('X', 125, __u32)
 	f, err := os.Open(l.path)
@@ -232,18 +232,18 @@ func (l loop) cut(t *testing.T) {
 	}
 }
 
-func (l loop) restart(t *testing.T) {
+func (l loopDisk) remountDisk(t *testing.T) {
 	t.Helper()
 	if err := unix.Unmount(l.path, 0); err != nil {
 		t.Fatal(err)
 	}
-	l.mount(t)
+	l.mountDisk(t)
 }
 
 // The power fails after a synced write that follows many unsynced writes and several log rotations. All of
 // these writes must survive, because a sync also makes earlier writes durable.
 func TestPowerCut(t *testing.T) {
-	l := newLoop(t)
+	l := newLoopDisk(t)
 	d := &disk{path: filepath.Join(l.path, "data")}
 	for round := range 3 {
 		child, lines := startChild(t, "rotate", d.path)
@@ -258,11 +258,11 @@ func TestPowerCut(t *testing.T) {
 			}
 			durable = n
 		}
-		l.cut(t)
+		l.cutPower(t)
 		waitChild(t, child, lines)
-		l.restart(t)
+		l.remountDisk(t)
 		s := openStore(t, d)
-		if d.engine(t).End() == storageengine.EndLost {
+		if d.lastEngine(t).End() == engine.EndLost {
 			t.Error("writes that were not synced are taken for damage of the disk")
 		}
 		from := durable &^ (1<<32 - 1)
@@ -296,7 +296,7 @@ func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
 // Opening the engine syncs the data that a killed process left in the page cache, so that data survives a
 // later power failure.
 func TestPowerCutAfterAKill(t *testing.T) {
-	l := newLoop(t)
+	l := newLoopDisk(t)
 	d := &disk{path: filepath.Join(l.path, "data")}
 	child, lines := startChild(t, "async", d.path)
 	var acked []string
@@ -308,9 +308,9 @@ func TestPowerCutAfterAKill(t *testing.T) {
 	if !lines.Scan() {
 		t.Fatal("the child did not open the store")
 	}
-	l.cut(t)
+	l.cutPower(t)
 	_ = killChild(t, child, lines)
-	l.restart(t)
+	l.remountDisk(t)
 	s := openStore(t, d)
 	for _, line := range acked {
 		n, err := strconv.ParseUint(line, 10, 64)
@@ -330,39 +330,39 @@ func TestPowerCutAfterAKill(t *testing.T) {
 func TestSyncCoversOlderLogs(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
-	l := d.engine(t).logs
+	l := d.lastEngine(t).wal
 	rotations := 0
 	for i := 0; rotations < 6; i++ {
 		before := l.number
-		commit(t, e, i, false)
+		commitLargeValue(t, e, i, false)
 		if l.number != before {
 			rotations++
 			if n := len(l.older); n == 0 || l.newest == l.older[n-1] {
 				t.Fatalf("log %d is new, %d older ones are noted", l.number, n)
 			}
 		}
-		if len(l.older) > memTables+2 {
+		if len(l.older) > maxFullMemTables+2 {
 			t.Fatalf("%d older logs are kept open", len(l.older))
 		}
-		if _, err := os.Stat(l.name(l.number + 1)); err == nil {
+		if _, err := os.Stat(l.logPath(l.number + 1)); err == nil {
 			t.Fatalf("log %d is not the newest", l.number)
 		}
 	}
-	commit(t, e, -1, true)
-	if len(l.older) != 0 || l.created {
+	commitLargeValue(t, e, -1, true)
+	if len(l.older) != 0 || l.dirDirty {
 		t.Errorf("after a sync %d older logs are not known to be durable", len(l.older))
 	}
 	if err := e.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := d.count(t, "*"+logSuffix); n != 0 {
+	if n := d.countFiles(t, "*"+logSuffix); n != 0 {
 		t.Errorf("%d logs are left after a close, which flushes all to tables", n)
 	}
 }
 
-func commit(t *testing.T, e storageengine.Engine, i int, sync bool) {
+func commitLargeValue(t *testing.T, e engine.Engine, i int, sync bool) {
 	t.Helper()
-	var b storageengine.Batch
+	var b engine.Batch
 	b.Set(fmt.Appendf(nil, "%d", i), make([]byte, 200<<10))
 	if err := e.Commit(&b, sync); err != nil {
 		t.Fatal(err)
@@ -375,8 +375,8 @@ func TestOldVersions(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
 	const keys, rounds = 300, 60
-	generation := func(n int) *storageengine.Batch {
-		var b storageengine.Batch
+	generation := func(n int) *engine.Batch {
+		var b engine.Batch
 		for i := range keys {
 			b.Set(fmt.Appendf(nil, "%04d", i), fmt.Appendf(make([]byte, 1000), "%d", n))
 		}
@@ -398,7 +398,7 @@ func TestOldVersions(t *testing.T) {
 	if err != nil || seen != keys {
 		t.Errorf("a scan during %d rounds of overwriting saw %d of %d keys: %v", rounds, seen, keys, err)
 	}
-	if n := len(d.engine(t).readers.active); n != 0 {
+	if n := len(d.lastEngine(t).readers.active); n != 0 {
 		t.Errorf("%d reads are noted as under way", n)
 	}
 	for n := range 200 {
@@ -413,23 +413,23 @@ func TestOldVersions(t *testing.T) {
 }
 
 // waitForCompaction waits until the total size of the tables is at most limit bytes.
-func (d *disk) waitForCompaction(t *testing.T, most int64) {
+func (d *disk) waitForCompaction(t *testing.T, limit int64) {
 	t.Helper()
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for range 3000 {
-		if d.size(t, tableSuffix) <= most {
+		if d.totalSize(t, tableSuffix) <= limit {
 			return
 		}
 		<-tick.C
 	}
-	t.Errorf("%d bytes of tables, want %d at most", d.size(t, tableSuffix), most)
+	t.Errorf("%d bytes of tables, want %d at most", d.totalSize(t, tableSuffix), limit)
 }
 
 // totalSize returns the total size of the engine's files whose names end in suffix.
-func (d *disk) size(tb testing.TB, suffix string) int64 {
+func (d *disk) totalSize(tb testing.TB, suffix string) int64 {
 	tb.Helper()
-	paths, err := glob(filepath.Dir(d.file("x")), suffix)
+	paths, err := filesWithSuffix(filepath.Dir(d.enginePath("x")), suffix)
 	if err != nil {
 		tb.Fatal(err)
 	}

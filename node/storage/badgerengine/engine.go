@@ -27,19 +27,19 @@ import (
 
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 const kind = "badger"
 
 // Open opens the engine in a data directory. The error wraps [engine.ErrDiskFull] if there is too little free
 // space, [engine.ErrCorrupt] if a file is damaged, and [datadir.ErrIncomplete] if data is missing.
-func Open(dir *datadir.Dir, o Options) (storageengine.Engine, error) {
+func Open(dir *datadir.Dir, o Options) (engine.Engine, error) {
 	path, err := dir.EnginePath(kind, badger.ManifestFilename)
 	if err != nil {
 		return nil, datadir.Advise(dir.Path(), err)
 	}
-	e, err := open(path, o)
+	e, err := openEngine(path, o)
 	if err != nil {
 		return nil, fmt.Errorf("open badger in %s: %w", path, datadir.Advise(dir.Path(), err))
 	}
@@ -49,7 +49,7 @@ func Open(dir *datadir.Dir, o Options) (storageengine.Engine, error) {
 	return e, nil
 }
 
-func open(path string, o Options) (*engine, error) {
+func openEngine(path string, o Options) (*badgerEngine, error) {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, err
 	}
@@ -57,45 +57,45 @@ func open(path string, o Options) (*engine, error) {
 		o.Logger = zap.NewNop()
 	}
 	var err error
-	if o.stored, err = measure(path, o.Logger); err != nil {
+	if o.storedBytes, err = measureTables(path, o.Logger); err != nil {
 		return nil, err
 	}
-	if _, o.disk, err = datadir.DiskSpace(path); err != nil {
+	if _, o.diskBytes, err = datadir.DiskSpace(path); err != nil {
 		return nil, err
 	}
 	in := newInspector(path, o.Logger)
-	if err := prepare(path, o, in); err != nil {
+	if err := prepareDir(path, o, in); err != nil {
 		return nil, err
 	}
-	if err := flushOutgrown(path, o); err != nil {
+	if err := flushOversizedLogs(path, o); err != nil {
 		return nil, err
 	}
-	alarm, pace := newAlarm(), newPace()
-	logger := newLogger(o.Logger, alarm, pace)
-	db, err := openBadger(o.badger(path, logger))
+	alarm, limiter := newAlarm(), newThrottle()
+	logger := newLogger(o.Logger, alarm, limiter)
+	db, err := openBadger(o.badgerOptions(path, logger))
 	if err != nil {
 		return nil, err
 	}
-	pace.db.Store(db)
-	logs, err := openLogs(path, o.memTable()+o.maxTxn())
+	limiter.db.Store(db)
+	wal, err := newWALSyncer(path, o.memTable()+o.maxTxn())
 	if err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
 	version := db.MaxVersion()
-	e := &engine{
-		path: path, db: db, alarm: alarm, pace: pace, shortages: logger.shortages,
-		shift:    startShift(db, pace, alarm.flushing, restAfter),
-		maxBatch: int(o.maxTxn()) - 1, readers: newReaders(version), inspector: in, version: version, logs: logs,
+	e := &badgerEngine{
+		path: path, db: db, alarm: alarm, throttle: limiter, shortages: logger.shortages,
+		compactors: startCompactorSwitch(db, limiter, alarm.flushing, compactorIdleTimeout),
+		maxBatch:   int(o.maxTxn()) - 1, readers: newReadTracker(version), inspector: in, version: version, wal: wal,
 		compacting: o.Compacting,
 	}
-	e.trace()
+	e.registerTracing()
 	return e, nil
 }
 
 // openBadger opens the database. It returns an error if badger panics, or faults on a memory-mapped file
 // because the disk is full or failing.
 func openBadger(o badger.Options) (db *badger.DB, err error) {
-	defer guard(&err)()
+	defer recoverFaults(&err)()
 	return badger.OpenManaged(o)
 }
 
@@ -106,43 +106,43 @@ func openBadger(o badger.Options) (db *badger.DB, err error) {
 // to turn a panic or a memory fault into [engine.ErrCorrupt]. Badger trusts the lengths in its files, so a
 // flipped bit can make it slice out of bounds. An unreadable memory-mapped page raises a signal that would
 // otherwise kill the process.
-func guard(err *error) func() {
+func recoverFaults(err *error) func() {
 	before := debug.SetPanicOnFault(true)
 	return func() {
 		debug.SetPanicOnFault(before)
 		if r := recover(); r != nil {
-			*err = fmt.Errorf("%w: badger gave up: %v", storageengine.ErrCorrupt, r)
+			*err = fmt.Errorf("%w: badger gave up: %v", engine.ErrCorrupt, r)
 		}
 	}
 }
 
 // badgerEngine implements [engine.Engine].
-type engine struct {
-	path      string
-	db        *badger.DB
-	alarm     *alarm
-	pace      *pace
-	shortages *shortages
-	shift     *shift
-	maxBatch  int
-	readers   *readers
-	inspector *inspector
+type badgerEngine struct {
+	path       string
+	db         *badger.DB
+	alarm      *alarm
+	throttle   *throttle
+	shortages  *shortageWaiter
+	compactors *compactorSwitch
+	maxBatch   int
+	readers    *readTracker
+	inspector  *inspector
 
 	compacting func() (ended func())
 
 	// The remaining fields are used only by the committing goroutine, and afterwards by Close.
 	version uint64 // version of the latest commit, which may be unfinished
-	logs    *logs
+	wal     *walSyncer
 	failed  bool // whether a commit or a sync has failed
 	// uncheckedBytes is the number of bytes committed since the last check for free file descriptors. It
 	// stays a fraction of a memtable's size.
-	unlooked int
+	uncheckedBytes int
 }
 
-var _ storageengine.Sized = (*engine)(nil)
+var _ engine.Sized = (*badgerEngine)(nil)
 
 // Size implements [engine.Sizer]. It does not count data that is still in a memtable.
-func (e *engine) Size() (bytes uint64) {
+func (e *badgerEngine) Size() (bytes uint64) {
 	for _, l := range e.db.Levels() {
 		bytes += uint64(l.Size)
 	}
@@ -150,45 +150,45 @@ func (e *engine) Size() (bytes uint64) {
 }
 
 // Tables implements [engine.Sizer].
-func (e *engine) Tables() (count int) {
+func (e *badgerEngine) Tables() (count int) {
 	for _, l := range e.db.Levels() {
 		count += l.NumTables
 	}
 	return count
 }
 
-func (e *engine) Get(key []byte) ([]byte, error) {
-	version, ok := e.readers.enter()
+func (e *badgerEngine) Get(key []byte) ([]byte, error) {
+	version, ok := e.readers.beginRead()
 	if !ok {
-		return nil, storageengine.ErrClosed
+		return nil, engine.ErrClosed
 	}
-	defer e.readers.leave(version)
+	defer e.readers.endRead(version)
 	return e.getAt(version, key)
 }
 
 // getAt reads key at the given version. The caller must have registered the read with e.readers.
-func (e *engine) getAt(version uint64, key []byte) ([]byte, error) {
-	value, err := get(e.db, version, key)
+func (e *badgerEngine) getAt(version uint64, key []byte) ([]byte, error) {
+	value, err := getValue(e.db, version, key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
-		return nil, storageengine.ErrNotFound
+		return nil, engine.ErrNotFound
 	}
 	if err != nil {
-		return nil, e.explain(err)
+		return nil, e.wrapReadError(err)
 	}
 	return value, nil
 }
 
 // wrapReadError returns the error to report for a failed read. After its background work has failed, badger
 // may panic in reads although the stored data is intact, so the background failure takes precedence over err.
-func (e *engine) explain(err error) error {
+func (e *badgerEngine) wrapReadError(err error) error {
 	if cause := e.alarm.err(); cause != nil {
 		return fmt.Errorf("%w: badger: %w", storage.ErrFailed, cause)
 	}
 	return fmt.Errorf("badger: %w", err)
 }
 
-func get(db *badger.DB, version uint64, key []byte) (value []byte, err error) {
-	defer guard(&err)()
+func getValue(db *badger.DB, version uint64, key []byte) (value []byte, err error) {
+	defer recoverFaults(&err)()
 	txn := db.NewTransactionAt(version, false)
 	defer txn.Discard()
 	item, err := txn.Get(key)
@@ -200,55 +200,55 @@ func get(db *badger.DB, version uint64, key []byte) (value []byte, err error) {
 
 // Commit implements [engine.Engine]. The batch becomes visible to reads once it is written or, with sync,
 // once it is durable. After an error, the batch may still appear when the database is reopened.
-func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
-	version, ok := e.readers.enter()
+func (e *badgerEngine) Commit(b *engine.Batch, sync bool) error {
+	version, ok := e.readers.beginRead()
 	if !ok {
-		return storageengine.ErrClosed
+		return engine.ErrClosed
 	}
-	defer e.readers.leave(version)
+	defer e.readers.endRead(version)
 	if b.Size() > e.maxBatch {
-		return fmt.Errorf("%w: %d bytes, at most %d", storageengine.ErrTooLarge, b.Size(), e.maxBatch)
+		return fmt.Errorf("%w: %d bytes, at most %d", engine.ErrTooLarge, b.Size(), e.maxBatch)
 	}
 	e.version++
-	if err := e.commit(b, sync); err != nil {
+	if err := e.commitBatch(b, sync); err != nil {
 		e.failed = true
 		return fmt.Errorf("badger: %w", err)
 	}
-	e.db.SetDiscardTs(e.readers.show(e.version))
+	e.db.SetDiscardTs(e.readers.publishVersion(e.version))
 	return nil
 }
 
-func (e *engine) commit(b *storageengine.Batch, sync bool) error {
+func (e *badgerEngine) commitBatch(b *engine.Batch, sync bool) error {
 	if err := e.alarm.err(); err != nil {
 		return err
 	}
 	// Try to detect a file descriptor shortage here, where only writes wait. If it is detected later, while
 	// badger rotates its log, reads wait too.
-	if e.unlooked += b.Size(); e.unlooked > e.maxBatch {
-		e.shortages.wait()
-		e.unlooked = 0
+	if e.uncheckedBytes += b.Size(); e.uncheckedBytes > e.maxBatch {
+		e.shortages.awaitResources()
+		e.uncheckedBytes = 0
 	}
-	if err := e.write(b); err != nil {
+	if err := e.writeTxn(b); err != nil {
 		return fmt.Errorf("commit: %w", err)
 	}
-	if e.alarm.full.Swap(false) {
-		if err := e.shortages.outlast(e.logs.follow); err != nil {
+	if e.alarm.rotated.Swap(false) {
+		if err := e.shortages.retryDuringShortage(e.wal.followRotation); err != nil {
 			return fmt.Errorf("commit: %w", err)
 		}
 	}
 	if !sync {
-		e.logs.wrote(b.Size())
+		e.wal.noteWrite(b.Size())
 		return nil
 	}
-	if err := e.logs.sync(); err != nil {
+	if err := e.wal.sync(); err != nil {
 		return fmt.Errorf("sync: %w", err)
 	}
 	return nil
 }
 
 // BeginSync implements [engine.Syncer].
-func (e *engine) BeginSync() func() error {
-	sync := e.logs.begin()
+func (e *badgerEngine) BeginSync() func() error {
+	sync := e.wal.beginSync()
 	return func() error {
 		if err := sync(); err != nil {
 			return fmt.Errorf("badger: sync: %w", err)
@@ -258,12 +258,12 @@ func (e *engine) BeginSync() func() error {
 }
 
 // writeTxn writes b to the operating system as one badger transaction, without syncing it.
-func (e *engine) write(b *storageengine.Batch) (err error) {
-	defer guard(&err)()
+func (e *badgerEngine) writeTxn(b *engine.Batch) (err error) {
+	defer recoverFaults(&err)()
 	txn := e.db.NewTransactionAt(e.version-1, true)
 	defer txn.Discard()
 	for _, op := range b.Ops() {
-		if err := set(txn, op); err != nil {
+		if err := applyOp(txn, op); err != nil {
 			return err
 		}
 	}
@@ -279,31 +279,31 @@ func (e *engine) write(b *storageengine.Batch) (err error) {
 	}
 }
 
-func set(txn *badger.Txn, op storageengine.Op) error {
+func applyOp(txn *badger.Txn, op engine.Op) error {
 	if op.Delete {
 		return txn.Delete(op.Key)
 	}
 	return txn.Set(op.Key, op.Value)
 }
 
-func (e *engine) MaxBatch() int { return e.maxBatch }
+func (e *badgerEngine) MaxBatch() int { return e.maxBatch }
 
 // Close implements [engine.Engine]. If the disk has failed, Close leaves badger open, because badger would
 // retry flushing its memtable forever. The process must be restarted in that case anyway, and all synced data
 // is in the write-ahead logs.
-func (e *engine) Close() error {
+func (e *badgerEngine) Close() error {
 	if !e.readers.close() {
 		return nil
 	}
-	e.untrace()
-	close(e.pace.ended)
-	close(e.shift.ending)
-	err := errors.Join(e.alarm.err(), e.logs.sync(), e.logs.close())
+	e.unregisterTracing()
+	close(e.throttle.closing)
+	close(e.compactors.stop)
+	err := errors.Join(e.alarm.err(), e.wal.sync(), e.wal.close())
 	if err != nil || e.failed {
 		return fmt.Errorf("badger is left open, its disk failed: %w", cmp.Or(err, storage.ErrFailed))
 	}
 	select {
-	case <-e.shift.ended:
+	case <-e.compactors.done:
 	case <-e.alarm.raised: // the switch may be waiting for a compaction that never ends
 	}
 	err = closeBadger(e.db, e.alarm)
@@ -323,7 +323,7 @@ func closeBadger(db *badger.DB, a *alarm) error {
 	go func() {
 		var err error
 		defer func() { done <- err }()
-		defer guard(&err)()
+		defer recoverFaults(&err)()
 		err = db.Close()
 	}()
 	select {

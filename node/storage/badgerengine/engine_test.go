@@ -11,7 +11,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
@@ -23,31 +23,31 @@ func TestMain(m *testing.M) {
 }
 
 // smallOptions use the smallest memtables, so that tests soon cause log rotations, flushes and compactions.
-var small = Options{MemTableSize: minMemTable}
+var smallOptions = Options{MemTableSize: minMemTable}
 
 // disk is a data directory for tests. It simulates a kill by continuing with a copy of the files, taken while
 // the engine is open.
 type disk struct {
 	path string
-	live *owned
+	live *engineWithDir
 }
 
 // engineWithDir is an engine whose Close also closes its data directory.
-type owned struct {
-	storageengine.Checker
+type engineWithDir struct {
+	engine.Checker
 	dir *datadir.Dir
 }
 
-func (o *owned) Close() error { return errors.Join(o.Checker.Close(), o.dir.Close()) }
+func (o *engineWithDir) Close() error { return errors.Join(o.Checker.Close(), o.dir.Close()) }
 
 func newDisk(tb testing.TB) *disk {
 	tb.Helper()
 	return &disk{path: filepath.Join(tb.TempDir(), "data")}
 }
 
-func (d *disk) Open(tb testing.TB) storageengine.Engine {
+func (d *disk) Open(tb testing.TB) engine.Engine {
 	tb.Helper()
-	e, err := d.open(small)
+	e, err := d.openWith(smallOptions)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -55,16 +55,16 @@ func (d *disk) Open(tb testing.TB) storageengine.Engine {
 }
 
 // lastEngine returns the concrete engine that was most recently opened on d.
-func (d *disk) engine(tb testing.TB) *engine {
+func (d *disk) lastEngine(tb testing.TB) *badgerEngine {
 	tb.Helper()
-	e, ok := d.live.Checker.(*engine)
+	e, ok := d.live.Checker.(*badgerEngine)
 	if !ok {
 		tb.Fatalf("engine of type %T", d.live.Checker)
 	}
 	return e
 }
 
-func (d *disk) open(o Options) (storageengine.Engine, error) {
+func (d *disk) openWith(o Options) (engine.Engine, error) {
 	dir, err := datadir.OpenDir(d.path, "node", func() uint64 { return 1 })
 	if err != nil {
 		return nil, err
@@ -73,11 +73,11 @@ func (d *disk) open(o Options) (storageengine.Engine, error) {
 	if err != nil {
 		return nil, errors.Join(err, dir.Close())
 	}
-	checker, ok := e.(storageengine.Checker)
+	checker, ok := e.(engine.Checker)
 	if !ok {
 		return nil, fmt.Errorf("engine of type %T", e)
 	}
-	d.live = &owned{Checker: checker, dir: dir}
+	d.live = &engineWithDir{Checker: checker, dir: dir}
 	return d.live, nil
 }
 
@@ -101,7 +101,7 @@ func (d *disk) waitForFlush(tb testing.TB) {
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
 	for range 2000 {
-		if d.count(tb, "*"+logSuffix) == 1 {
+		if d.countFiles(tb, "*"+logSuffix) == 1 {
 			return
 		}
 		<-tick.C
@@ -110,7 +110,7 @@ func (d *disk) waitForFlush(tb testing.TB) {
 }
 
 // enginePath returns the path of the named file in the engine's directory.
-func (d *disk) file(name string) string { return filepath.Join(d.path, "engine", name) }
+func (d *disk) enginePath(name string) string { return filepath.Join(d.path, "engine", name) }
 
 func TestEngine(t *testing.T) {
 	enginetest.Run(t, func(tb testing.TB) enginetest.Disk {

@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 func openStore(tb testing.TB, d *disk) *storage.Store {
@@ -36,16 +36,16 @@ func closeStore(tb testing.TB, s *storage.Store) {
 }
 
 // fillStore performs the writes numbered [from, to), and syncs the last one.
-func fill(tb testing.TB, s *storage.Store, from, to uint64) {
+func fillStore(tb testing.TB, s *storage.Store, from, to uint64) {
 	tb.Helper()
 	for n := from; n < to; n++ {
-		if err := submit(s, n, n == to-1); err != nil {
+		if err := submitWrite(s, n, n == to-1); err != nil {
 			tb.Fatalf("write %d: %v", n, err)
 		}
 	}
 }
 
-func verify(tb testing.TB, s *storage.Store, writes uint64) {
+func verifyWrites(tb testing.TB, s *storage.Store, writes uint64) {
 	tb.Helper()
 	for n := range writes {
 		if err := readBack(s, n); err != nil {
@@ -65,7 +65,7 @@ func TestKillNine(t *testing.T) {
 		}
 		acked = append(acked, killChild(t, child, lines)...)
 		s := openStore(t, d)
-		if end := d.engine(t).End(); end != storageengine.EndWhole {
+		if end := d.lastEngine(t).End(); end != engine.EndWhole {
 			t.Errorf("round %d: end %d of the log", round, end)
 		}
 		for _, line := range acked {
@@ -91,19 +91,19 @@ func TestKillNine(t *testing.T) {
 	}
 }
 
-func TestFilesOfNoLength(t *testing.T) {
+func TestEmptyFiles(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 0, 100)
+	fillStore(t, s, 0, 100)
 	d.Kill(t)
 	closeStore(t, s)
 	for _, name := range []string{"00002.mem", "00009.mem", "000002.vlog", "000009.vlog"} {
-		if err := os.WriteFile(d.file(name), nil, 0o600); err != nil {
+		if err := os.WriteFile(d.enginePath(name), nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
 	s = openStore(t, d)
-	verify(t, s, 100)
+	verifyWrites(t, s, 100)
 	closeStore(t, s)
 }
 
@@ -122,7 +122,7 @@ func waitForLock(t *testing.T, dir string) {
 // The unflushed writes of a killed process survive a restart with smaller memtables.
 func TestSmallerMemtablesAfterAKill(t *testing.T) {
 	d := newDisk(t)
-	e, err := d.open(Options{MemTableSize: 4 * minMemTable})
+	e, err := d.openWith(Options{MemTableSize: 4 * minMemTable})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,12 +131,12 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 		t.Fatal(err)
 	}
 	const writes = 1500 // about 10 MiB in total
-	fill(t, s, 0, writes)
+	fillStore(t, s, 0, writes)
 	d.Kill(t)
 	closeStore(t, s)
 	for range 2 { // the second open finds no oversized log
 		s = openStore(t, d)
-		verify(t, s, writes)
+		verifyWrites(t, s, writes)
 		closeStore(t, s)
 	}
 }
@@ -146,39 +146,39 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 func TestCloseOnAFailingDisk(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 0, 100)
-	inside, away := filepath.Join(d.path, "engine"), filepath.Join(d.path, "away")
-	if err := os.Rename(inside, away); err != nil {
+	fillStore(t, s, 0, 100)
+	inside, moved := filepath.Join(d.path, "engine"), filepath.Join(d.path, "away")
+	if err := os.Rename(inside, moved); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Close(); !errors.Is(err, storage.ErrFailed) {
 		t.Errorf("closed: %v", err)
 	}
-	if err := os.Rename(away, inside); err != nil {
+	if err := os.Rename(moved, inside); err != nil {
 		t.Fatal(err)
 	}
 	waitForLock(t, inside) // the abandoned badger holds its lock until its retry succeeds
 	s = openStore(t, d)
-	verify(t, s, 100)
+	verifyWrites(t, s, 100)
 	closeStore(t, s)
 }
 
 // newFilledDisk returns a cleanly closed disk that holds 600 writes in several tables.
-func filled(t *testing.T) *disk {
+func newFilledDisk(t *testing.T) *disk {
 	t.Helper()
 	d := newDisk(t)
 	for i := range uint64(3) {
 		s := openStore(t, d)
-		fill(t, s, i*200, (i+1)*200)
+		fillStore(t, s, i*200, (i+1)*200)
 		closeStore(t, s)
 	}
 	return d
 }
 
-func (d *disk) refuses(tb testing.TB, what string, kind error, words ...string) {
+func (d *disk) expectOpenError(tb testing.TB, what string, kind error, words ...string) {
 	tb.Helper()
-	tables := d.count(tb, "*"+tableSuffix)
-	e, err := d.open(small)
+	tables := d.countFiles(tb, "*"+tableSuffix)
+	e, err := d.openWith(smallOptions)
 	if err == nil {
 		tb.Errorf("%s: opened", what)
 		_ = e.Close()
@@ -192,39 +192,39 @@ func (d *disk) refuses(tb testing.TB, what string, kind error, words ...string) 
 			tb.Errorf("%s: error %q does not say %q", what, err, w)
 		}
 	}
-	if left := d.count(tb, "*"+tableSuffix); left != tables {
+	if left := d.countFiles(tb, "*"+tableSuffix); left != tables {
 		tb.Errorf("%s: %d of %d tables are left after the refusal", what, left, tables)
 	}
 }
 
-func (d *disk) count(tb testing.TB, pattern string) int {
+func (d *disk) countFiles(tb testing.TB, pattern string) int {
 	tb.Helper()
-	files, err := filepath.Glob(d.file(pattern))
+	files, err := filepath.Glob(d.enginePath(pattern))
 	if err != nil {
 		tb.Fatal(err)
 	}
 	return len(files)
 }
 
-func TestManifestGone(t *testing.T) {
-	d := filled(t)
-	if err := os.Remove(d.file(badger.ManifestFilename)); err != nil {
+func TestManifestMissing(t *testing.T) {
+	d := newFilledDisk(t)
+	if err := os.Remove(d.enginePath(badger.ManifestFilename)); err != nil {
 		t.Fatal(err)
 	}
-	d.refuses(t, "manifest gone", datadir.ErrIncomplete, "MANIFEST")
-	if _, err := open(filepath.Dir(d.file("x")), small); !errors.Is(err, datadir.ErrIncomplete) {
+	d.expectOpenError(t, "manifest gone", datadir.ErrIncomplete, "MANIFEST")
+	if _, err := openEngine(filepath.Dir(d.enginePath("x")), smallOptions); !errors.Is(err, datadir.ErrIncomplete) {
 		t.Errorf("without the marker: %v, want ErrIncomplete", err)
 	}
 }
 
-func TestManifestCutOrChanged(t *testing.T) {
-	d := filled(t)
-	text, err := os.ReadFile(d.file(badger.ManifestFilename))
+func TestManifestTruncatedOrChanged(t *testing.T) {
+	d := newFilledDisk(t)
+	text, err := os.ReadFile(d.enginePath(badger.ManifestFilename))
 	if err != nil {
 		t.Fatal(err)
 	}
 	replace := func(d *disk, text []byte) {
-		if err := os.WriteFile(d.file(badger.ManifestFilename), text, 0o600); err != nil {
+		if err := os.WriteFile(d.enginePath(badger.ManifestFilename), text, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -232,61 +232,61 @@ func TestManifestCutOrChanged(t *testing.T) {
 		replace(d, text[:n])
 		what := fmt.Sprintf("cut to %d of %d bytes", n, len(text))
 		if n < 8 {
-			d.refuses(t, what, storageengine.ErrCorrupt, "bad magic")
+			d.expectOpenError(t, what, engine.ErrCorrupt, "bad magic")
 			continue
 		}
-		d.refuses(t, what, datadir.ErrIncomplete, "MANIFEST was changed")
+		d.expectOpenError(t, what, datadir.ErrIncomplete, "MANIFEST was changed")
 	}
 	for n := 0; n < len(text); n += 7 {
 		flipped := bytes.Clone(text)
 		flipped[n] ^= 4
 		replace(d, flipped)
-		if e, err := d.open(small); err == nil {
+		if e, err := d.openWith(smallOptions); err == nil {
 			t.Errorf("byte %d flipped: opened", n)
 			_ = e.Close()
 		}
 	}
 	replace(d, text)
 	s := openStore(t, d)
-	verify(t, s, 600)
+	verifyWrites(t, s, 600)
 	closeStore(t, s)
 }
 
 // After a crash, there is no record of the manifest's size. The engine must still reject a manifest that
 // lists no tables, because badger would delete them all.
-func TestManifestCutAfterAKill(t *testing.T) {
-	d := filled(t)
+func TestManifestTruncatedAfterKill(t *testing.T) {
+	d := newFilledDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 600, 700)
+	fillStore(t, s, 600, 700)
 	d.Kill(t)
 	closeStore(t, s)
-	if err := os.Truncate(d.file(badger.ManifestFilename), 16); err != nil {
+	if err := os.Truncate(d.enginePath(badger.ManifestFilename), 16); err != nil {
 		t.Fatal(err)
 	}
-	d.refuses(t, "cut to the head", datadir.ErrIncomplete, "MANIFEST names none of")
+	d.expectOpenError(t, "cut to the head", datadir.ErrIncomplete, "MANIFEST names none of")
 }
 
-func TestTableGoneOrCut(t *testing.T) {
-	for name, spoil := range map[string]func(path string) error{
+func TestTableMissingOrTruncated(t *testing.T) {
+	for name, corrupt := range map[string]func(path string) error{
 		"gone":       os.Remove,
 		"empty":      func(path string) error { return os.Truncate(path, 0) },
 		"cut":        func(path string) error { return os.Truncate(path, 1000) },
 		"tail of 00": func(path string) error { return overwriteTail(path, 0) },
 		"tail of ff": func(path string) error { return overwriteTail(path, 0xff) },
 	} {
-		d := filled(t)
-		tables, err := filepath.Glob(d.file("*" + tableSuffix))
+		d := newFilledDisk(t)
+		tables, err := filepath.Glob(d.enginePath("*" + tableSuffix))
 		if err != nil || len(tables) == 0 {
 			t.Fatalf("tables %v, %v", tables, err)
 		}
-		if err := spoil(tables[0]); err != nil {
+		if err := corrupt(tables[0]); err != nil {
 			t.Fatal(err)
 		}
-		kind := storageengine.ErrCorrupt
+		kind := engine.ErrCorrupt
 		if name == "gone" {
 			kind = datadir.ErrIncomplete
 		}
-		d.refuses(t, name, kind, "table ")
+		d.expectOpenError(t, name, kind, "table ")
 	}
 }
 
@@ -307,22 +307,22 @@ func overwriteTail(path string, b byte) error {
 func TestUnreadablePages(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 0, 120)
+	fillStore(t, s, 0, 120)
 	closeStore(t, s)
 	s = openStore(t, d)
-	if err := os.Truncate(d.file("000001"+tableSuffix), 1<<12); err != nil {
+	if err := os.Truncate(d.enginePath("000001"+tableSuffix), 1<<12); err != nil {
 		t.Fatal(err)
 	}
 	damaged := 0
 	for n := range uint64(120) {
 		err := readBack(s, n)
-		if errors.Is(err, storageengine.ErrCorrupt) {
+		if errors.Is(err, engine.ErrCorrupt) {
 			damaged++
 		} else if err != nil {
 			t.Errorf("write %d: %v", n, err)
 		}
 	}
-	if err := s.ScanPartition(1, func(kv.Key, kv.Record) error { return nil }); !errors.Is(err, storageengine.ErrCorrupt) {
+	if err := s.ScanPartition(1, func(kv.Key, kv.Record) error { return nil }); !errors.Is(err, engine.ErrCorrupt) {
 		t.Errorf("scan: %v, want ErrCorrupt", err)
 	}
 	if damaged == 0 {

@@ -14,17 +14,17 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // inspections are all the ways in which a running engine reads its table files.
-var inspections = map[string]func(*engine) error{
-	"before a compaction": func(e *engine) error { return e.beforeCompaction("all tables") },
-	"Patrol":              func(e *engine) error { return e.Patrol(0) },
-	"Check":               func(e *engine) error { return e.Check(nil, nil) },
-	"listing new tables": func(e *engine) error {
+var inspections = map[string]func(*badgerEngine) error{
+	"before a compaction": func(e *badgerEngine) error { return e.checkCompactionInputs("all tables") },
+	"Patrol":              func(e *badgerEngine) error { return e.Patrol(0) },
+	"Check":               func(e *badgerEngine) error { return e.Check(nil, nil) },
+	"listing new tables": func(e *badgerEngine) error {
 		e.inspector.manifest = nil
-		clear(e.inspector.keys)
+		clear(e.inspector.keyRanges)
 		return e.Check(nil, nil)
 	},
 }
@@ -37,7 +37,7 @@ var deletionStages = map[string]func(path string) error{
 
 // A compaction can delete tables after an inspection has listed them. That is not damage.
 func TestTablesDeletedDuringInspection(t *testing.T) {
-	original := readFiles(t, filled(t).path)
+	original := readFiles(t, newFilledDisk(t).path)
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
@@ -83,8 +83,8 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 
 // A truncated or removed file counts as damage if the manifest still lists the table.
 func TestLiveTableEmptiedOrRemoved(t *testing.T) {
-	original := readFiles(t, filled(t).path)
-	want := map[string]error{"truncated": storageengine.ErrCorrupt, "removed": datadir.ErrIncomplete}
+	original := readFiles(t, newFilledDisk(t).path)
+	want := map[string]error{"truncated": engine.ErrCorrupt, "removed": datadir.ErrIncomplete}
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
@@ -126,17 +126,17 @@ func TestManifestGrowsWhileRead(t *testing.T) {
 }
 
 // openCopy opens an engine on a copy of a data directory, and returns the paths of its tables.
-func openCopy(t *testing.T, original files, log *zap.Logger) (e *engine, tables []string) {
+func openCopy(t *testing.T, original dirContents, log *zap.Logger) (e *badgerEngine, tables []string) {
 	t.Helper()
 	dir := t.TempDir()
-	original.write(t, dir)
-	o := small
+	original.writeTo(t, dir)
+	o := smallOptions
 	o.Logger = log
-	e, err := open(filepath.Join(dir, "engine"), o)
+	e, err := openEngine(filepath.Join(dir, "engine"), o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if tables, err = glob(e.path, tableSuffix); err != nil || len(tables) < 2 {
+	if tables, err = filesWithSuffix(e.path, tableSuffix); err != nil || len(tables) < 2 {
 		t.Fatalf("want several tables, got %v, %v", tables, err)
 	}
 	return e, tables
@@ -149,5 +149,5 @@ func flipIndexChecksum(t *testing.T, path string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	spoil(t, path, int(info.Size()-5)*8) // the last four bytes hold the checksum's length
+	flipBit(t, path, int(info.Size()-5)*8) // the last four bytes hold the checksum's length
 }

@@ -24,7 +24,7 @@ func TestLaterReleasesOpen(t *testing.T) {
 func checkReleaseData(t *testing.T, name string) {
 	t.Helper()
 	path := t.TempDir()
-	unpack(t, name+".tar.gz", path)
+	unpackArchive(t, name+".tar.gz", path)
 	want, err := os.ReadFile(name + ".golden")
 	if err != nil {
 		t.Fatal(err)
@@ -35,15 +35,15 @@ func checkReleaseData(t *testing.T, name string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	engine, err := Open(dir, Options{})
+	e, err := Open(dir, Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := storage.Open(engine, storage.Options{Random: draw, Now: time.Now})
+	s, err := storage.Open(e, storage.Options{Random: draw, Now: time.Now})
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := contents(t, s)
+	got := dumpStore(t, s)
 	if err := errors.Join(s.Close(), dir.Close()); err != nil {
 		t.Error(err)
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 	"go.uber.org/zap"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // tableInfo describes one table file of the LSM tree.
@@ -38,13 +38,13 @@ func (k keyRange) overlaps(from, to []byte) bool {
 //
 // Badger's DB.Tables is not safe to use. It reads every table's index while holding a level's lock, so an
 // unreadable index either crashes the process or leaves the lock held forever.
-func (in *inspector) tables() ([]tableInfo, error) {
+func (in *inspector) listTables() ([]tableInfo, error) {
 	now, err := os.Stat(filepath.Join(in.dir, badger.ManifestFilename))
 	if err != nil {
 		return nil, err
 	}
 	in.mu.Lock()
-	before, list := in.manifest, in.list
+	before, list := in.manifest, in.cachedTables
 	in.mu.Unlock()
 	if before != nil && os.SameFile(before, now) && before.Size() == now.Size() {
 		return list, nil
@@ -55,7 +55,7 @@ func (in *inspector) tables() ([]tableInfo, error) {
 	}
 	list = make([]tableInfo, 0, len(manifest.Tables))
 	for id, t := range manifest.Tables {
-		keys, err := in.keysOf(id)
+		keys, err := in.keyRangeOf(id)
 		if err != nil && in.isDeleted(id) {
 			continue
 		}
@@ -66,45 +66,45 @@ func (in *inspector) tables() ([]tableInfo, error) {
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.manifest, in.list = now, list
-	maps.DeleteFunc(in.keys, func(id uint64, _ keyRange) bool { _, there := manifest.Tables[id]; return !there })
+	in.manifest, in.cachedTables = now, list
+	maps.DeleteFunc(in.keyRanges, func(id uint64, _ keyRange) bool { _, listed := manifest.Tables[id]; return !listed })
 	return list, nil
 }
 
 // keyRangeOf returns the first and last key of a table. Tables are immutable, so the result is cached.
-func (in *inspector) keysOf(id uint64) (keyRange, error) {
+func (in *inspector) keyRangeOf(id uint64) (keyRange, error) {
 	in.mu.Lock()
-	keys, known := in.keys[id]
+	keys, known := in.keyRanges[id]
 	in.mu.Unlock()
 	if known {
 		return keys, nil
 	}
-	if err := in.check(id, indexAlone); err != nil {
+	if err := in.checkTable(id, indexOnly); err != nil {
 		return keyRange{}, err
 	}
-	keys, err := readKeys(table.NewFilename(id, in.dir))
+	keys, err := readKeyRange(table.NewFilename(id, in.dir))
 	if err != nil {
 		return keyRange{}, fmt.Errorf("table %d: %w", id, err)
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.keys[id] = keys
+	in.keyRanges[id] = keys
 	return keys, nil
 }
 
 // readKeyRange opens a table the way badger does and returns its key range. The table's index must be intact.
 // A panic here becomes an error, whereas badger opens tables on its own goroutines, where a panic crashes the
 // process.
-func readKeys(path string) (keys keyRange, err error) {
+func readKeyRange(path string) (keys keyRange, err error) {
 	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	if err != nil {
 		return keyRange{}, err
 	}
 	defer func() { err = errors.Join(err, file.Close(-1)) }()
-	defer guard(&err)()
+	defer recoverFaults(&err)()
 	t, err := table.OpenTable(file, table.Options{ReadOnly: true, ChkMode: options.NoVerification, Compression: options.None})
 	if err != nil {
-		return keyRange{}, fmt.Errorf("%w: %w", storageengine.ErrCorrupt, err)
+		return keyRange{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
-	return keyRange{user(t.Smallest()), user(t.Biggest())}, nil
+	return keyRange{userKey(t.Smallest()), userKey(t.Biggest())}, nil
 }

@@ -24,12 +24,12 @@ import (
 type logger struct {
 	log       *zap.SugaredLogger
 	alarm     *alarm
-	pace      *pace
-	shortages *shortages
+	throttle  *throttle
+	shortages *shortageWaiter
 }
 
 // fatalPrefixes are the prefixes of the badger messages that make the engine stop all writes.
-var fatal = []string{
+var fatalPrefixes = []string{
 	"error flushing memtable to disk", // logged by flushMemtable in badger's db.go
 	"While running doCompact",         // logged by runCompactor in badger's levels.go
 	"cannot start subcompaction",      // logged by compactBuildTables in badger's levels.go
@@ -39,19 +39,19 @@ var fatal = []string{
 // next memtable and its write-ahead log (db.go, ensureRoomForWrite). The engine relies on it to call
 // [walSyncer.followRotation] for every new log. TestSyncCoversOlderLogs fails if a new version of badger
 // changes the text.
-const memtableFull = "Flushing memtable, "
+const memtableFullPrefix = "Flushing memtable, "
 
-func newLogger(l *zap.Logger, a *alarm, p *pace) logger {
-	return logger{log: l.Sugar(), alarm: a, pace: p, shortages: &shortages{log: l, ending: p.ended, alarm: a}}
+func newLogger(l *zap.Logger, a *alarm, p *throttle) logger {
+	return logger{log: l.Sugar(), alarm: a, throttle: p, shortages: &shortageWaiter{log: l, closing: p.closing, alarm: a}}
 }
 
 func (l logger) Errorf(format string, args ...any) {
-	l.judge(format, args)
+	l.alarmIfFatal(format, args)
 	l.log.Errorf(strings.TrimSpace(format), args...)
 }
 
 func (l logger) Warningf(format string, args ...any) {
-	l.judge(format, args)
+	l.alarmIfFatal(format, args)
 	l.log.Warnf(strings.TrimSpace(format), args...)
 }
 
@@ -62,37 +62,37 @@ func (l logger) Infof(format string, args ...any) {
 // Debugf watches for the messages about full memtables and finished tables. It logs nothing, because badger
 // emits debug messages for every transaction.
 func (l logger) Debugf(format string, args ...any) {
-	if strings.HasPrefix(format, memtableFull) {
-		l.alarm.full.Store(true)
+	if strings.HasPrefix(format, memtableFullPrefix) {
+		l.alarm.rotated.Store(true)
 		select {
 		case l.alarm.flushing <- struct{}{}:
 		default:
 		}
-		l.shortages.wait()
+		l.shortages.awaitResources()
 	}
-	if strings.HasPrefix(format, tableMade) {
-		l.pace.heed(args)
-		l.shortages.wait()
+	if strings.HasPrefix(format, tableWrittenPrefix) {
+		l.throttle.pauseAfterTable(args)
+		l.shortages.awaitResources()
 	}
 }
 
 // retryableFailures identify the fatal messages that are harmless when a resource shortage caused them.
 // Badger retries these operations from the same input, so no data is lost.
-var harmless = []string{
+var retryableFailures = []string{
 	"error while creating table",    // from handleMemTableFlush in badger's db.go
 	"while running compactions for", // from compactBuildTables in badger's levels.go
 }
 
-func (l logger) judge(format string, args []any) {
-	for _, beginning := range fatal {
-		if strings.HasPrefix(format, beginning) {
+func (l logger) alarmIfFatal(format string, args []any) {
+	for _, prefix := range fatalPrefixes {
+		if strings.HasPrefix(format, prefix) {
 			message := fmt.Sprintf(format, args...)
-			if isPassing(errors.New(message)) && slices.ContainsFunc(harmless, func(part string) bool { return strings.Contains(message, part) }) {
+			if isShortage(errors.New(message)) && slices.ContainsFunc(retryableFailures, func(part string) bool { return strings.Contains(message, part) }) {
 				return
 			}
 			// Keep only the cause, which follows a very long description of the compaction.
 			if i := strings.LastIndex(message, "err: "); i >= 0 {
-				message = beginning + ": " + message[i+len("err: "):]
+				message = prefix + ": " + message[i+len("err: "):]
 			}
 			l.alarm.raise(errors.New(strings.TrimSpace(message)))
 		}
@@ -106,7 +106,7 @@ type alarm struct {
 	raised chan struct{}
 	cause  error // may be read once raised is closed
 
-	full     atomic.Bool   // set when a memtable fills up; the next commit clears it
+	rotated  atomic.Bool   // set when a memtable fills up; the next commit clears it
 	flushing chan struct{} // signaled whenever a memtable fills up
 }
 

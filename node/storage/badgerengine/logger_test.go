@@ -10,7 +10,7 @@ import (
 
 func TestLoggerLevels(t *testing.T) {
 	core, seen := observer.New(zap.DebugLevel)
-	l := newLogger(zap.New(core), newAlarm(), newPace())
+	l := newLogger(zap.New(core), newAlarm(), newThrottle())
 	l.Errorf("error %d\n", 1)
 	l.Warningf("warning %d", 2)
 	l.Infof("info %d", 3)
@@ -31,7 +31,7 @@ func TestLoggerLevels(t *testing.T) {
 
 func TestAlarm(t *testing.T) {
 	a := newAlarm()
-	l := newLogger(zap.NewNop(), a, newPace())
+	l := newLogger(zap.NewNop(), a, newThrottle())
 	l.Warningf("Block cache might be too small. Metrics: %s\n", "x")
 	l.Errorf("unable to do something else")
 	if err := a.err(); err != nil {

@@ -29,27 +29,27 @@ const logSuffix = ".mem"
 // badger locks that readers need.
 //
 // A walSyncer is not safe for concurrent use, except for the function that beginSync returns.
-type logs struct {
-	dir     string
-	folder  *os.File // kept open so that a sync never needs a new file descriptor
-	size    int64    // size of a full log, in bytes
-	number  int      // file number of the newest log
-	newest  *os.File
-	older   []*os.File // earlier logs that are not known to be durable, oldest first
-	created bool       // whether the newest log's directory entry still needs a sync
-	behind  int        // approximate bytes written since the last writeback or sync
+type walSyncer struct {
+	dir        string
+	dirFile    *os.File // kept open so that a sync never needs a new file descriptor
+	fullSize   int64    // size of a full log, in bytes
+	number     int      // file number of the newest log
+	newest     *os.File
+	older      []*os.File // earlier logs that are not known to be durable, oldest first
+	dirDirty   bool       // whether the newest log's directory entry still needs a sync
+	dirtyBytes int        // approximate bytes written since the last writeback or sync
 
-	aside  sync.WaitGroup // tracks the pending sync returned by beginSync
-	failed error          // first error of such a sync; read it only after syncing.Wait
+	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
+	syncErr error          // first error of such a sync; read it only after syncing.Wait
 }
 
 // writebackBytes is how many bytes may accumulate in the page cache before the kernel is asked to start
 // writing them. This keeps syncs short, which matters because a sync delays all writes on the node.
-const writeBytes = 1 << 20
+const writebackBytes = 1 << 20
 
 // newWALSyncer returns a walSyncer for a newly opened database. It opens only the newest log, because
 // prepareDir has synced all others.
-func openLogs(dir string, size int64) (*logs, error) {
+func newWALSyncer(dir string, size int64) (*walSyncer, error) {
 	numbers, err := logNumbers(dir)
 	if err != nil {
 		return nil, err
@@ -57,14 +57,14 @@ func openLogs(dir string, size int64) (*logs, error) {
 	if len(numbers) == 0 {
 		return nil, errors.New("badger made no write-ahead log")
 	}
-	l := &logs{dir: dir, size: size, number: numbers[len(numbers)-1], created: true}
-	if l.newest, err = os.OpenFile(l.name(l.number), os.O_RDWR, 0); err != nil {
+	l := &walSyncer{dir: dir, fullSize: size, number: numbers[len(numbers)-1], dirDirty: true}
+	if l.newest, err = os.OpenFile(l.logPath(l.number), os.O_RDWR, 0); err != nil {
 		return nil, err
 	}
-	if l.folder, err = os.Open(dir); err != nil {
+	if l.dirFile, err = os.Open(dir); err != nil {
 		return nil, errors.Join(err, l.newest.Close())
 	}
-	allocate(l.newest, size)
+	preallocate(l.newest, size)
 	return l, nil
 }
 
@@ -90,26 +90,26 @@ func logNumbers(dir string) ([]int, error) {
 	return numbers, nil
 }
 
-func (l *logs) name(number int) string {
+func (l *walSyncer) logPath(number int) string {
 	return filepath.Join(l.dir, fmt.Sprintf("%05d%s", number, logSuffix))
 }
 
 // followRotation switches to the new log after a transaction has made badger rotate it. A transaction causes
 // at most one rotation.
-func (l *logs) follow() error {
-	f, err := os.OpenFile(l.name(l.number+1), os.O_RDWR, 0)
+func (l *walSyncer) followRotation() error {
+	f, err := os.OpenFile(l.logPath(l.number+1), os.O_RDWR, 0)
 	if err != nil {
 		return fmt.Errorf("new write-ahead log: %w", err)
 	}
-	allocate(f, l.size)
+	preallocate(f, l.fullSize)
 	l.older = append(l.older, l.newest)
-	l.number, l.newest, l.created = l.number+1, f, true
-	return l.forget()
+	l.number, l.newest, l.dirDirty = l.number+1, f, true
+	return l.closeDeleted()
 }
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
-func (l *logs) forget() error {
-	l.aside.Wait() // a pending sync may be using them; rotations are rare, so waiting is cheap
+func (l *walSyncer) closeDeleted() error {
+	l.syncing.Wait() // a pending sync may be using them; rotations are rare, so waiting is cheap
 	var errs []error
 	l.older = slices.DeleteFunc(l.older, func(f *os.File) bool {
 		var st unix.Stat_t
@@ -124,37 +124,37 @@ func (l *logs) forget() error {
 
 // noteWrite records an unsynced transaction of the given size. Once writebackBytes have accumulated, it
 // starts writing them to disk without waiting.
-func (l *logs) wrote(bytes int) {
-	if l.behind += bytes; l.behind >= writeBytes {
-		l.behind = 0
-		beginWriting(l.newest)
+func (l *walSyncer) noteWrite(bytes int) {
+	if l.dirtyBytes += bytes; l.dirtyBytes >= writebackBytes {
+		l.dirtyBytes = 0
+		startWriteback(l.newest)
 	}
 }
 
 // sync makes all transactions committed so far durable.
-func (l *logs) sync() error { return l.begin()() }
+func (l *walSyncer) sync() error { return l.beginSync()() }
 
 // beginSync returns a function that makes all transactions committed so far durable. The function may run
 // concurrently with later commits, and must be called exactly once.
-func (l *logs) begin() (sync func() error) {
-	l.aside.Wait()
-	created, older, newest := l.created, l.older, l.newest
-	l.created, l.older, l.behind = false, nil, 0
-	l.aside.Add(1)
+func (l *walSyncer) beginSync() (sync func() error) {
+	l.syncing.Wait()
+	dirDirty, older, newest := l.dirDirty, l.older, l.newest
+	l.dirDirty, l.older, l.dirtyBytes = false, nil, 0
+	l.syncing.Add(1)
 	return func() error {
-		defer l.aside.Done()
-		if l.failed == nil {
-			l.failed = l.write(created, older, newest)
+		defer l.syncing.Done()
+		if l.syncErr == nil {
+			l.syncErr = l.syncFiles(dirDirty, older, newest)
 		}
-		return l.failed
+		return l.syncErr
 	}
 }
 
 // syncFiles syncs the directory if dirDirty is set, then the older logs, which it also closes, and finally
 // the newest log.
-func (l *logs) write(created bool, older []*os.File, newest *os.File) error {
-	if created {
-		if err := l.folder.Sync(); err != nil {
+func (l *walSyncer) syncFiles(dirDirty bool, older []*os.File, newest *os.File) error {
+	if dirDirty {
+		if err := l.dirFile.Sync(); err != nil {
 			return err
 		}
 	}
@@ -166,9 +166,9 @@ func (l *logs) write(created bool, older []*os.File, newest *os.File) error {
 	return datasync(newest)
 }
 
-func (l *logs) close() error {
-	l.aside.Wait()
-	err := errors.Join(l.newest.Close(), l.folder.Close())
+func (l *walSyncer) close() error {
+	l.syncing.Wait()
+	err := errors.Join(l.newest.Close(), l.dirFile.Close())
 	for _, f := range l.older {
 		err = errors.Join(err, f.Close())
 	}

@@ -23,8 +23,8 @@ type Options struct {
 	// the compaction ends.
 	Compacting func() (ended func())
 
-	stored uint64 // total size of the existing tables
-	disk   uint64 // size of the file system in bytes, 0 if unknown
+	storedBytes uint64 // total size of the existing tables
+	diskBytes   uint64 // size of the file system in bytes, 0 if unknown
 }
 
 const (
@@ -34,31 +34,31 @@ const (
 
 	// maxFullMemTables is the number of full memtables that may wait to be flushed, in addition to the active
 	// one.
-	memTables = 3
+	maxFullMemTables = 3
 	// l0CompactionTrigger is the number of level 0 tables that starts a compaction. A read that misses the
 	// record cache searches each of them. At l0StallTrigger tables, flushes wait for the compaction.
-	levelZero = 16
-	stallZero = 24
+	l0CompactionTrigger = 16
+	l0StallTrigger      = 24
 	// baseLevelSize is the target size in bytes of the first level below level 0. With a node's memtable
 	// size, it is about the size of a full level 0. A smaller level would be rewritten just as often, and
 	// would also spill into the next level constantly.
-	firstLevel = 128 << 20
+	baseLevelSize = 128 << 20
 	// minTableSize is the smallest target size of the tables that a compaction writes. It is small for two
 	// reasons. A compaction can pause only between tables. And each of up to ten subcompactions holds a
 	// buffer of at least twice this size, so large tables keep the garbage collector constantly busy.
-	tableSize = 2 << 20
+	minTableSize = 2 << 20
 	// manyTables is the table count above which a store uses larger tables, up to maxTableSize, because each
 	// table needs a file descriptor.
-	manyTables  = 2000
-	maxTable    = 16 << 20
-	compactors  = 2
-	valueLog    = 1 << 20
-	maxValue    = 1 << 20
-	txnFraction = 15 // badger limits a transaction to this percentage of a memtable
+	manyTables    = 2000
+	maxTableSize  = 16 << 20
+	numCompactors = 2
+	valueLogSize  = 1 << 20
+	maxValueSize  = 1 << 20
+	txnPercent    = 15 // badger limits a transaction to this percentage of a memtable
 
 	// These are badger's defaults for the number of levels below level 0, and for the size ratio between
 	// adjacent levels.
-	levels      = 6
+	numLevels   = 6
 	levelGrowth = 10
 )
 
@@ -66,35 +66,35 @@ const (
 // given size. That covers the write-ahead logs, the tables being flushed, and the output of compactions whose
 // input is not yet deleted. A low watermark below this value lets the disk fill up, which kills the process.
 func (o Options) Reserve(disk uint64) uint64 {
-	table := uint64(o.memTable()) * (100 + txnFraction) / 100
-	logs := (memTables + 1) * table
-	flushes := memTables * table
-	atOnce := logs + flushes + 4*valueLog
+	table := uint64(o.memTable()) * (100 + txnPercent) / 100
+	logs := (maxFullMemTables + 1) * table
+	flushes := maxFullMemTables * table
+	fixed := logs + flushes + 4*valueLogSize
 	// One compactor rewrites all of level 0 and the base level, while the other may be compacting into the
 	// last level. They cannot write more than is stored, so on a small disk, half of the remaining space is
 	// enough.
-	compactions := stallZero*table + firstLevel + deepest(disk, tableFor(disk, heapLimit()))
-	return atOnce + min(compactions, (disk-min(disk, atOnce))/2)
+	compactions := l0StallTrigger*table + baseLevelSize + lastLevelOutput(disk, baseTableSize(disk, heapLimit()))
+	return fixed + min(compactions, (disk-min(disk, fixed))/2)
 }
 
 // compactionTrigger returns how many flushed tables start a compaction. They may take at
 // most a quarter of the space available for data. Otherwise a small disk would fill up
 // with overwritten records, and refuse the writes that would start their compaction.
 func (o Options) compactionTrigger() int {
-	if o.disk == 0 {
-		return levelZero
+	if o.diskBytes == 0 {
+		return l0CompactionTrigger
 	}
-	available := o.disk - min(o.disk, watermark.Watermark(o.disk, o.Reserve(o.disk)))
-	return int(min(max(available/4/uint64(o.memTable()), 2), levelZero))
+	available := o.diskBytes - min(o.diskBytes, watermark.Watermark(o.diskBytes, o.Reserve(o.diskBytes)))
+	return int(min(max(available/4/uint64(o.memTable()), 2), l0CompactionTrigger))
 }
 
 // baseTableSize returns the table size in the base level, for a store of the given size in bytes. It grows
 // beyond minTableSize if the store would otherwise have more than manyTables tables. It is limited so that
 // the buffers of a compaction into the last level, two for each of four subcompactions, fit into half of the
 // heap limit.
-func tableFor(stored uint64, heap int64) uint64 {
-	size := uint64(tableSize)
-	for size < maxTable && tablesOf(stored, size) > manyTables && 8*lastTable(stored, 2*size) <= uint64(heap)/2 {
+func baseTableSize(stored uint64, heap int64) uint64 {
+	size := uint64(minTableSize)
+	for size < maxTableSize && estimateTables(stored, size) > manyTables && 8*lastLevelTableSize(stored, 2*size) <= uint64(heap)/2 {
 		size *= 2
 	}
 	return size
@@ -106,9 +106,9 @@ func heapLimit() int64 { return debug.SetMemoryLimit(-1) }
 // lastLevelTableSize returns the table size in the last level, given the store's size and the table size in
 // its base level. Each level holds levelGrowth times as much as the level above, in tables of twice the size
 // (badger's levels.go, levelTargets).
-func lastTable(stored, first uint64) uint64 {
-	size := 2 * first
-	for level := stored / levelGrowth; level > firstLevel && size < first<<(levels-1); level /= levelGrowth {
+func lastLevelTableSize(stored, baseSize uint64) uint64 {
+	size := 2 * baseSize
+	for level := stored / levelGrowth; level > baseLevelSize && size < baseSize<<(numLevels-1); level /= levelGrowth {
 		size *= 2
 	}
 	return size
@@ -116,10 +116,10 @@ func lastTable(stored, first uint64) uint64 {
 
 // estimateTables returns the approximate number of tables in a store, given its size and the table size in
 // its base level.
-func tablesOf(stored, first uint64) uint64 {
+func estimateTables(stored, baseSize uint64) uint64 {
 	var tables uint64
-	size := lastTable(stored, first)
-	for level := stored; size >= first; level, size = level/levelGrowth, size/2 {
+	size := lastLevelTableSize(stored, baseSize)
+	for level := stored; size >= baseSize; level, size = level/levelGrowth, size/2 {
 		tables += level / size
 	}
 	return tables
@@ -127,7 +127,9 @@ func tablesOf(stored, first uint64) uint64 {
 
 // lastLevelOutput returns how many bytes one compaction into the last level writes if the database fills the
 // disk. That is one table of the level above, plus the tables that it overlaps.
-func deepest(disk, first uint64) uint64 { return (1 + levelGrowth) * lastTable(disk, first) / 2 }
+func lastLevelOutput(disk, baseSize uint64) uint64 {
+	return (1 + levelGrowth) * lastLevelTableSize(disk, baseSize) / 2
+}
 
 func (o Options) memTable() int64 {
 	if o.MemTableSize == 0 {
@@ -137,26 +139,26 @@ func (o Options) memTable() int64 {
 }
 
 // maxTxn returns badger's limit on the size of a transaction, in bytes.
-func (o Options) maxTxn() int64 { return txnFraction * o.memTable() / 100 }
+func (o Options) maxTxn() int64 { return txnPercent * o.memTable() / 100 }
 
 // badgerOptions returns badger's options for a database in path. node/storage/DESIGN.md explains the choices.
-func (o Options) badger(path string, log badger.Logger) badger.Options {
+func (o Options) badgerOptions(path string, log badger.Logger) badger.Options {
 	return badger.DefaultOptions(path).
 		WithLogger(log).
 		WithMetricsEnabled(false).
 		WithSyncWrites(false).
 		WithDetectConflicts(false).
 		WithNumVersionsToKeep(1).
-		WithValueThreshold(min(maxValue, o.maxTxn())).
-		WithValueLogFileSize(valueLog).
+		WithValueThreshold(min(maxValueSize, o.maxTxn())).
+		WithValueLogFileSize(valueLogSize).
 		WithChecksumVerificationMode(options.NoVerification).
 		WithCompression(options.None).
 		WithBlockCacheSize(0).
 		WithMemTableSize(o.memTable()).
-		WithNumMemtables(memTables).
+		WithNumMemtables(maxFullMemTables).
 		WithNumLevelZeroTables(o.compactionTrigger()).
-		WithNumLevelZeroTablesStall(stallZero).
-		WithBaseLevelSize(firstLevel).
-		WithBaseTableSize(int64(tableFor(o.stored, heapLimit()))).
-		WithNumCompactors(compactors)
+		WithNumLevelZeroTablesStall(l0StallTrigger).
+		WithBaseLevelSize(baseLevelSize).
+		WithBaseTableSize(int64(baseTableSize(o.storedBytes, heapLimit()))).
+		WithNumCompactors(numCompactors)
 }

@@ -4,11 +4,11 @@ import "testing"
 
 // The tables of the last level grow with the database, and so does the temporary space that a compaction into
 // that level needs.
-func TestDeepest(t *testing.T) {
+func TestLastLevelOutput(t *testing.T) {
 	for disk, want := range map[uint64]uint64{
 		320 << 20: 22, 1 << 30: 22, 30 << 30: 88, 1 << 40: 176,
 	} {
-		if got := deepest(disk, tableSize) >> 20; got != want {
+		if got := lastLevelOutput(disk, minTableSize) >> 20; got != want {
 			t.Errorf("a disk of %d MiB: %d MiB, want %d", disk>>20, got, want)
 		}
 	}
@@ -19,8 +19,8 @@ func TestDeepest(t *testing.T) {
 func TestReserve(t *testing.T) {
 	o := Options{MemTableSize: 8 << 20}
 	for _, disk := range []uint64{100 << 20, 400 << 20, 1 << 30, 100 << 30} {
-		reserve, atOnce := o.Reserve(disk), uint64(70<<20)
-		if stored := disk - min(disk, reserve); stored < (disk-atOnce)/2-1<<20 || reserve < min(stored, 400<<20) {
+		reserve, fixed := o.Reserve(disk), uint64(70<<20)
+		if stored := disk - min(disk, reserve); stored < (disk-fixed)/2-1<<20 || reserve < min(stored, 400<<20) {
 			t.Errorf("a disk of %d MiB: %d MiB are kept free", disk>>20, reserve>>20)
 		}
 	}
@@ -29,7 +29,7 @@ func TestReserve(t *testing.T) {
 // Only small disks start compactions earlier than usual, because doing so increases write amplification.
 func TestCompactionTrigger(t *testing.T) {
 	for disk, want := range map[uint64]int{0: 16, 100 << 20: 2, 400 << 20: 2, 640 << 20: 6, 2 << 30: 16, 1 << 40: 16} {
-		if got := (Options{MemTableSize: 8 << 20, disk: disk}).compactionTrigger(); got != want {
+		if got := (Options{MemTableSize: 8 << 20, diskBytes: disk}).compactionTrigger(); got != want {
 			t.Errorf("a disk of %d MiB: %d tables, want %d", disk>>20, got, want)
 		}
 	}
@@ -37,7 +37,7 @@ func TestCompactionTrigger(t *testing.T) {
 
 // Tables have the minimum size until there are too many of them. They then grow with the store, as far as the
 // heap limit allows.
-func TestTableFor(t *testing.T) {
+func TestBaseTableSize(t *testing.T) {
 	const gib = 1 << 30
 	for _, tt := range []struct {
 		stored, heap uint64
@@ -49,8 +49,8 @@ func TestTableFor(t *testing.T) {
 		{stored: 100 * gib, heap: gib, size: 8, atMost: 2000},
 		{stored: 1000 * gib, heap: 4 * gib, size: 16, atMost: 6000},
 	} {
-		size := tableFor(tt.stored, int64(tt.heap))
-		if tables := tablesOf(tt.stored, size); size>>20 != tt.size || tables > tt.atMost {
+		size := baseTableSize(tt.stored, int64(tt.heap))
+		if tables := estimateTables(tt.stored, size); size>>20 != tt.size || tables > tt.atMost {
 			t.Errorf("%d GiB with a heap of %d MiB: %d tables from %d MiB on; want %d of %d at most",
 				tt.stored/gib, tt.heap>>20, tables, size>>20, tt.size, tt.atMost)
 		}

@@ -13,80 +13,80 @@ const (
 	// (levels.go, subcompact). It is logged on the compaction's goroutine with no lock held, and its last
 	// argument is the time that the table took. TestCompactionsPause fails if a new version of badger changes
 	// the text.
-	tableMade = "[%d] LOG Compact. Added"
+	tableWrittenPrefix = "[%d] LOG Compact. Added"
 
 	// A compaction pauses for pauseFactor times as long as it has worked, but at most for maxPause at a time.
 	// This limits compactions to a quarter of one CPU, where they would otherwise use all CPUs.
-	restShare   = 3
-	longestRest = time.Second
+	pauseFactor = 3
+	maxPause    = time.Second
 	// l0UrgentTrigger is the number of level 0 tables at which compactions stop pausing, because tables are
 	// being flushed faster than they are compacted.
-	hurryZero = levelZero + 1
+	l0UrgentTrigger = l0CompactionTrigger + 1
 )
 
 // throttle pauses compactions between output tables, so that they do not take the CPU from requests for a
 // second at a time. Slow compactions delay nothing as long as level 0 has few tables.
-type pace struct {
-	db     atomic.Pointer[badger.DB] // nil until the database is open
-	ended  chan struct{}             // closed when the database begins to close
-	rested atomic.Int64              // number of pauses so far
+type throttle struct {
+	db      atomic.Pointer[badger.DB] // nil until the database is open
+	closing chan struct{}             // closed when the database begins to close
+	pauses  atomic.Int64              // number of pauses so far
 
-	mu    sync.Mutex
-	next  time.Time // end of the latest pause that was assigned
-	heard time.Time // when a compaction last reported progress
+	mu         sync.Mutex
+	resumeAt   time.Time // end of the latest pause that was assigned
+	lastActive time.Time // when a compaction last reported progress
 }
 
-func newPace() *pace { return &pace{ended: make(chan struct{})} }
+func newThrottle() *throttle { return &throttle{closing: make(chan struct{})} }
 
 // pauseAfterTable pauses the calling compaction. args are the arguments of badger's tableWrittenPrefix
 // message.
-func (p *pace) heed(args []any) {
+func (p *throttle) pauseAfterTable(args []any) {
 	if len(args) == 0 {
 		return
 	}
 	if took, ok := args[len(args)-1].(time.Duration); ok {
-		p.pause(took)
+		p.pauseAfter(took)
 	}
 }
 
 // pauseAfter blocks a compaction that has just worked for the duration took, until it may continue.
-func (p *pace) pause(took time.Duration) {
+func (p *throttle) pauseAfter(took time.Duration) {
 	p.mu.Lock()
-	p.heard = time.Now()
+	p.lastActive = time.Now()
 	p.mu.Unlock()
-	if p.hurried() {
+	if p.isUrgent() {
 		return
 	}
-	p.rested.Add(1)
-	timer := time.NewTimer(p.rest(time.Now(), took))
+	p.pauses.Add(1)
+	timer := time.NewTimer(p.reservePause(time.Now(), took))
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-	case <-p.ended:
+	case <-p.closing:
 	}
 }
 
 // reservePause returns how long a compaction must pause after working for the duration took. The pauses of
 // concurrent subcompactions add up. Time beyond maxPause is dropped, and not charged to later compactions.
-func (p *pace) rest(now time.Time, took time.Duration) time.Duration {
+func (p *throttle) reservePause(now time.Time, took time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.next.Before(now) {
-		p.next = now
+	if p.resumeAt.Before(now) {
+		p.resumeAt = now
 	}
-	rest := min(p.next.Sub(now)+restShare*took, longestRest)
-	p.next = now.Add(rest)
-	return rest
+	pause := min(p.resumeAt.Sub(now)+pauseFactor*took, maxPause)
+	p.resumeAt = now.Add(pause)
+	return pause
 }
 
 // idleTime returns the time since a compaction last reported progress.
-func (p *pace) quiet() time.Duration {
+func (p *throttle) idleTime() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return time.Since(p.heard)
+	return time.Since(p.lastActive)
 }
 
-func (p *pace) hurried() bool {
+func (p *throttle) isUrgent() bool {
 	db := p.db.Load()
-	return db != nil && db.Levels()[0].NumTables >= hurryZero
+	return db != nil && db.Levels()[0].NumTables >= l0UrgentTrigger
 }

@@ -5,34 +5,34 @@ import (
 	"time"
 )
 
-func TestRests(t *testing.T) {
-	p, now := newPace(), time.Unix(1, 0)
+func TestPauseDurations(t *testing.T) {
+	p, now := newThrottle(), time.Unix(1, 0)
 	steps := []struct{ after, took, want time.Duration }{
 		{0, 50 * time.Millisecond, 150 * time.Millisecond},
 		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // concurrent with the previous step, so the pauses add up
 		{300 * time.Millisecond, 10 * time.Millisecond, 30 * time.Millisecond},
-		{0, time.Minute, longestRest},
-		{longestRest, 10 * time.Millisecond, 30 * time.Millisecond}, // the excess of the previous step is not carried over
+		{0, time.Minute, maxPause},
+		{maxPause, 10 * time.Millisecond, 30 * time.Millisecond}, // the excess of the previous step is not carried over
 	}
 	for i, s := range steps {
 		now = now.Add(s.after)
-		if got := p.rest(now, s.took); got != s.want {
+		if got := p.reservePause(now, s.took); got != s.want {
 			t.Errorf("step %d: %v, want %v", i, got, s.want)
 		}
 	}
 }
 
 // Badger still logs the message that the throttle relies on to pause compactions.
-func TestCompactionsRest(t *testing.T) {
+func TestCompactionsPause(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
-	p, l := d.engine(t).pace, d.engine(t).logs
-	for i, first := 0, l.number; l.number < first+levelZero; i++ {
-		commit(t, e, i, false)
+	p, l := d.lastEngine(t).throttle, d.lastEngine(t).wal
+	for i, first := 0, l.number; l.number < first+l0CompactionTrigger; i++ {
+		commitLargeValue(t, e, i, false)
 	}
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
-	for begun := time.Now(); p.rested.Load() == 0; <-tick.C {
+	for begun := time.Now(); p.pauses.Load() == 0; <-tick.C {
 		if time.Since(begun) > time.Minute {
 			t.Fatal("badger compacts without a rest")
 		}

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 const (
@@ -31,18 +31,18 @@ const (
 // prepareDir validates and repairs the files in dir before badger opens them. Badger itself would delete the
 // tables that the manifest does not list, start empty if the manifest is missing, and crash on some damaged
 // files. When prepareDir succeeds, everything in dir is durable.
-func prepare(dir string, o Options, in *inspector) error {
-	if err := enoughSpace(dir, o); err != nil {
+func prepareDir(dir string, o Options, in *inspector) error {
+	if err := checkFreeSpace(dir, o); err != nil {
 		return err
 	}
-	if err := errors.Join(removeEmptyLogs(dir), renewIdle(dir), in.mendLogs(), in.keepEnd()); err != nil {
+	if err := errors.Join(removeEmptyLogs(dir), removeUnusedFiles(dir), in.repairLogs(), in.saveLogState()); err != nil {
 		return err
 	}
 	manifest, err := checkManifest(dir)
 	if err != nil {
 		return err
 	}
-	if err := in.start(manifest); err != nil {
+	if err := in.checkAtStartup(manifest); err != nil {
 		return err
 	}
 	if err := os.Remove(filepath.Join(dir, closedName)); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -52,7 +52,7 @@ func prepare(dir string, o Options, in *inspector) error {
 }
 
 // filesWithSuffix returns the paths of the files in dir whose names end in suffix.
-func glob(dir, suffix string) ([]string, error) {
+func filesWithSuffix(dir, suffix string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	var paths []string
 	for _, e := range entries {
@@ -66,9 +66,9 @@ func glob(dir, suffix string) ([]string, error) {
 // checkFreeSpace returns an error if the disk has too little space to open the database. Opening flushes the
 // existing write-ahead logs to tables, and creates a new log and a value log. These files are memory-mapped,
 // so running out of space would raise a fatal signal.
-func enoughSpace(dir string, o Options) error {
-	need := uint64(o.maxTxn() + 4*valueLog)
-	logs, err := glob(dir, logSuffix)
+func checkFreeSpace(dir string, o Options) error {
+	need := uint64(o.maxTxn() + 4*valueLogSize)
+	logs, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func enoughSpace(dir string, o Options) error {
 		return err
 	}
 	if free < need {
-		return fmt.Errorf("%w: %d bytes are free and opening needs %d", storageengine.ErrDiskFull, free, need)
+		return fmt.Errorf("%w: %d bytes are free and opening needs %d", engine.ErrDiskFull, free, need)
 	}
 	return nil
 }
@@ -93,7 +93,7 @@ func enoughSpace(dir string, o Options) error {
 // leaves one behind if it is killed between creating a log and sizing it, or between truncating a log and
 // removing it.
 func removeEmptyLogs(dir string) error {
-	paths, err := glob(dir, logSuffix)
+	paths, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
 		return err
 	}
@@ -111,7 +111,7 @@ func removeEmptyLogs(dir string) error {
 
 // syncLogs makes the write-ahead logs in dir durable, since the previous process may not have synced them.
 func syncLogs(dir string) error {
-	paths, err := glob(dir, logSuffix)
+	paths, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
 		return err
 	}
@@ -130,15 +130,15 @@ func syncLogs(dir string) error {
 // flushOversizedLogs converts the write-ahead logs in dir to tables if one of them may not fit into a
 // memtable of the configured size. A killed process with larger memtables leaves such logs. Badger replays
 // each log into one memtable, and exits the process if the memtable overflows.
-func flushOutgrown(dir string, o Options) error {
-	outgrown, err := hasOutgrown(dir, o.memTable())
-	if err != nil || !outgrown {
+func flushOversizedLogs(dir string, o Options) error {
+	oversized, err := hasOversizedLog(dir, o.memTable())
+	if err != nil || !oversized {
 		return err
 	}
 	o.MemTableSize = maxMemTable
-	alarm, pace := newAlarm(), newPace()
-	close(pace.ended) // no requests are being served yet, so compactions need not pause
-	db, err := openBadger(o.badger(dir, newLogger(o.Logger, alarm, pace)))
+	alarm, limiter := newAlarm(), newThrottle()
+	close(limiter.closing) // no requests are being served yet, so compactions need not pause
+	db, err := openBadger(o.badgerOptions(dir, newLogger(o.Logger, alarm, limiter)))
 	if err != nil {
 		return err
 	}
@@ -148,8 +148,8 @@ func flushOutgrown(dir string, o Options) error {
 // hasOversizedLog reports whether a write-ahead log in dir may not fit into a memtable of the given size. A
 // log is created with twice the size of its memtable. A replay truncates the log to its contents, which take
 // up to a third more space in a memtable.
-func hasOutgrown(dir string, size int64) (bool, error) {
-	logs, err := glob(dir, logSuffix)
+func hasOversizedLog(dir string, size int64) (bool, error) {
+	logs, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
 		return false, err
 	}
@@ -168,11 +168,11 @@ func hasOutgrown(dir string, size int64) (bool, error) {
 // checkManifest reads the manifest in dir. It returns an error if the manifest is missing, has changed since
 // a clean shutdown, or lists no tables although several exist.
 func checkManifest(dir string) (badger.Manifest, error) {
-	tables, err := glob(dir, tableSuffix)
+	tables, err := filesWithSuffix(dir, tableSuffix)
 	if err != nil {
 		return badger.Manifest{}, err
 	}
-	logs, err := glob(dir, logSuffix)
+	logs, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
 		return badger.Manifest{}, err
 	}
@@ -209,7 +209,7 @@ func readManifest(dir string) (badger.Manifest, error) {
 		return err
 	})
 	if err := errors.Join(err, f.Close()); err != nil {
-		return badger.Manifest{}, fmt.Errorf("%w: %s: %w", storageengine.ErrCorrupt, badger.ManifestFilename, err)
+		return badger.Manifest{}, fmt.Errorf("%w: %s: %w", engine.ErrCorrupt, badger.ManifestFilename, err)
 	}
 	return manifest, nil
 }

@@ -9,7 +9,7 @@ import "sync"
 // A version is a badger timestamp, which here counts commits. The engine manages versions itself, because
 // badger would make every new read wait for the commit in progress, and thus for a stalled disk (txn.go,
 // readTs).
-type readers struct {
+type readTracker struct {
 	mu      sync.Mutex
 	visible uint64             // latest version that new reads see
 	active  map[uint64]int     // number of reads in progress, by version
@@ -18,13 +18,13 @@ type readers struct {
 	idle    chan struct{} // created by close, and closed when the last read ends
 }
 
-func newReaders(visible uint64) *readers {
-	return &readers{visible: visible, active: map[uint64]int{}, pinned: map[*snapshot]bool{}}
+func newReadTracker(visible uint64) *readTracker {
+	return &readTracker{visible: visible, active: map[uint64]int{}, pinned: map[*snapshot]bool{}}
 }
 
 // beginRead registers a read and returns the version that it must use, or false after close. Each successful
 // call must be paired with a call of endRead.
-func (r *readers) enter() (version uint64, ok bool) {
+func (r *readTracker) beginRead() (version uint64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.closed {
@@ -36,7 +36,7 @@ func (r *readers) enter() (version uint64, ok bool) {
 
 // pinSnapshot assigns the visible version to s, and protects that version from compaction until
 // unpinSnapshot. It returns false after close.
-func (r *readers) pin(s *snapshot) bool {
+func (r *readTracker) pinSnapshot(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.closed {
@@ -45,7 +45,7 @@ func (r *readers) pin(s *snapshot) bool {
 	return !r.closed
 }
 
-func (r *readers) unpin(s *snapshot) {
+func (r *readTracker) unpinSnapshot(s *snapshot) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.pinned, s)
@@ -53,7 +53,7 @@ func (r *readers) unpin(s *snapshot) {
 
 // beginSnapshotRead is like beginRead, but reads at the version of s. It also returns false if s has been
 // released.
-func (r *readers) enterPinned(s *snapshot) bool {
+func (r *readTracker) beginSnapshotRead(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.closed || !r.pinned[s] {
@@ -63,7 +63,7 @@ func (r *readers) enterPinned(s *snapshot) bool {
 	return true
 }
 
-func (r *readers) leave(version uint64) {
+func (r *readTracker) endRead(version uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.active[version]--; r.active[version] == 0 {
@@ -76,7 +76,7 @@ func (r *readers) leave(version uint64) {
 
 // publishVersion makes all commits up to version visible. It returns the oldest version that a read or
 // snapshot may still need.
-func (r *readers) show(version uint64) (oldest uint64) {
+func (r *readTracker) publishVersion(version uint64) (oldest uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.visible = version
@@ -91,7 +91,7 @@ func (r *readers) show(version uint64) (oldest uint64) {
 }
 
 // close rejects new reads and waits for the reads in progress. It reports whether this was the first call.
-func (r *readers) close() bool {
+func (r *readTracker) close() bool {
 	r.mu.Lock()
 	if r.closed {
 		r.mu.Unlock()

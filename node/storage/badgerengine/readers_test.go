@@ -2,43 +2,43 @@ package badgerengine
 
 import "testing"
 
-func TestReadersKeepWhatTheyNeed(t *testing.T) {
-	r := newReaders(5)
-	first, _ := r.enter()
-	second, _ := r.enter()
+func TestOldestVersionInUse(t *testing.T) {
+	r := newReadTracker(5)
+	first, _ := r.beginRead()
+	second, _ := r.beginRead()
 	if first != 5 || second != 5 {
 		t.Fatalf("reads see %d and %d, want 5", first, second)
 	}
-	if got := r.show(6); got != 5 {
+	if got := r.publishVersion(6); got != 5 {
 		t.Errorf("oldest version in use is %d, want 5", got)
 	}
-	third, _ := r.enter()
+	third, _ := r.beginRead()
 	if third != 6 {
 		t.Errorf("a later read sees %d, want 6", third)
 	}
-	r.leave(first)
-	if got := r.show(7); got != 5 {
+	r.endRead(first)
+	if got := r.publishVersion(7); got != 5 {
 		t.Errorf("after one of two left it is %d, want 5", got)
 	}
-	r.leave(second)
-	if got := r.show(8); got != 6 {
+	r.endRead(second)
+	if got := r.publishVersion(8); got != 6 {
 		t.Errorf("after both left it is %d, want 6", got)
 	}
-	r.leave(third)
-	if got := r.show(9); got != 9 {
+	r.endRead(third)
+	if got := r.publishVersion(9); got != 9 {
 		t.Errorf("without reads it is %d, want 9", got)
 	}
 }
 
 func TestReadersClose(t *testing.T) {
-	r := newReaders(1)
-	version, _ := r.enter()
+	r := newReadTracker(1)
+	version, _ := r.beginRead()
 	closed := make(chan bool)
 	go func() { closed <- r.close() }()
 	for ok := true; ok; { // loop until close starts rejecting reads
 		var v uint64
-		if v, ok = r.enter(); ok {
-			r.leave(v)
+		if v, ok = r.beginRead(); ok {
+			r.endRead(v)
 		}
 	}
 	select {
@@ -46,7 +46,7 @@ func TestReadersClose(t *testing.T) {
 		t.Error("closed with a read under way")
 	default:
 	}
-	r.leave(version)
+	r.endRead(version)
 	if !<-closed {
 		t.Error("the first close says that it was not the first")
 	}

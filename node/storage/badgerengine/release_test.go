@@ -21,7 +21,7 @@ import (
 // the root of every Merkle tree with the values that the release itself read.
 func TestReleaseOpens(t *testing.T) {
 	path := t.TempDir()
-	unpack(t, "testdata/release-4f30ae9.tar.gz", path)
+	unpackArchive(t, "testdata/release-4f30ae9.tar.gz", path)
 	want, err := os.ReadFile("testdata/release-4f30ae9.golden")
 	if err != nil {
 		t.Fatal(err)
@@ -32,15 +32,15 @@ func TestReleaseOpens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	engine, err := Open(dir, Options{})
+	e, err := Open(dir, Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := storage.Open(engine, storage.Options{Random: draw, Now: time.Now})
+	s, err := storage.Open(e, storage.Options{Random: draw, Now: time.Now})
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := contents(t, s)
+	got := dumpStore(t, s)
 	if err := errors.Join(s.Close(), dir.Close()); err != nil {
 		t.Error(err)
 	}
@@ -50,7 +50,7 @@ func TestReleaseOpens(t *testing.T) {
 }
 
 // dumpStore returns a text listing of the records and Merkle trees in the first sixteen partitions of s.
-func contents(t *testing.T, s *storage.Store) string {
+func dumpStore(t *testing.T, s *storage.Store) string {
 	t.Helper()
 	var b strings.Builder
 	for partition := range uint16(16) {
@@ -77,7 +77,7 @@ func contents(t *testing.T, s *storage.Store) string {
 }
 
 // unpackArchive extracts a .tar.gz archive of small files into the directory to.
-func unpack(t *testing.T, archive, to string) {
+func unpackArchive(t *testing.T, archive, to string) {
 	t.Helper()
 	f, err := os.Open(archive)
 	if err != nil {

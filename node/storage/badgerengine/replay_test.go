@@ -5,25 +5,25 @@ import (
 	"os"
 	"testing"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Log repair distinguishes a log that was cut short by a kill or a power failure from a log that the disk has
 // damaged.
-func TestEndOfALog(t *testing.T) {
+func TestLogState(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 51, 99)
+	fillStore(t, s, 51, 99)
 	d.Kill(t)
 	closeStore(t, s)
-	path := d.file("00001" + logSuffix)
+	path := d.enginePath("00001" + logSuffix)
 	text, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	used := len(bytes.TrimRight(text, "\x00"))
 	starts := []int{}
-	for at := logHead; at < used; at += entrySize(text[at:]) {
+	for at := logHeaderLen; at < used; at += logEntrySize(text[at:]) {
 		starts = append(starts, at)
 	}
 	middle, last := starts[len(starts)/2], starts[len(starts)-1]
@@ -33,47 +33,47 @@ func TestEndOfALog(t *testing.T) {
 		}
 	}
 	for _, c := range []struct {
-		what  string
-		spoil func(log []byte)
-		want  storageengine.End
+		what    string
+		corrupt func(log []byte)
+		want    engine.End
 	}{
-		{"killed", func([]byte) {}, storageengine.EndWhole},
-		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, storageengine.EndWhole},
-		{"killed in the head of an entry", func(log []byte) { clear(log[middle+2:]) }, storageengine.EndWhole},
-		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, storageengine.EndWhole},
-		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, storageengine.EndGap},
-		{"the end of a page", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, storageengine.EndGap},
-		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, storageengine.EndLost},
-		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, storageengine.EndLost},
-		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, storageengine.EndLost},
-		{"its checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, storageengine.EndLost},
+		{"killed", func([]byte) {}, engine.EndWhole},
+		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, engine.EndWhole},
+		{"killed in the head of an entry", func(log []byte) { clear(log[middle+2:]) }, engine.EndWhole},
+		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, engine.EndWhole},
+		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, engine.EndGap},
+		{"the end of a page", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, engine.EndGap},
+		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, engine.EndLost},
+		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, engine.EndLost},
+		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, engine.EndLost},
+		{"its checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.EndLost},
 	} {
 		log := bytes.Clone(text)
-		c.spoil(log)
-		if _, got := mendLog(log); got != c.want {
+		c.corrupt(log)
+		if _, got := repairLog(log); got != c.want {
 			t.Errorf("%s: end %d, want %d", c.what, got, c.want)
 		}
 	}
 	for at := 512; at < used; at += 512 { // a killed process typically stops at a page boundary
 		log := bytes.Clone(text)
 		clear(log[at:])
-		if _, got := mendLog(log); got != storageengine.EndWhole {
+		if _, got := repairLog(log); got != engine.EndWhole {
 			t.Errorf("killed at byte %d: end %d", at, got)
 		}
 	}
 	for _, at := range starts { // a large memory copy stores the bytes before the first 32-byte boundary last
 		log := bytes.Clone(text)
-		clear(log[at+entrySize(text[at:])/2:])
+		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
-		if _, got := mendLog(log); got != storageengine.EndWhole {
+		if _, got := repairLog(log); got != engine.EndWhole {
 			t.Errorf("killed before the first bytes of the entry at %d were there: end %d", at, got)
 		}
 	}
 
-	for at := logHead; at < used; at += 97 {
+	for at := logHeaderLen; at < used; at += 97 {
 		log := bytes.Clone(text)
 		copy(log[at:], "damaged by the disk")
-		if _, got := mendLog(log); got == storageengine.EndWhole {
+		if _, got := repairLog(log); got == engine.EndWhole {
 			t.Errorf("damaged at byte %d of %d: end %d", at, used, got)
 		}
 	}
@@ -83,9 +83,9 @@ func TestEndOfALog(t *testing.T) {
 		t.Fatal(err)
 	}
 	// Every start reports the damage until ClearLogState is called.
-	for start, want := range []storageengine.End{storageengine.EndLost, storageengine.EndLost, storageengine.EndWhole} {
+	for start, want := range []engine.End{engine.EndLost, engine.EndLost, engine.EndWhole} {
 		s = openStore(t, d)
-		e := d.engine(t)
+		e := d.lastEngine(t)
 		if got := e.End(); got != want {
 			t.Errorf("start %d: end %d, want %d", start, got, want)
 		}

@@ -20,7 +20,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -29,14 +29,14 @@ var rotFlag = flag.Int("rot", 0, "how many times a disk is damaged in TestRot (d
 const rotKeys = 150
 
 // revisionValue returns the n-th revision of a key's value. Some values are too large to be stored inline.
-func edition(key, n uint64) []byte {
+func revisionValue(key, n uint64) []byte {
 	text := fmt.Sprintf("key %d, edition %d. ", key, n)
 	return []byte(strings.Repeat(text, 1+int(key*7%40)*int(key%9/8*20+1)))
 }
 
-func writeEdition(s *storage.Store, key, n uint64, mend bool) error {
-	value, done := edition(key, n), make(chan error, 1)
-	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Mend: mend, Done: func(err error) { done <- err }}
+func writeRevision(s *storage.Store, key, n uint64, repair bool) error {
+	value, done := revisionValue(key, n), make(chan error, 1)
+	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Mend: repair, Done: func(err error) { done <- err }}
 	u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
 		v := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(value)), Checksum: xxhash.Sum64(value)}
 		if v.External = len(value) > kv.InlineLimit; !v.External {
@@ -52,11 +52,11 @@ func writeEdition(s *storage.Store, key, n uint64, mend bool) error {
 }
 
 // dirContents holds the files of a data directory, by relative path.
-type files map[string][]byte
+type dirContents map[string][]byte
 
-func readFiles(tb testing.TB, dir string) files {
+func readFiles(tb testing.TB, dir string) dirContents {
 	tb.Helper()
-	all := make(files)
+	all := make(dirContents)
 	err := filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err
@@ -71,7 +71,7 @@ func readFiles(tb testing.TB, dir string) files {
 	return all
 }
 
-func (f files) write(tb testing.TB, dir string) {
+func (f dirContents) writeTo(tb testing.TB, dir string) {
 	tb.Helper()
 	for name, text := range f {
 		path := filepath.Join(dir, name)
@@ -84,15 +84,15 @@ func (f files) write(tb testing.TB, dir string) {
 // newUsedDirs returns two data directories that hold several revisions of the keys, spread over several
 // tables. The first was copied while open, as if killed, so it has a write-ahead log. The second was closed
 // cleanly.
-func worn(t *testing.T) []files {
+func newUsedDirs(t *testing.T) []dirContents {
 	t.Helper()
 	d := newDisk(t)
-	var out []files
+	var out []dirContents
 	for n := range uint64(4) {
 		s := openStore(t, d)
 		for key := range uint64(rotKeys) {
 			if n == 0 || key%4 >= n { // leave the latest revision of some keys in older tables
-				if err := writeEdition(s, key, n, false); err != nil {
+				if err := writeRevision(s, key, n, false); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -106,7 +106,7 @@ func worn(t *testing.T) []files {
 }
 
 // latestRevision returns the last revision of key that newUsedDirs writes.
-func newest(key uint64) uint64 { return key % 4 }
+func latestRevision(key uint64) uint64 { return key % 4 }
 
 // TestRot damages a random file of the engine. The store must then either refuse to open, with advice for the
 // operator, or return correct data for every key that it does not know to be damaged. After a repair from
@@ -120,14 +120,14 @@ func TestRot(t *testing.T) {
 	default:
 		rounds = 60
 	}
-	disks, seen := worn(t), map[string]int{}
-	others := readGood(t, disks[1])
+	disks, seen := newUsedDirs(t), map[string]int{}
+	others := readReplicaCopies(t, disks[1])
 	for round := range rounds {
 		random := rand.New(rand.NewPCG(uint64(round), 7))
 		dir := t.TempDir()
-		disks[round%len(disks)].write(t, dir)
-		what := damage(t, dir, random)
-		outcome := survives(t, &disk{path: dir}, others, what)
+		disks[round%len(disks)].writeTo(t, dir)
+		what := damageFile(t, dir, random)
+		outcome := checkRecovery(t, &disk{path: dir}, others, what)
 		seen[outcome]++
 		if err := os.RemoveAll(dir); err != nil {
 			t.Fatal(err)
@@ -141,7 +141,7 @@ func TestRot(t *testing.T) {
 
 // damageFile flips one bit in a random file of the engine, or overwrites a few bytes of a table. It returns a
 // description of the damage.
-func damage(t *testing.T, dir string, random *rand.Rand) string {
+func damageFile(t *testing.T, dir string, random *rand.Rand) string {
 	t.Helper()
 	all := readFiles(t, filepath.Join(dir, "engine"))
 	var names []string
@@ -159,7 +159,7 @@ func damage(t *testing.T, dir string, random *rand.Rand) string {
 	}
 	at := random.IntN(used)
 	if !strings.HasSuffix(name, tableSuffix) || random.IntN(4) > 0 {
-		spoil(t, path, at*8+random.IntN(8))
+		flipBit(t, path, at*8+random.IntN(8))
 		return fmt.Sprintf("%s, a bit of byte %d of %d", name, at, len(text))
 	}
 	for i := range min(1+random.IntN(40), len(text)-at) {
@@ -172,34 +172,34 @@ func damage(t *testing.T, dir string, random *rand.Rand) string {
 }
 
 // replicaCopy is an undamaged replica's copy of a key.
-type good struct {
+type replicaCopy struct {
 	record kv.Record
 	blobs  []kv.Blob
 }
 
-func readGood(t *testing.T, from files) []good {
+func readReplicaCopies(t *testing.T, from dirContents) []replicaCopy {
 	t.Helper()
 	d := &disk{path: t.TempDir()}
-	from.write(t, d.path)
+	from.writeTo(t, d.path)
 	s := openStore(t, d)
 	defer closeStore(t, s)
-	all := make([]good, rotKeys)
+	all := make([]replicaCopy, rotKeys)
 	for key := range all {
 		r, err := s.Get(testSlot(uint64(key)))
 		if err != nil || len(r.Live) != 1 {
 			t.Fatal(key, r, err)
 		}
 		r.Mine = kv.Mine{}
-		all[key] = good{r, []kv.Blob{{Dot: r.Live[0].Dot, Data: edition(uint64(key), newest(uint64(key)))}}}
+		all[key] = replicaCopy{r, []kv.Blob{{Dot: r.Live[0].Dot, Data: revisionValue(uint64(key), latestRevision(uint64(key)))}}}
 	}
 	return all
 }
 
 // checkRecovery opens a damaged disk, reads all keys, repairs them as anti-entropy would, and verifies the
 // result. It returns a label for the outcome.
-func survives(t *testing.T, d *disk, others []good, what string) (outcome string) {
+func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (outcome string) {
 	t.Helper()
-	e, err := d.open(small)
+	e, err := d.openWith(smallOptions)
 	if err != nil {
 		if !strings.Contains(err.Error(), kv.KeepDirectory) || strings.Contains(what, tableSuffix+", a bit") {
 			t.Errorf("refused: %v", err)
@@ -210,14 +210,14 @@ func survives(t *testing.T, d *disk, others []good, what string) (outcome string
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := healing{t: t, s: s, others: others, doubted: make(map[place]bool)}
-	if err := errors.Join(s.Damaged(h.doubt), s.Patrol(0, h.doubt)); err != nil {
+	h := repairer{t: t, s: s, others: others, suspect: make(map[leafID]bool)}
+	if err := errors.Join(s.Damaged(h.markSuspect), s.Patrol(0, h.markSuspect)); err != nil {
 		t.Error(err)
 	}
 	found := h.readAll()
-	h.heal()
+	h.repairAll()
 	for key := range uint64(rotKeys) {
-		if err := h.wrong(key); err != nil {
+		if err := h.checkKey(key); err != nil {
 			t.Errorf("healed: key %d: %v", key, err)
 		}
 	}
@@ -225,12 +225,12 @@ func survives(t *testing.T, d *disk, others []good, what string) (outcome string
 	h.checkIndex()
 	closeStore(t, s)
 	s = openStore(t, d)
-	if st := s.Stats(); st.Disk != (storageengine.Damage{}) || st.Corrupt != 0 {
+	if st := s.Stats(); st.Disk != (engine.Damage{}) || st.Corrupt != 0 {
 		t.Errorf("damage is left: %+v, %d entries", st.Disk, st.Corrupt)
 	}
 	h.s = s
 	for key := range uint64(rotKeys) {
-		if err := h.wrong(key); err != nil {
+		if err := h.checkKey(key); err != nil {
 			t.Errorf("opened again: key %d: %v", key, err)
 		}
 	}
@@ -242,7 +242,7 @@ func survives(t *testing.T, d *disk, others []good, what string) (outcome string
 
 // checkIndex checks that the store lists all keys. If part of the key index was lost, it waits for the store
 // to rebuild the index.
-func (h *healing) checkIndex() {
+func (h *repairer) checkIndex() {
 	h.t.Helper()
 	for {
 		keys, more, err := h.s.List("b", "", "", rotKeys+1)
@@ -258,23 +258,25 @@ func (h *healing) checkIndex() {
 }
 
 // leafID identifies a leaf of a partition's Merkle tree.
-type place struct {
+type leafID struct {
 	partition uint16
 	leaf      uint8
 }
 
 // repairer repairs a store from undamaged copies, as a node's anti-entropy would.
-type healing struct {
+type repairer struct {
 	t       *testing.T
 	s       *storage.Store
-	others  []good
-	doubted map[place]bool
+	others  []replicaCopy
+	suspect map[leafID]bool
 }
 
-func (h *healing) doubt(partition uint16, leaf uint8) { h.doubted[place{partition, leaf}] = true }
+func (h *repairer) markSuspect(partition uint16, leaf uint8) {
+	h.suspect[leafID{partition, leaf}] = true
+}
 
 // checkKey returns an error unless the store holds the latest revision of key.
-func (h *healing) wrong(key uint64) error {
+func (h *repairer) checkKey(key uint64) error {
 	r, err := h.s.Get(testSlot(key))
 	if err != nil {
 		return err
@@ -289,7 +291,7 @@ func (h *healing) wrong(key uint64) error {
 			return err
 		}
 	}
-	if !bytes.Equal(data, edition(key, newest(key))) {
+	if !bytes.Equal(data, revisionValue(key, latestRevision(key))) {
 		return fmt.Errorf("it reads %.40q", data)
 	}
 	return nil
@@ -297,19 +299,19 @@ func (h *healing) wrong(key uint64) error {
 
 // readAll reads every key. Each key must be correct, cause an error that reveals the damage, or belong to a
 // Merkle leaf that is known to be suspect.
-func (h *healing) readAll() (outcome string) {
+func (h *repairer) readAll() (outcome string) {
 	outcome = "as it was"
 	for key := range uint64(rotKeys) {
-		err := h.wrong(key)
+		err := h.checkKey(key)
 		if err == nil {
 			continue
 		}
 		outcome = "healed by others"
-		at := place{testSlot(key).Partition, testSlot(key).Key.Leaf()}
+		at := leafID{testSlot(key).Partition, testSlot(key).Key.Leaf()}
 		if errors.Is(h.s.CheckLeaf(at.partition, at.leaf), storage.ErrLeaf) {
-			h.doubted[at] = true
+			h.suspect[at] = true
 		}
-		if !h.doubted[at] && !errors.Is(err, storageengine.ErrCorrupt) && !errors.Is(err, storageengine.ErrNotFound) {
+		if !h.suspect[at] && !errors.Is(err, engine.ErrCorrupt) && !errors.Is(err, engine.ErrNotFound) {
 			h.t.Errorf("key %d: %v, and nothing tells", key, err)
 		}
 	}
@@ -318,36 +320,36 @@ func (h *healing) readAll() (outcome string) {
 
 // repairAll rebuilds the suspect Merkle leaves, and restores each incorrect key and its large value from the
 // undamaged copies.
-func (h *healing) heal() {
+func (h *repairer) repairAll() {
 	for partition := range uint16(testPartitions) {
 		for leaf := range 256 {
 			if errors.Is(h.s.CheckLeaf(partition, uint8(leaf)), storage.ErrLeaf) {
-				h.doubted[place{partition, uint8(leaf)}] = true
+				h.suspect[leafID{partition, uint8(leaf)}] = true
 			} else if err := h.s.CheckIndex(partition, uint8(leaf)); err != nil {
 				h.t.Error(err)
 			}
 		}
 	}
 	done := make(chan error, 1)
-	answer := func(err error) { done <- err }
-	for at := range h.doubted {
-		if err := errors.Join(h.s.RebuildLeaf(at.partition, at.leaf, answer), <-done); err != nil {
+	onDone := func(err error) { done <- err }
+	for at := range h.suspect {
+		if err := errors.Join(h.s.RebuildLeaf(at.partition, at.leaf, onDone), <-done); err != nil {
 			h.t.Error(err)
 		}
 	}
 	for key, other := range h.others {
 		slot := testSlot(uint64(key))
-		if h.wrong(uint64(key)) == nil {
+		if h.checkKey(uint64(key)) == nil {
 			continue
 		}
-		u := storage.Update{Slot: slot, Mend: true, Done: answer, Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
+		u := storage.Update{Slot: slot, Mend: true, Done: onDone, Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
 			return storage.Change{Record: old.Merge(other.record), Blobs: other.blobs}, nil
 		}}
 		if err := errors.Join(h.s.Submit(u), <-done); err != nil {
 			h.t.Errorf("key %d: %v", key, err)
 		}
 	}
-	for at := range h.doubted {
+	for at := range h.suspect {
 		if err := h.s.Trust(at.partition, at.leaf); err != nil {
 			h.t.Error(err)
 		}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/node/storage/datadir"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Running out of file descriptors or memory maps is temporary, but badger treats it as fatal. If it cannot
@@ -22,9 +22,9 @@ import (
 
 // shortageErrnos are the errors of a resource shortage, which can end without a restart. A failed sync never
 // counts as a shortage, because its unwritten data is lost.
-var passing = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
+var shortageErrnos = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
 
-func isPassing(err error) bool { return datadir.Caused(err, passing...) }
+func isShortage(err error) bool { return datadir.Caused(err, shortageErrnos...) }
 
 const (
 	// spareFiles is the number of file descriptors that must be free before badger may continue. Each of the
@@ -32,19 +32,19 @@ const (
 	spareFiles = 12
 	// spareMapBytes is how much memory must be mappable before badger may continue: enough for one
 	// write-ahead log.
-	spareMap = 16 << 20
+	spareMapBytes = 16 << 20
 	// shortagePollInterval is the time between checks for the end of a shortage.
-	shortagePause = 20 * time.Millisecond
+	shortagePollInterval = 20 * time.Millisecond
 	// nonTableFiles estimates the file descriptors that a node needs in addition to its tables: for some
 	// client and peer connections, logs, and compaction output.
-	filesBeside = 256
+	nonTableFiles = 256
 )
 
 // measureTables returns the total size of the tables in dir. Each table needs a file descriptor, so
 // measureTables fails if the tables would exhaust the open file limit, and warns if they would leave few
 // descriptors free.
-func measure(dir string, log *zap.Logger) (stored uint64, err error) {
-	tables, err := glob(dir, tableSuffix)
+func measureTables(dir string, log *zap.Logger) (stored uint64, err error) {
+	tables, err := filesWithSuffix(dir, tableSuffix)
 	if err != nil {
 		return 0, err
 	}
@@ -62,7 +62,7 @@ func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 	switch count := uint64(len(tables)); {
 	case count >= limit:
 		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit, datadir.MoreFiles)
-	case count+filesBeside > limit:
+	case count+nonTableFiles > limit:
 		log.Warn("the tables of the store leave few open files for clients, and writes may have to wait: "+datadir.MoreFiles,
 			zap.Uint64("tables", count), zap.Uint64("open_files", limit))
 	}
@@ -70,36 +70,36 @@ func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 }
 
 // shortageWaiter blocks its callers while the process is out of file descriptors or memory maps.
-type shortages struct {
+type shortageWaiter struct {
 	log     *zap.Logger
-	ending  <-chan struct{} // closed when the database begins to close
+	closing <-chan struct{} // closed when the database begins to close
 	alarm   *alarm
 	waiting atomic.Int32 // number of callers that are currently blocked
 }
 
 // awaitResources blocks until there are enough file descriptors and memory maps for badger to create its next
 // files.
-func (s *shortages) wait() { _ = s.outlast(tryFiles) } // badger will run into any other error itself
+func (s *shortageWaiter) awaitResources() { _ = s.retryDuringShortage(probeResources) } // badger will run into any other error itself
 
 // retryDuringShortage calls fn repeatedly until its result is not a shortage error. If the database begins to
 // close meanwhile, it raises the alarm, so that Close abandons badger instead of waiting. The write-ahead
 // logs hold the unflushed data.
-func (s *shortages) outlast(fn func() error) error {
+func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	err := fn()
-	if !isPassing(err) {
+	if !isShortage(err) {
 		return err
 	}
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
 	since := time.Now()
 	s.log.Error("writes wait for open files: "+datadir.MoreFiles+", or end what uses them up", zap.Error(err))
-	for isPassing(err) {
+	for isShortage(err) {
 		select {
-		case <-s.ending:
+		case <-s.closing:
 			s.alarm.raise(err)
 		default:
 		}
-		time.Sleep(shortagePause)
+		time.Sleep(shortagePollInterval)
 		err = fn()
 	}
 	s.log.Info("the shortage has ended: writes go on", zap.Duration("after", time.Since(since)))
@@ -107,16 +107,16 @@ func (s *shortages) outlast(fn func() error) error {
 }
 
 // Shortage implements [engine.Waiter].
-func (e *engine) Short() error {
+func (e *badgerEngine) Short() error {
 	if e.shortages.waiting.Load() > 0 {
-		return storageengine.ErrShort
+		return engine.ErrShort
 	}
 	return nil
 }
 
 // probeResources checks that the process can open spareFiles files and map spareMapBytes of memory. It
 // releases them again.
-func tryFiles() (err error) {
+func probeResources() (err error) {
 	files := make([]*os.File, 0, spareFiles)
 	defer func() {
 		for _, f := range files {
@@ -130,7 +130,7 @@ func tryFiles() (err error) {
 		}
 		files = append(files, f)
 	}
-	memory, err := unix.Mmap(-1, 0, spareMap, unix.PROT_READ, unix.MAP_ANON|unix.MAP_PRIVATE)
+	memory, err := unix.Mmap(-1, 0, spareMapBytes, unix.PROT_READ, unix.MAP_ANON|unix.MAP_PRIVATE)
 	if err != nil {
 		return os.NewSyscallError("mmap", err)
 	}

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // useUpFiles lowers the open file limit and opens files until the limit is reached. It returns a function
@@ -56,10 +56,10 @@ func useUpFiles(t *testing.T) (release func()) {
 // The process repeatedly runs out of file descriptors while the store needs new files for logs, tables and
 // compactions. Writes must wait and then succeed, the engine must report the shortage, and no data may be
 // lost.
-func TestOutlastsShortageOfFiles(t *testing.T) {
+func TestFileDescriptorShortage(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	waiter, ok := d.live.Checker.(storageengine.Waiter)
+	waiter, ok := d.live.Checker.(engine.Waiter)
 	if !ok {
 		t.Fatal("the engine does not say what it waits for")
 	}
@@ -68,14 +68,14 @@ func TestOutlastsShortageOfFiles(t *testing.T) {
 	for n := uint64(0); n < writes; n += 500 {
 		release := useUpFiles(t)
 		done := make(chan error, 1)
-		go func() { done <- write(s, n, n+500) }()
+		go func() { done <- writeRange(s, n, n+500) }()
 		select {
 		case err := <-done:
 			done <- err
 		case <-time.After(waits): // the shortage lasts this long
-			if errors.Is(waiter.Short(), storageengine.ErrShort) {
+			if errors.Is(waiter.Short(), engine.ErrShort) {
 				short++
-				if reads(t, s, waits) {
+				if canRead(t, s, waits) {
 					served++
 				}
 			}
@@ -88,16 +88,16 @@ func TestOutlastsShortageOfFiles(t *testing.T) {
 	if err := waiter.Short(); err != nil || short == 0 || served < short/2 {
 		t.Errorf("at last %v; it was short of files %d times, and reads went on in %d", err, short, served)
 	}
-	verify(t, s, writes)
+	verifyWrites(t, s, writes)
 	closeStore(t, s)
 	s = openStore(t, d)
-	verify(t, s, writes)
+	verifyWrites(t, s, writes)
 	closeStore(t, s)
 }
 
 // canRead reports whether a read completes within the given time. Reads block if the shortage has stopped
 // badger in the middle of a log rotation.
-func reads(t *testing.T, s *storage.Store, within time.Duration) bool {
+func canRead(t *testing.T, s *storage.Store, within time.Duration) bool {
 	t.Helper()
 	done := make(chan error, 1)
 	go func() { done <- readBack(s, 0) }()
@@ -114,7 +114,7 @@ func reads(t *testing.T, s *storage.Store, within time.Duration) bool {
 
 // A store can open and close even if the open file limit leaves few descriptors besides its tables.
 func TestFewOpenFiles(t *testing.T) {
-	d := filled(t)
+	d := newFilledDisk(t)
 	var before unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &before); err != nil {
 		t.Fatal(err)
@@ -134,21 +134,21 @@ func TestFewOpenFiles(t *testing.T) {
 		}
 	}()
 	s := openStore(t, d)
-	verify(t, s, 600)
+	verifyWrites(t, s, 600)
 	closeStore(t, s)
 }
 
 // writeRange performs the writes numbered [from, to).
-func write(s *storage.Store, from, to uint64) error {
+func writeRange(s *storage.Store, from, to uint64) error {
 	for n := from; n < to; n++ {
-		if err := submit(s, n, n%16 == 0); err != nil {
+		if err := submitWrite(s, n, n%16 == 0); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func TestIsPassing(t *testing.T) {
+func TestIsShortage(t *testing.T) {
 	for _, tt := range []struct {
 		err  error
 		want bool
@@ -160,7 +160,7 @@ func TestIsPassing(t *testing.T) {
 		{errors.New("fdatasync: input/output error"), false},
 		{unix.ENOSPC, false},
 	} {
-		if got := isPassing(tt.err); got != tt.want {
+		if got := isShortage(tt.err); got != tt.want {
 			t.Errorf("%v: %v", tt.err, got)
 		}
 	}

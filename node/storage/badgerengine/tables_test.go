@@ -18,21 +18,21 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // A single flipped bit anywhere in a table is corrected.
-func TestOneBitOfATable(t *testing.T) {
+func TestRepairFlippedBit(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	fill(t, s, 0, 600)
+	fillStore(t, s, 0, 600)
 	closeStore(t, s)
-	path := d.file("000001" + tableSuffix)
+	path := d.enginePath("000001" + tableSuffix)
 	text, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if f, err := checkFile(path, storageengine.Range{}); err != nil || f.mended+len(f.lost) != 0 {
+	if f, err := checkFile(path, engine.Range{}); err != nil || f.repaired+len(f.lost) != 0 {
 		t.Fatalf("untouched: %+v, %v", f, err)
 	}
 	flips := 300
@@ -50,8 +50,8 @@ func TestOneBitOfATable(t *testing.T) {
 		if err := os.WriteFile(path, flipped, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		f, err := checkFile(path, storageengine.Range{})
-		if err != nil || f.mended != 1 || len(f.lost) != 0 {
+		f, err := checkFile(path, engine.Range{})
+		if err != nil || f.repaired != 1 || len(f.lost) != 0 {
 			t.Fatalf("bit %d of %d: %+v, %v", bit, len(text)*8, f, err)
 		}
 		if now, err := os.ReadFile(path); err != nil || !bytes.Equal(now, text) {
@@ -61,7 +61,7 @@ func TestOneBitOfATable(t *testing.T) {
 }
 
 // flipBit flips one bit of a file in place, as a faulty disk would.
-func spoil(tb testing.TB, path string, bit int) {
+func flipBit(tb testing.TB, path string, bit int) {
 	tb.Helper()
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
@@ -81,52 +81,52 @@ func spoil(tb testing.TB, path string, bit int) {
 // These tracing types record badger's descriptions of its compactions, and forward them to the engine's
 // tracer.
 type (
-	overheard struct {
-		compactionTracers
+	recordingProvider struct {
+		compactionTracerProvider
 
-		said *[]string
+		descriptions *[]string
 	}
-	overheardTracer struct {
+	recordingTracer struct {
 		compactionTracer
-		overheard
+		recordingProvider
 	}
-	overheardTrace struct {
+	recordingSpan struct {
 		*compactionTrace
 
-		said *[]string
+		descriptions *[]string
 	}
 )
 
-func (o overheard) Tracer(string, ...trace.TracerOption) trace.Tracer {
-	return overheardTracer{overheard: o}
+func (o recordingProvider) Tracer(string, ...trace.TracerOption) trace.Tracer {
+	return recordingTracer{recordingProvider: o}
 }
 
-func (o overheardTracer) Start(ctx context.Context, _ string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
-	return ctx, overheardTrace{compactionTrace: new(compactionTrace), said: o.said}
+func (o recordingTracer) Start(ctx context.Context, _ string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
+	return ctx, recordingSpan{compactionTrace: new(compactionTrace), descriptions: o.descriptions}
 }
 
-func (o overheardTrace) SetAttributes(attributes ...attribute.KeyValue) {
+func (o recordingSpan) SetAttributes(attributes ...attribute.KeyValue) {
 	if attributes[0].Key == compactionAttribute {
-		*o.said = append(*o.said, attributes[0].Value.AsString())
+		*o.descriptions = append(*o.descriptions, attributes[0].Value.AsString())
 	}
 	o.compactionTrace.SetAttributes(attributes...)
 }
 
 // Damage that occurs while the engine is open is repaired before a compaction reads it.
 func TestCompactionsReadNoDamage(t *testing.T) {
-	d := filled(t)
+	d := newFilledDisk(t)
 	s := openStore(t, d)
-	e := d.engine(t)
-	var said []string
-	otel.SetTracerProvider(overheard{said: &said})
-	defer otel.SetTracerProvider(compactionTracers{})
-	paths, err := filepath.Glob(d.file("*" + tableSuffix))
+	e := d.lastEngine(t)
+	var descriptions []string
+	otel.SetTracerProvider(recordingProvider{descriptions: &descriptions})
+	defer otel.SetTracerProvider(compactionTracerProvider{})
+	paths, err := filepath.Glob(d.enginePath("*" + tableSuffix))
 	if err != nil || len(paths) < 3 {
 		t.Fatal(paths, err)
 	}
 	for i, path := range paths {
 		for at := range 3 { // damage three different blocks
-			spoil(t, path, (at*20_000+i*100+77)*8+i%8)
+			flipBit(t, path, (at*20_000+i*100+77)*8+i%8)
 		}
 	}
 	// DropPrefix compacts all level 0 tables. It also deletes the store's start counter, which this test does
@@ -137,23 +137,23 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 	if levels := e.db.Levels(); levels[0].NumTables != 0 {
 		t.Fatalf("%d tables were not compacted", levels[0].NumTables)
 	}
-	if len(said) != 1 || !compaction.MatchString(said[0]) {
-		t.Errorf("badger says of its compactions %q", said)
+	if len(descriptions) != 1 || !compactionPattern.MatchString(descriptions[0]) {
+		t.Errorf("badger says of its compactions %q", descriptions)
 	}
-	if got, want := e.Damage(), (storageengine.Damage{Mended: uint64(3 * len(paths))}); got != want {
+	if got, want := e.Damage(), (engine.Damage{Mended: uint64(3 * len(paths))}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	verify(t, s, 600)
+	verifyWrites(t, s, 600)
 	checkTrees(t, s)
 	closeStore(t, s)
 }
 
 // A table that is damaged beyond repair stops writes, but does not crash the process.
 func TestUnreadableTableIsNotCompacted(t *testing.T) {
-	d := filled(t)
+	d := newFilledDisk(t)
 	s := openStore(t, d)
-	e := d.engine(t)
-	if err := os.Truncate(d.file("000001"+tableSuffix), 1<<12); err != nil {
+	e := d.lastEngine(t)
+	if err := os.Truncate(d.enginePath("000001"+tableSuffix), 1<<12); err != nil {
 		t.Fatal(err)
 	}
 	ended := make(chan struct{})
@@ -163,7 +163,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 		t.Error("the compaction goes on")
 	}()
 	<-ended
-	if err := submit(s, 1000, false); !errors.Is(err, storage.ErrFailed) || !strings.Contains(err.Error(), kv.KeepDirectory) {
+	if err := submitWrite(s, 1000, false); !errors.Is(err, storage.ErrFailed) || !strings.Contains(err.Error(), kv.KeepDirectory) {
 		t.Errorf("written: %v", err)
 	}
 	if err := s.Close(); err == nil {
@@ -174,7 +174,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	}
 }
 
-func TestCompactedTables(t *testing.T) {
+func TestCompactionInputs(t *testing.T) {
 	table := func(id uint64, level int, first, last string) tableInfo {
 		return tableInfo{id: id, level: level, keys: keyRange{[]byte(first), []byte(last)}}
 	}
@@ -195,7 +195,7 @@ func TestCompactedTables(t *testing.T) {
 		{"something else", []uint64{1, 2, 3, 4, 5}},
 	} {
 		var got []uint64
-		for _, t := range compacted(c.what, all) {
+		for _, t := range compactionInputs(c.what, all) {
 			got = append(got, t.id)
 		}
 		if !slices.Equal(got, c.want) {

@@ -37,7 +37,7 @@ func TestTreesSurviveKills(t *testing.T) {
 		}
 		checkTrees(t, s)
 		for n := range uint64(400) {
-			if err := submit(s, (n+start*7)%250, n%30 == 0); err != nil {
+			if err := submitWrite(s, (n+start*7)%250, n%30 == 0); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -13,23 +13,23 @@ func testGet(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
 	defer closeEngine(t, e)
-	want(t, e, "a", none)
+	expectValue(t, e, "a", missing)
 	Commit(t, e, false, "a", "1", "empty", "", "\x00", "zero", "\xff\xff", "high")
-	for key, value := range map[string]string{"a": "1", "empty": "", "\x00": "zero", "\xff\xff": "high", "b": none, "em": none} {
-		want(t, e, key, value)
+	for key, value := range map[string]string{"a": "1", "empty": "", "\x00": "zero", "\xff\xff": "high", "b": missing, "em": missing} {
+		expectValue(t, e, key, value)
 	}
 	Commit(t, e, true, "a", "2")
-	want(t, e, "a", "2")
+	expectValue(t, e, "a", "2")
 	var b engine.Batch
 	b.Delete([]byte("a"))
 	b.Delete([]byte("never there"))
 	if err := e.Commit(&b, false); err != nil {
 		t.Fatal(err)
 	}
-	want(t, e, "a", none)
+	expectValue(t, e, "a", missing)
 }
 
-func testLastCounts(t *testing.T, d Disk) {
+func testLastOpWins(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
 	defer closeEngine(t, e)
@@ -43,7 +43,7 @@ func testLastCounts(t *testing.T, d Disk) {
 	if err := e.Commit(&b, false); err != nil {
 		t.Fatal(err)
 	}
-	if got, want := pairs(t, e, nil, nil), []string{"a=2", "c=1"}; !slices.Equal(got, want) {
+	if got, want := scanPairs(t, e, nil, nil), []string{"a=2", "c=1"}; !slices.Equal(got, want) {
 		t.Errorf("after the batch %q, want %q", got, want)
 	}
 }
@@ -64,20 +64,20 @@ func testScan(t *testing.T, d Disk) {
 		{"", "aa", []string{"\x00=5", "a=1"}},
 	}
 	for _, tt := range tests {
-		if got := pairs(t, e, []byte(tt.from), []byte(tt.to)); !slices.Equal(got, tt.want) {
+		if got := scanPairs(t, e, []byte(tt.from), []byte(tt.to)); !slices.Equal(got, tt.want) {
 			t.Errorf("scan %q to %q = %q, want %q", tt.from, tt.to, got, tt.want)
 		}
 		slices.Reverse(tt.want)
-		if got := pairsBack(t, e, []byte(tt.from), []byte(tt.to)); !slices.Equal(got, tt.want) {
+		if got := scanPairsBack(t, e, []byte(tt.from), []byte(tt.to)); !slices.Equal(got, tt.want) {
 			t.Errorf("scan back from %q to %q = %q, want %q", tt.to, tt.from, got, tt.want)
 		}
 	}
 	toEnd := []string{"b=2", "c=4", "\xff=6"}
-	if got := pairs(t, e, []byte("b"), nil); !slices.Equal(got, toEnd) {
+	if got := scanPairs(t, e, []byte("b"), nil); !slices.Equal(got, toEnd) {
 		t.Errorf("scan to the end = %q, want %q", got, toEnd)
 	}
 	slices.Reverse(toEnd)
-	if got := pairsBack(t, e, []byte("b"), nil); !slices.Equal(got, toEnd) {
+	if got := scanPairsBack(t, e, []byte("b"), nil); !slices.Equal(got, toEnd) {
 		t.Errorf("scan back from the end = %q, want %q", got, toEnd)
 	}
 }
@@ -120,7 +120,7 @@ func testScanSnapshot(t *testing.T, d Disk) {
 	if want := []string{"a=0", "b=1", "c=1"}; !slices.Equal(got, want) {
 		t.Errorf("scan saw %q, want %q", got, want)
 	}
-	if got, want := pairs(t, e, nil, nil), []string{"a=0", "b=3", "bb=3"}; !slices.Equal(got, want) {
+	if got, want := scanPairs(t, e, nil, nil), []string{"a=0", "b=3", "bb=3"}; !slices.Equal(got, want) {
 		t.Errorf("afterwards %q, want %q", got, want)
 	}
 }
@@ -175,7 +175,7 @@ func testOwnership(t *testing.T, d Disk) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want(t, e, "a", "value")
+	expectValue(t, e, "a", "value")
 }
 
 func testLargeBatch(t *testing.T, d Disk) {
@@ -186,9 +186,9 @@ func testLargeBatch(t *testing.T, d Disk) {
 	}
 	shapes := map[string]int{"few large": 200 << 10, "many small": 1}
 	for name, size := range shapes {
-		keys := fill(t, e, name, size)
+		keys := commitLargestBatch(t, e, name, size)
 		for _, key := range keys {
-			if got := get(t, e, key); len(got) != size {
+			if got := getString(t, e, key); len(got) != size {
 				t.Fatalf("%s: %q has %d bytes, want %d", name, key, len(got), size)
 			}
 		}
@@ -197,7 +197,7 @@ func testLargeBatch(t *testing.T, d Disk) {
 }
 
 // commitLargestBatch commits the largest allowed batch of values of the given size, and returns its keys.
-func fill(t *testing.T, e engine.Engine, prefix string, size int) (keys []string) {
+func commitLargestBatch(t *testing.T, e engine.Engine, prefix string, size int) (keys []string) {
 	t.Helper()
 	var b engine.Batch
 	for {
@@ -227,9 +227,9 @@ func testOversized(t *testing.T, d Disk) {
 	if err := e.Commit(&b, true); !errors.Is(err, engine.ErrTooLarge) {
 		t.Fatalf("commit of %d bytes where %d are allowed: %v, want ErrTooLarge", b.Size(), e.MaxBatch(), err)
 	}
-	if got := pairs(t, e, nil, nil); len(got) != 0 {
+	if got := scanPairs(t, e, nil, nil); len(got) != 0 {
 		t.Errorf("%d keys are there after a refused batch", len(got))
 	}
 	Commit(t, e, true, "a", "1")
-	want(t, e, "a", "1")
+	expectValue(t, e, "a", "1")
 }

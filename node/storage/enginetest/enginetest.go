@@ -32,7 +32,7 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 		run  func(*testing.T, Disk)
 	}{
 		{"get", testGet},
-		{"last operation counts", testLastCounts},
+		{"last operation counts", testLastOpWins},
 		{"scan", testScan},
 		{"scan stops", testScanStops},
 		{"scan is a snapshot", testScanSnapshot},
@@ -66,13 +66,13 @@ func Commit(tb testing.TB, e engine.Engine, sync bool, pairs ...string) {
 }
 
 // missing is the value that getString returns, and expectValue accepts, for a key that does not exist.
-const none = "<none>"
+const missing = "<none>"
 
-func get(tb testing.TB, e engine.Engine, key string) string {
+func getString(tb testing.TB, e engine.Engine, key string) string {
 	tb.Helper()
 	value, err := e.Get([]byte(key))
 	if errors.Is(err, engine.ErrNotFound) {
-		return none
+		return missing
 	}
 	if err != nil {
 		tb.Fatalf("get %q: %v", key, err)
@@ -80,26 +80,26 @@ func get(tb testing.TB, e engine.Engine, key string) string {
 	return string(value)
 }
 
-func want(tb testing.TB, e engine.Engine, key, value string) {
+func expectValue(tb testing.TB, e engine.Engine, key, value string) {
 	tb.Helper()
-	if got := get(tb, e, key); got != value {
+	if got := getString(tb, e, key); got != value {
 		tb.Errorf("get %q = %.40q, want %.40q", key, got, value)
 	}
 }
 
 // scanPairs returns the result of an ascending scan as key=value strings.
-func pairs(tb testing.TB, e engine.Engine, from, to []byte) []string {
+func scanPairs(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
-	return scanned(tb, e.Scan, from, to)
+	return collectPairs(tb, e.Scan, from, to)
 }
 
 // scanPairsBack returns the result of a descending scan as key=value strings.
-func pairsBack(tb testing.TB, e engine.Engine, from, to []byte) []string {
+func scanPairsBack(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
-	return scanned(tb, e.ScanBack, from, to)
+	return collectPairs(tb, e.ScanBack, from, to)
 }
 
-func scanned(tb testing.TB, scan func(from, to []byte, fn func(key, value []byte) error) error, from, to []byte) []string {
+func collectPairs(tb testing.TB, scan func(from, to []byte, fn func(key, value []byte) error) error, from, to []byte) []string {
 	tb.Helper()
 	got := []string{}
 	err := scan(from, to, func(key, value []byte) error {

@@ -68,8 +68,8 @@ func testReopen(t *testing.T, d Disk) {
 	for i := range 3 {
 		e := d.Open(t)
 		for j := range i {
-			want(t, e, fmt.Sprintf("synced %d", j), "1")
-			want(t, e, fmt.Sprintf("not synced %d", j), "2")
+			expectValue(t, e, fmt.Sprintf("synced %d", j), "1")
+			expectValue(t, e, fmt.Sprintf("not synced %d", j), "2")
 		}
 		Commit(t, e, true, fmt.Sprintf("synced %d", i), "1")
 		Commit(t, e, false, fmt.Sprintf("not synced %d", i), "2")
@@ -94,7 +94,7 @@ func testAtomicReads(t *testing.T, d Disk) {
 		wg.Go(func() {
 			last := ""
 			for n := 0; !isClosed(done) || n == 0; n++ {
-				got := pairs(t, e, nil, nil)
+				got := scanPairs(t, e, nil, nil)
 				value := got[0][2:]
 				if !slices.Equal(got, []string{"a=" + value, "b=" + value, "c=" + value}) || value < last {
 					t.Errorf("scan saw %q after %s", got, last)
@@ -129,7 +129,7 @@ func testKill(t *testing.T, d Disk) {
 	for i := range 3 {
 		e := d.Open(t)
 		for j := range i {
-			want(t, e, strconv.Itoa(j), "kept")
+			expectValue(t, e, strconv.Itoa(j), "kept")
 		}
 		Commit(t, e, i%2 == 0, strconv.Itoa(i), "kept")
 		killer.Kill(t)
@@ -160,8 +160,8 @@ func testCrash(t *testing.T, d Disk) {
 		crasher.Crash(t, seed)
 		e = d.Open(t)
 		for i := range batches {
-			left, right := get(t, e, name("left", i)), get(t, e, name("right", i))
-			if left != right || left == none && i <= durable {
+			left, right := getString(t, e, name("left", i)), getString(t, e, name("right", i))
+			if left != right || left == missing && i <= durable {
 				t.Errorf("seed %d: batch %d holds %q and %q, synced up to %d", seed, i, left, right, durable)
 			}
 		}
@@ -185,7 +185,7 @@ func testModel(t *testing.T, newDisk func(testing.TB) Disk) {
 				if err := e.Commit(b, random.IntN(4) == 0); err != nil {
 					t.Fatal(err)
 				}
-				compare(t, e, model)
+				compareWithModel(t, e, model)
 			}
 			closeEngine(t, e)
 		})
@@ -212,14 +212,14 @@ func randomBatch(random *rand.Rand, model map[string]string) *engine.Batch {
 	return &b
 }
 
-func compare(t *testing.T, e engine.Engine, model map[string]string) {
+func compareWithModel(t *testing.T, e engine.Engine, model map[string]string) {
 	t.Helper()
 	all := make([]string, 0, len(model))
 	for _, key := range slices.Sorted(maps.Keys(model)) {
-		want(t, e, key, model[key])
+		expectValue(t, e, key, model[key])
 		all = append(all, key+"="+model[key])
 	}
-	if got := pairs(t, e, nil, nil); !slices.Equal(got, all) {
+	if got := scanPairs(t, e, nil, nil); !slices.Equal(got, all) {
 		t.Fatalf("scan %q, want %q", got, all)
 	}
 }

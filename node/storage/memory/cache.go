@@ -4,19 +4,19 @@ import (
 	"bytes"
 	"sync"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Cache is an [engine.Cache] that never evicts entries, for tests and the simulation. The zero value is an
+// Cache is an [memEngine.Cache] that never evicts entries, for tests and the simulation. The zero value is an
 // empty cache.
 type Cache struct {
 	mu      sync.Mutex
 	entries map[string][]byte
 }
 
-var _ storageengine.Cache = (*Cache)(nil)
+var _ engine.Cache = (*Cache)(nil)
 
-// HasGet implements [engine.Cache].
+// HasGet implements [memEngine.Cache].
 func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -24,7 +24,7 @@ func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return append(dst, value...), ok
 }
 
-// Set implements [engine.Cache].
+// Set implements [memEngine.Cache].
 func (c *Cache) Set(key, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -34,14 +34,14 @@ func (c *Cache) Set(key, value []byte) {
 	c.entries[string(key)] = bytes.Clone(value)
 }
 
-// Del implements [engine.Cache].
+// Del implements [memEngine.Cache].
 func (c *Cache) Del(key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.entries, string(key))
 }
 
-// Reset implements [engine.Cache].
+// Reset implements [memEngine.Cache].
 func (c *Cache) Reset() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -6,51 +6,51 @@ import (
 	"slices"
 	"sync/atomic"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// memEngine implements [engine.Engine] on a [Disk]. It stands for one process, and stops working when the
+// memEngine implements [memEngine.Engine] on a [Disk]. It stands for one process, and stops working when the
 // disk crashes or is opened again.
-type engine struct {
-	disk    *Disk
-	opening int
-	closed  atomic.Bool
+type memEngine struct {
+	disk       *Disk
+	generation int
+	closed     atomic.Bool
 }
 
-func (e *engine) Get(key []byte) ([]byte, error) {
+func (e *memEngine) Get(key []byte) ([]byte, error) {
 	if e.closed.Load() {
-		return nil, storageengine.ErrClosed
+		return nil, engine.ErrClosed
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
-	if err := e.disk.alive(e.opening); err != nil {
+	if err := e.disk.checkAlive(e.generation); err != nil {
 		return nil, err
 	}
 	value, ok := e.disk.current.get(key)
 	if !ok {
-		return nil, storageengine.ErrNotFound
+		return nil, engine.ErrNotFound
 	}
 	return bytes.Clone(value), nil
 }
 
-func (e *engine) Scan(from, to []byte, fn func(key, value []byte) error) error {
-	entries, err := e.snapshot(from, to)
+func (e *memEngine) Scan(from, to []byte, fn func(key, value []byte) error) error {
+	entries, err := e.copyEntries(from, to)
 	if err != nil {
 		return err
 	}
-	return each(entries, fn)
+	return visitEntries(entries, fn)
 }
 
-func (e *engine) ScanBack(from, to []byte, fn func(key, value []byte) error) error {
-	entries, err := e.snapshot(from, to)
+func (e *memEngine) ScanBack(from, to []byte, fn func(key, value []byte) error) error {
+	entries, err := e.copyEntries(from, to)
 	if err != nil {
 		return err
 	}
 	slices.Reverse(entries)
-	return each(entries, fn)
+	return visitEntries(entries, fn)
 }
 
-func each(entries []entry, fn func(key, value []byte) error) error {
+func visitEntries(entries []entry, fn func(key, value []byte) error) error {
 	for _, x := range entries {
 		if err := fn(bytes.Clone(x.key), bytes.Clone(x.value)); err != nil {
 			return err
@@ -59,40 +59,40 @@ func each(entries []entry, fn func(key, value []byte) error) error {
 	return nil
 }
 
-func (e *engine) snapshot(from, to []byte) ([]entry, error) {
+func (e *memEngine) copyEntries(from, to []byte) ([]entry, error) {
 	if e.closed.Load() {
-		return nil, storageengine.ErrClosed
+		return nil, engine.ErrClosed
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
-	if err := e.disk.alive(e.opening); err != nil {
+	if err := e.disk.checkAlive(e.generation); err != nil {
 		return nil, err
 	}
-	return e.disk.current.between(from, to), nil
+	return e.disk.current.copyRange(from, to), nil
 }
 
-func (e *engine) Snapshot() (storageengine.EngineSnapshot, error) {
-	entries, err := e.snapshot(nil, nil)
+func (e *memEngine) Snapshot() (engine.EngineSnapshot, error) {
+	entries, err := e.copyEntries(nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	return &snapshot{engine: e, table: table{entries: entries}}, nil
 }
 
-// snapshot implements [engine.Snapshot] with a copy of the table.
+// snapshot implements [memEngine.Snapshot] with a copy of the table.
 type snapshot struct {
-	engine   *engine
+	engine   *memEngine
 	table    table
 	released atomic.Bool
 }
 
 func (s *snapshot) checkOpen() error {
 	if s.released.Load() || s.engine.closed.Load() {
-		return storageengine.ErrClosed
+		return engine.ErrClosed
 	}
 	s.engine.disk.mu.Lock()
 	defer s.engine.disk.mu.Unlock()
-	return s.engine.disk.alive(s.engine.opening)
+	return s.engine.disk.checkAlive(s.engine.generation)
 }
 
 func (s *snapshot) Get(key []byte) ([]byte, error) {
@@ -101,7 +101,7 @@ func (s *snapshot) Get(key []byte) ([]byte, error) {
 	}
 	value, ok := s.table.get(key)
 	if !ok {
-		return nil, storageengine.ErrNotFound
+		return nil, engine.ErrNotFound
 	}
 	return bytes.Clone(value), nil
 }
@@ -110,22 +110,22 @@ func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error
 	if err := s.checkOpen(); err != nil {
 		return err
 	}
-	return each(s.table.between(from, to), fn)
+	return visitEntries(s.table.copyRange(from, to), fn)
 }
 
 func (s *snapshot) Release() { s.released.Store(true) }
 
-func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
+func (e *memEngine) Commit(b *engine.Batch, sync bool) error {
 	if e.closed.Load() {
-		return storageengine.ErrClosed
+		return engine.ErrClosed
 	}
 	if b.Size() > e.MaxBatch() {
-		return fmt.Errorf("%w: %d bytes, at most %d", storageengine.ErrTooLarge, b.Size(), e.MaxBatch())
+		return fmt.Errorf("%w: %d bytes, at most %d", engine.ErrTooLarge, b.Size(), e.MaxBatch())
 	}
-	return e.disk.commit(e.opening, b, sync)
+	return e.disk.commitBatch(e.generation, b, sync)
 }
 
-func (e *engine) MaxBatch() int {
+func (e *memEngine) MaxBatch() int {
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
 	if e.disk.maxBatch > 0 {
@@ -138,13 +138,13 @@ func (e *engine) MaxBatch() int {
 // that fits here also fits there.
 const maxBatch = 900 << 10
 
-func (e *engine) Close() error {
+func (e *memEngine) Close() error {
 	if e.closed.Swap(true) {
 		return nil
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
-	if e.disk.alive(e.opening) != nil {
+	if e.disk.checkAlive(e.generation) != nil {
 		return nil
 	}
 	return e.disk.trySync()
@@ -159,30 +159,30 @@ type table struct {
 
 type entry struct{ key, value []byte }
 
-func (t *table) find(key []byte) (int, bool) {
+func (t *table) findKey(key []byte) (int, bool) {
 	return slices.BinarySearchFunc(t.entries, key, func(e entry, key []byte) int { return bytes.Compare(e.key, key) })
 }
 
 func (t *table) get(key []byte) ([]byte, bool) {
-	i, ok := t.find(key)
+	i, ok := t.findKey(key)
 	if !ok {
 		return nil, false
 	}
 	return t.entries[i].value, true
 }
 
-func (t *table) between(from, to []byte) []entry {
-	i, _ := t.find(from)
+func (t *table) copyRange(from, to []byte) []entry {
+	i, _ := t.findKey(from)
 	j := len(t.entries)
 	if to != nil {
-		j, _ = t.find(to)
+		j, _ = t.findKey(to)
 	}
 	return slices.Clone(t.entries[i:max(i, j)])
 }
 
-func (t *table) apply(ops []storageengine.Op) {
+func (t *table) applyOps(ops []engine.Op) {
 	for _, op := range ops {
-		i, ok := t.find(op.Key)
+		i, ok := t.findKey(op.Key)
 		if ok {
 			t.bytes -= len(t.entries[i].key) + len(t.entries[i].value)
 		}

@@ -12,29 +12,29 @@ import (
 	"slices"
 	"sync"
 
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // maxUnsyncedBytes limits the unsynced data on a disk. Beyond it, the oldest commits become durable without a
 // sync, as with an operating system's writeback.
-const writeback = 16 << 20
+const maxUnsyncedBytes = 16 << 20
 
 // Disk is a simulated disk that holds an engine's commits. The zero value is an empty disk with unlimited
 // capacity and no faults. It is safe for concurrent use.
 type Disk struct {
-	mu       sync.Mutex
-	current  table    // data that reads see
-	durable  table    // data that is certain to survive a crash
-	unsynced []commit // commits applied to current but not to durable, oldest first
-	pending  int      // total size of the unsynced commits
-	capacity int      // size limit in bytes; 0 means unlimited
-	maxBatch int
-	faults   []fault
-	opened   int // incremented by Open and Crash, which invalidates earlier engines
+	mu            sync.Mutex
+	current       table    // data that reads see
+	durable       table    // data that is certain to survive a crash
+	unsynced      []commit // commits applied to current but not to durable, oldest first
+	unsyncedBytes int      // total size of the unsynced commits
+	capacity      int      // size limit in bytes; 0 means unlimited
+	maxBatch      int
+	faults        []fault
+	generation    int // incremented by Open and Crash, which invalidates earlier engines
 }
 
 type commit struct {
-	ops  []storageengine.Op
+	ops  []engine.Op
 	size int
 }
 
@@ -43,29 +43,29 @@ func New() *Disk { return &Disk{} }
 
 // Open returns a new engine on the disk. The previous engine stops working, as if its process had been
 // killed, but all its commits survive, synced or not.
-func (d *Disk) Open() storageengine.Engine {
+func (d *Disk) Open() engine.Engine {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.opened++
-	d.sync() // the engine contract counts data found at open as synced
-	return &engine{disk: d, opening: d.opened}
+	d.generation++
+	d.makeDurable() // the engine contract counts data found at open as synced
+	return &memEngine{disk: d, generation: d.generation}
 }
 
 // Loss decides whether a crash loses an unsynced commit. The n unsynced commits are indexed from 0, the
 // oldest, to n-1.
-type Loss func(place, n int) (lost bool)
+type Loss func(index, n int) (lost bool)
 
 // LoseAll is a [Loss] that loses every unsynced commit.
 func LoseAll(int, int) bool { return true }
 
 // LoseFrom returns a [Loss] that loses the unsynced commits from index k on.
-func LoseFrom(k int) Loss { return func(place, _ int) bool { return place >= k } }
+func LoseFrom(k int) Loss { return func(index, _ int) bool { return index >= k } }
 
 // LoseSome returns a [Loss] that loses about half of the unsynced commits, chosen by seed. It may lose a
 // commit and keep a later one, as can happen when a log spans two files.
 func LoseSome(seed uint64) Loss {
-	return func(place, _ int) bool {
-		x := seed + uint64(place+1)*0x9e3779b97f4a7c15
+	return func(index, _ int) bool {
+		x := seed + uint64(index+1)*0x9e3779b97f4a7c15
 		x = (x ^ x>>30) * 0xbf58476d1ce4e5b9 // splitmix64 (Steele and others, 2014)
 		x = (x ^ x>>27) * 0x94d049bb133111eb
 		return (x^x>>31)&1 == 1
@@ -77,13 +77,13 @@ func LoseSome(seed uint64) Loss {
 func (d *Disk) Crash(loss Loss) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.opened++
+	d.generation++
 	for i, c := range d.unsynced {
 		if !loss(i, len(d.unsynced)) {
-			d.durable.apply(c.ops)
+			d.durable.applyOps(c.ops)
 		}
 	}
-	d.unsynced, d.pending, d.faults = nil, 0, nil
+	d.unsynced, d.unsyncedBytes, d.faults = nil, 0, nil
 	d.current = d.durable.clone()
 }
 
@@ -96,7 +96,7 @@ func (d *Disk) Clone() *Disk {
 }
 
 // SetCapacity limits the total size of keys and values to n bytes, or removes the limit if n is 0. A commit
-// that would exceed the limit fails with [engine.ErrDiskFull].
+// that would exceed the limit fails with [memEngine.ErrDiskFull].
 func (d *Disk) SetCapacity(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -122,18 +122,18 @@ func (d *Disk) Free() (uint64, error) {
 
 // fault is a scheduled failure of one commit or sync.
 type fault struct {
-	sync bool
-	in   int // calls left until the failure, including the failing call
-	err  error
+	sync      bool
+	remaining int // calls left until the failure, including the failing call
+	err       error
 }
 
 // FailCommit makes the k-th commit from now fail with err and change nothing. The next commit has k = 1.
-func (d *Disk) FailCommit(k int, err error) { d.plan(fault{in: k, err: err}) }
+func (d *Disk) FailCommit(k int, err error) { d.scheduleFault(fault{remaining: k, err: err}) }
 
 // FailSync makes the k-th sync from now fail with err. The next sync has k = 1. The unsynced commits stay
 // visible, but a crash loses them even after a later successful sync. This mimics operating systems that drop
 // the pages that they failed to write.
-func (d *Disk) FailSync(k int, err error) { d.plan(fault{sync: true, in: k, err: err}) }
+func (d *Disk) FailSync(k int, err error) { d.scheduleFault(fault{sync: true, remaining: k, err: err}) }
 
 // Heal cancels all scheduled faults.
 func (d *Disk) Heal() {
@@ -142,22 +142,22 @@ func (d *Disk) Heal() {
 	d.faults = nil
 }
 
-func (d *Disk) plan(f fault) {
+func (d *Disk) scheduleFault(f fault) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.faults = append(d.faults, f)
 }
 
 // nextFault counts one commit or sync, and returns the error scheduled for it, if any.
-func (d *Disk) due(sync bool) error {
+func (d *Disk) nextFault(sync bool) error {
 	var err error
-	d.faults = slices.DeleteFunc(d.faults, func(f fault) bool { return f.in == 0 })
+	d.faults = slices.DeleteFunc(d.faults, func(f fault) bool { return f.remaining == 0 })
 	for i := range d.faults {
 		f := &d.faults[i]
 		if f.sync != sync {
 			continue
 		}
-		if f.in--; f.in == 0 {
+		if f.remaining--; f.remaining == 0 {
 			err = cmp.Or(err, f.err)
 		}
 	}
@@ -169,17 +169,17 @@ func (d *Disk) due(sync bool) error {
 func (d *Disk) Flip(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.sync()
-	first, _ := d.current.find([]byte(prefix))
+	d.makeDurable()
+	first, _ := d.current.findKey([]byte(prefix))
 	if n += first; n >= len(d.current.entries) || !bytes.HasPrefix(d.current.entries[n].key, []byte(prefix)) {
 		return false
 	}
 	e := d.current.entries[n]
 	value := bytes.Clone(e.value)
 	value[bit/8%len(value)] ^= 1 << (bit % 8)
-	op := []storageengine.Op{{Key: e.key, Value: value}}
-	d.current.apply(op)
-	d.durable.apply(op)
+	op := []engine.Op{{Key: e.key, Value: value}}
+	d.current.applyOps(op)
+	d.durable.applyOps(op)
 	return true
 }
 
@@ -188,37 +188,37 @@ func (d *Disk) Flip(prefix string, n, bit int) bool {
 func (d *Disk) Misplace(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.sync()
-	first, _ := d.current.find([]byte(prefix))
+	d.makeDurable()
+	first, _ := d.current.findKey([]byte(prefix))
 	if n += first; n >= len(d.current.entries) || !bytes.HasPrefix(d.current.entries[n].key, []byte(prefix)) {
 		return false
 	}
 	e := d.current.entries[n]
 	key := bytes.Clone(e.key)
 	key[len(prefix)+bit/8%(len(key)-len(prefix))] ^= 1 << (bit % 8)
-	ops := []storageengine.Op{{Key: e.key, Delete: true}, {Key: key, Value: e.value}}
-	d.current.apply(ops)
-	d.durable.apply(ops)
+	ops := []engine.Op{{Key: e.key, Delete: true}, {Key: key, Value: e.value}}
+	d.current.applyOps(ops)
+	d.durable.applyOps(ops)
 	return true
 }
 
-func (d *Disk) commit(opening int, b *storageengine.Batch, sync bool) error {
+func (d *Disk) commitBatch(generation int, b *engine.Batch, sync bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if err := d.alive(opening); err != nil {
+	if err := d.checkAlive(generation); err != nil {
 		return err
 	}
 	if b.Len() > 0 {
-		if err := d.due(false); err != nil {
+		if err := d.nextFault(false); err != nil {
 			return err
 		}
 		if d.capacity > 0 && d.current.bytes+b.Size() > d.capacity {
-			return storageengine.ErrDiskFull
+			return engine.ErrDiskFull
 		}
 		c := commit{ops: slices.Clone(b.Ops()), size: b.Size()}
-		d.current.apply(c.ops)
+		d.current.applyOps(c.ops)
 		d.unsynced = append(d.unsynced, c)
-		d.pending += c.size
+		d.unsyncedBytes += c.size
 		d.writeBack()
 	}
 	if !sync {
@@ -229,35 +229,35 @@ func (d *Disk) commit(opening int, b *storageengine.Batch, sync bool) error {
 
 // trySync syncs the disk, unless a fault is scheduled for this sync.
 func (d *Disk) trySync() error {
-	if err := d.due(true); err != nil {
-		d.unsynced, d.pending = nil, 0
+	if err := d.nextFault(true); err != nil {
+		d.unsynced, d.unsyncedBytes = nil, 0
 		return err
 	}
-	d.sync()
+	d.makeDurable()
 	return nil
 }
 
 func (d *Disk) writeBack() {
-	for d.pending > writeback {
+	for d.unsyncedBytes > maxUnsyncedBytes {
 		c := d.unsynced[0]
-		d.durable.apply(c.ops)
-		d.pending -= c.size
+		d.durable.applyOps(c.ops)
+		d.unsyncedBytes -= c.size
 		d.unsynced = d.unsynced[1:]
 	}
 }
 
-func (d *Disk) sync() {
+func (d *Disk) makeDurable() {
 	for _, c := range d.unsynced {
-		d.durable.apply(c.ops)
+		d.durable.applyOps(c.ops)
 	}
-	d.unsynced, d.pending = nil, 0
+	d.unsynced, d.unsyncedBytes = nil, 0
 }
 
 // checkAlive returns an error if the disk has crashed or been reopened since the engine of the given
 // generation was opened.
-func (d *Disk) alive(opening int) error {
-	if opening != d.opened {
-		return fmt.Errorf("memory engine: its process is dead: %w", storageengine.ErrClosed)
+func (d *Disk) checkAlive(generation int) error {
+	if generation != d.generation {
+		return fmt.Errorf("memory engine: its process is dead: %w", engine.ErrClosed)
 	}
 	return nil
 }

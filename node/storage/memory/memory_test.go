@@ -24,7 +24,7 @@ func TestEngine(t *testing.T) {
 	enginetest.Run(t, func(testing.TB) enginetest.Disk { return disk{memory.New()} })
 }
 
-func has(t *testing.T, e engine.Engine, key string) bool {
+func hasKey(t *testing.T, e engine.Engine, key string) bool {
 	t.Helper()
 	_, err := e.Get([]byte(key))
 	if err != nil && !errors.Is(err, engine.ErrNotFound) {
@@ -57,7 +57,7 @@ func TestCrashChoosesWhatIsLost(t *testing.T) {
 			}
 			e = d.Open()
 			for _, key := range []string{"a", "b", "c", "d", "e", "f"} {
-				if got, want := has(t, e, key), strings.Contains(tt.want, key); got != want {
+				if got, want := hasKey(t, e, key), strings.Contains(tt.want, key); got != want {
 					t.Errorf("after the crash %s is there: %v, want %v", key, got, want)
 				}
 			}
@@ -66,13 +66,13 @@ func TestCrashChoosesWhatIsLost(t *testing.T) {
 }
 
 func TestLoseSomeIsAFunctionOfItsSeed(t *testing.T) {
-	lost := func(seed uint64) (places []int) {
+	lost := func(seed uint64) (indexes []int) {
 		for i := range 64 {
 			if memory.LoseSome(seed)(i, 64) {
-				places = append(places, i)
+				indexes = append(indexes, i)
 			}
 		}
-		return places
+		return indexes
 	}
 	for seed := range uint64(8) {
 		if n := len(lost(seed)); n < 16 || n > 48 {
@@ -87,20 +87,20 @@ func TestLoseSomeIsAFunctionOfItsSeed(t *testing.T) {
 	}
 }
 
-var errPlanned = errors.New("planned")
+var errInjected = errors.New("planned")
 
 func TestFailedCommitChangesNothing(t *testing.T) {
 	d := memory.New()
 	e := d.Open()
-	d.FailCommit(2, errPlanned)
+	d.FailCommit(2, errInjected)
 	enginetest.Commit(t, e, false, "a", "1")
 	var b engine.Batch
 	b.Set([]byte("b"), []byte("1"))
-	if err := e.Commit(&b, true); !errors.Is(err, errPlanned) {
+	if err := e.Commit(&b, true); !errors.Is(err, errInjected) {
 		t.Fatalf("second commit: %v", err)
 	}
 	enginetest.Commit(t, e, false, "c", "1")
-	if !has(t, e, "a") || has(t, e, "b") || !has(t, e, "c") {
+	if !hasKey(t, e, "a") || hasKey(t, e, "b") || !hasKey(t, e, "c") {
 		t.Error("want a and c only")
 	}
 }
@@ -109,20 +109,20 @@ func TestFailedCommitChangesNothing(t *testing.T) {
 func TestFailedSyncIsVisibleAndNeverDurable(t *testing.T) {
 	d := memory.New()
 	e := d.Open()
-	d.FailSync(1, errPlanned)
+	d.FailSync(1, errInjected)
 	enginetest.Commit(t, e, false, "a", "1")
 	var b engine.Batch
 	b.Set([]byte("b"), []byte("1"))
-	if err := e.Commit(&b, true); !errors.Is(err, errPlanned) {
+	if err := e.Commit(&b, true); !errors.Is(err, errInjected) {
 		t.Fatalf("sync: %v", err)
 	}
 	enginetest.Commit(t, e, true, "c", "1")
-	if !has(t, e, "a") || !has(t, e, "b") {
+	if !hasKey(t, e, "a") || !hasKey(t, e, "b") {
 		t.Error("not visible after the failed sync")
 	}
 	d.Crash(memory.LoseAll)
 	e = d.Open()
-	if has(t, e, "a") || has(t, e, "b") || !has(t, e, "c") {
+	if hasKey(t, e, "a") || hasKey(t, e, "b") || !hasKey(t, e, "c") {
 		t.Error("want c only after the crash")
 	}
 }
@@ -140,7 +140,7 @@ func TestCapacity(t *testing.T) {
 	if err := e.Commit(&b, false); !errors.Is(err, engine.ErrDiskFull) {
 		t.Errorf("commit beyond the capacity: %v, want ErrDiskFull", err)
 	}
-	if has(t, e, "b") {
+	if hasKey(t, e, "b") {
 		t.Error("a refused commit changed something")
 	}
 	d.SetCapacity(10_000)
@@ -159,7 +159,7 @@ func TestUnsyncedBytesAreBounded(t *testing.T) {
 	enginetest.Commit(t, e, false, "new", "1")
 	d.Crash(memory.LoseAll)
 	e = d.Open()
-	if !has(t, e, "old") || has(t, e, "new") {
+	if !hasKey(t, e, "old") || hasKey(t, e, "new") {
 		t.Error("want the oldest commits written back, the newest lost")
 	}
 }

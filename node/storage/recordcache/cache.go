@@ -21,9 +21,9 @@ import (
 // Cache maps keys to values within a fixed amount of memory. It implements the Cache interface of package
 // engine, and is safe for concurrent use.
 type Cache struct {
-	memory  []byte
-	shards  []shard
-	crowded atomic.Int64 // number of calls of Set that found their shard full
+	memory   []byte
+	shards   []shard
+	fullSets atomic.Int64 // number of calls of Set that found their shard full
 }
 
 // New returns a cache that uses size bytes of memory, including its index. The size is rounded down to a
@@ -37,24 +37,24 @@ func New(size int) (*Cache, error) {
 	c := &Cache{memory: memory, shards: make([]shard, n)}
 	for i := range c.shards {
 		c.shards[i].memory = memory[i*shardSize:][:shardSize:shardSize]
-		c.shards[i].begin() // newly mapped memory is zero, so the index is empty
+		c.shards[i].resetRing() // newly mapped memory is zero, so the index is empty
 	}
 	runtime.AddCleanup(c, func(memory []byte) { _ = unix.Munmap(memory) }, memory) // unmapping a valid mapping cannot fail
 	return c, nil
 }
 
 // shardFor returns the shard that holds key, and the key's tag, which is 16 bits of its hash.
-func (c *Cache) of(key []byte) (s *shard, tag uint16) {
+func (c *Cache) shardFor(key []byte) (s *shard, tag uint16) {
 	hash := xxhash.Sum64(key)
 	return &c.shards[hash>>16%uint64(len(c.shards))], uint16(hash)
 }
 
 // HasGet appends the value cached under key to dst, and reports whether there is one.
 func (c *Cache) HasGet(dst, key []byte) (value []byte, ok bool) {
-	s, tag := c.of(key)
+	s, tag := c.shardFor(key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_, e, ok := s.find(tag, key)
+	_, e, ok := s.findEntry(tag, key)
 	if !ok {
 		return dst, false
 	}
@@ -64,7 +64,7 @@ func (c *Cache) HasGet(dst, key []byte) (value []byte, ok bool) {
 // Set caches a copy of value under key. If the key is empty, or the key and value together exceed [MaxPair]
 // bytes, Set only removes the previous value.
 func (c *Cache) Set(key, value []byte) {
-	s, tag := c.of(key)
+	s, tag := c.shardFor(key)
 	s.mu.Lock()
 	full := s.set(tag, key, value)
 	s.mu.Unlock()
@@ -81,7 +81,7 @@ const enlargeEvery = 1024
 // enlargePages counts an insertion into a full shard. After every enlargeEvery of these, it converts the next
 // part of the cache's memory to a huge page.
 func (c *Cache) enlargePages() {
-	n := c.crowded.Add(1)
+	n := c.fullSets.Add(1)
 	if at := n / enlargeEvery * hugepage.Size; n%enlargeEvery == 0 && at < int64(len(c.memory)) {
 		hugepage.Make(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // twice the page size contains a whole aligned page
 	}
@@ -89,11 +89,11 @@ func (c *Cache) enlargePages() {
 
 // Del removes key from the cache.
 func (c *Cache) Del(key []byte) {
-	s, tag := c.of(key)
+	s, tag := c.shardFor(key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slot, e, ok := s.find(tag, key); ok {
-		s.forget(slot, e)
+	if slot, e, ok := s.findEntry(tag, key); ok {
+		s.deleteEntry(slot, e)
 	}
 }
 
@@ -103,7 +103,7 @@ func (c *Cache) Reset() {
 		s := &c.shards[i]
 		s.mu.Lock()
 		clear(s.memory[:ringStart])
-		s.begin()
+		s.resetRing()
 		_ = unix.Madvise(s.memory, unix.MADV_DONTNEED) // on failure the memory stays allocated, which is harmless
 		s.mu.Unlock()
 	}

@@ -27,32 +27,32 @@ func newCache(tb testing.TB, size int) *Cache {
 func TestLikeAMap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &shard{memory: make([]byte, shardSize)}
-		s.begin()
+		s.resetRing()
 		tags := rapid.SliceOfN(rapid.SampledFrom([]uint16{0, 1, 8, 9, 0xfff0, 0xfff8, 0xffff}), 200, 200).Draw(t, "tags")
 		want := map[int][]byte{}
 		for n := range rapid.IntRange(1, 3000).Draw(t, "steps") {
 			i := rapid.IntRange(0, len(tags)-1).Draw(t, "key")
 			key := binary.BigEndian.AppendUint16(nil, uint16(i))
 			if rapid.IntRange(0, 9).Draw(t, "what") == 0 {
-				if slot, e, ok := s.find(tags[i], key); ok {
-					s.forget(slot, e)
+				if slot, e, ok := s.findEntry(tags[i], key); ok {
+					s.deleteEntry(slot, e)
 				}
 				delete(want, i)
 			} else {
 				value := bytes.Repeat([]byte{byte(n)}, rapid.IntRange(0, 9000).Draw(t, "size"))
 				s.set(tags[i], key, value)
 				want[i] = value
-				if _, _, ok := s.find(tags[i], key); !ok {
+				if _, _, ok := s.findEntry(tags[i], key); !ok {
 					t.Fatalf("step %d: what was just set is not there", n)
 				}
 			}
 			if n%64 == 0 {
-				s.check(t)
+				s.checkInvariants(t)
 			}
 		}
-		s.check(t)
+		s.checkInvariants(t)
 		for i, tag := range tags {
-			_, e, ok := s.find(tag, binary.BigEndian.AppendUint16(nil, uint16(i)))
+			_, e, ok := s.findEntry(tag, binary.BigEndian.AppendUint16(nil, uint16(i)))
 			if value, set := want[i]; ok && (!set || !bytes.Equal(e.value(), value)) {
 				t.Fatalf("key %d: %d bytes that were not set last", i, len(e.value()))
 			}
@@ -62,15 +62,15 @@ func TestLikeAMap(t *testing.T) {
 
 // checkInvariants walks the ring, and checks that each live entry is in the index and that the shard's
 // counters are correct.
-func (s *shard) check(t *rapid.T) {
+func (s *shard) checkInvariants(t *rapid.T) {
 	entries, taken, gaps := 0, 0, 0
-	for at := s.first; taken < shardSize-ringStart-s.free; at = around(at) {
+	for at := s.first; taken < shardSize-ringStart-s.free; at = wrapOffset(at) {
 		e := entry(s.memory[at:])
 		if e.keyLen() == 0 {
 			gaps += e.size()
 		} else {
 			entries++
-			if _, found, ok := s.find(e.tag(), e.key()); !ok || &found[0] != &e[0] {
+			if _, found, ok := s.findEntry(e.tag(), e.key()); !ok || &found[0] != &e[0] {
 				t.Fatalf("the entry at %d is not found", at)
 			}
 		}
@@ -142,24 +142,24 @@ func TestBounds(t *testing.T) {
 		t.Error("what was replaced by a pair that is too large is still there")
 	}
 	// With many tiny entries, the index fills up before the ring does.
-	for i := range 3 * slots {
+	for i := range 3 * numSlots {
 		c.Set(fmt.Appendf(nil, "%d", i), nil)
 	}
-	if got := c.shards[0].used; got != mostUsed {
+	if got := c.shards[0].used; got != maxUsedSlots {
 		t.Errorf("%d slots are used", got)
 	}
-	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*slots-1)); !ok {
+	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*numSlots-1)); !ok {
 		t.Error("the last pair is gone")
 	}
 	c.Reset()
-	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*slots-1)); ok {
+	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*numSlots-1)); ok {
 		t.Error("the last pair survived a reset")
 	}
 }
 
 // TestConcurrentUse checks that concurrent calls never return a torn value. It is also meant for the race
 // detector.
-func TestTogether(t *testing.T) {
+func TestConcurrentUse(t *testing.T) {
 	c := newCache(t, 1<<20)
 	var all sync.WaitGroup
 	for g := range 4 {
