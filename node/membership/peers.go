@@ -1,16 +1,192 @@
 package membership
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
+
+// State is a node's liveness according to gossip. Memberlist does not expose suspicions, so a suspected node
+// counts as alive.
+type State uint8
+
+// The states of a [Peer]. No state removes a node from a layout.
+const (
+	Alive State = iota
+	Dead        // the node does not respond, or has not been seen since this process started
+	Left        // the node shut down gracefully
+)
+
+// String returns "alive", "dead" or "left".
+func (s State) String() string {
+	switch s {
+	case Alive:
+		return "alive"
+	case Left:
+		return "left"
+	case Dead:
+	}
+	return "dead"
+}
+
+// MarshalText returns the same text as [State.String].
+func (s State) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// Peer describes a node that gossip has seen, based on its latest announcement.
+type Peer struct {
+	Name        string
+	ID          kv.NodeID
+	Start       uint64
+	State       State
+	Address     string         // gossip address, host:port
+	PeerAddress string         // address of the peer transport, host:port
+	ClientURL   string         // URL for clients; may be empty
+	Zone        string         // failure domain; may be empty
+	Weight      uint32         // configured weight; the layout holds the weight in effect
+	Cluster     ring.ClusterID // zero if the node is not yet bound to a cluster
+	ViewDigest  uint64         // digest of the node's durable view: see [ring.View.Digest]
+
+	bootstraps bool
+	alias      bool // whether the node gossips as name.id, because it is replacing a member with its name
+}
+
+// newPeer returns the Peer for an announcement with the given gossip name, address and metadata.
+func newPeer(gossipName, address string, m metadata) Peer {
+	name, alias := parseGossipName(gossipName, m.id)
+	p := Peer{
+		Name:        name,
+		alias:       alias,
+		ID:          m.id,
+		Start:       m.start,
+		Address:     address,
+		PeerAddress: m.peerAddress,
+		ClientURL:   m.clientURL,
+		Zone:        m.zone,
+		Weight:      m.weight,
+		Cluster:     m.cluster,
+		ViewDigest:  m.digest,
+		bootstraps:  m.bootstraps,
+	}
+	if m.leaving {
+		p.State = Left
+	}
+	return p
+}
+
+// gossipName returns the name under which memberlist knows p. Unlike p.Name, it is unique.
+func (p Peer) gossipName() string {
+	if p.alias {
+		return makeAlias(p.Name, p.ID)
+	}
+	return p.Name
+}
+
+func (p Peer) binding() binding {
+	return binding{name: p.gossipName(), id: p.ID, start: p.Start}
+}
+
+// roster is an immutable snapshot of a peerTable.
+type roster struct {
+	peers []Peer // sorted by gossip name
+	// byID holds indexes into peers. If several entries have the same id, it prefers a live one, and then one
+	// without an alias.
+	byID map[kv.NodeID]int
+}
+
+func newRoster(peers []Peer) *roster {
+	slices.SortFunc(peers, func(a, b Peer) int { return cmp.Compare(a.gossipName(), b.gossipName()) })
+	r := &roster{peers: peers, byID: make(map[kv.NodeID]int, len(peers))}
+	for i, p := range peers {
+		if other, dup := r.byID[p.ID]; !dup || peers[other].State != Alive && (p.State == Alive || !p.alias) {
+			r.byID[p.ID] = i
+		}
+	}
+	return r
+}
+
+func (r *roster) findByName(gossipName string) (Peer, bool) {
+	i, ok := slices.BinarySearchFunc(r.peers, gossipName, func(p Peer, gossipName string) int { return cmp.Compare(p.gossipName(), gossipName) })
+	if !ok {
+		return Peer{}, false
+	}
+	return r.peers[i], true
+}
+
+func (r *roster) findByID(id kv.NodeID) (Peer, bool) {
+	i, ok := r.byID[id]
+	if !ok {
+		return Peer{}, false
+	}
+	return r.peers[i], true
+}
+
+// livePeers returns the peers that are alive, sorted by gossip name.
+func (r *roster) livePeers() []Peer {
+	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool { return p.State != Alive })
+}
+
+// liveCluster returns the cluster id of the live peers, or zero if none is bound to a cluster. All bound
+// peers have the same id, because nodes of a second cluster are refused.
+func (r *roster) liveCluster() ring.ClusterID {
+	for _, p := range r.peers {
+		if p.State == Alive && p.Cluster != (ring.ClusterID{}) {
+			return p.Cluster
+		}
+	}
+	return ring.ClusterID{}
+}
+
+// peerTable holds every node seen so far. Reads take no lock, and each write copies the whole table. That is
+// cheap enough, because writes are much rarer than reads and a cluster has at most a few thousand nodes.
+type peerTable struct {
+	mu      sync.Mutex // serializes writes
+	current atomic.Pointer[roster]
+}
+
+func newPeerTable(peers []Peer) *peerTable {
+	t := new(peerTable)
+	t.current.Store(newRoster(peers))
+	return t
+}
+
+func (t *peerTable) snapshot() *roster { return t.current.Load() }
+
+// putPeer adds p, replacing any entry with the same gossip name.
+func (t *peerTable) putPeer(p Peer) { t.refreshPeer(p.gossipName(), func() Peer { return p }) }
+
+// refreshPeer stores the result of latest under gossipName. It calls latest under the lock, so that a
+// concurrent call cannot overwrite a newer result with an older one.
+func (t *peerTable) refreshPeer(gossipName string, latest func() Peer) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	peers := slices.DeleteFunc(slices.Clone(t.snapshot().peers), func(p Peer) bool { return p.gossipName() == gossipName })
+	t.current.Store(newRoster(append(peers, latest())))
+}
+
+// markDead records that a node has stopped responding. A node that has announced its shutdown stays in the
+// state [Left].
+func (t *peerTable) markDead(gossipName string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	peers := slices.Clone(t.snapshot().peers)
+	for i := range peers {
+		if peers[i].gossipName() == gossipName && peers[i].State == Alive {
+			peers[i].State = Dead
+		}
+	}
+	t.current.Store(newRoster(peers))
+}
 
 // peersEncoding is the version of the stored peer list, which has the form:
 //

@@ -308,3 +308,14 @@ func TestLastLayoutIsNeverRetired(t *testing.T) {
 		t.Errorf("%v, and the newest layout is %v", err, views.Current().Newest())
 	}
 }
+
+func TestDiskInMemory(t *testing.T) {
+	t.Run("journal", func(t *testing.T) {
+		d := new(membershiptest.Disk)
+		membershiptest.TestJournal(t, func(*testing.T) membership.Journal { return d })
+	})
+	t.Run("binder", func(t *testing.T) {
+		d := new(membershiptest.Disk)
+		membershiptest.TestBinder(t, func(*testing.T) membership.Binder { return d })
+	})
+}

@@ -3,6 +3,7 @@ package badgerengine
 import (
 	"fmt"
 	"math/rand/v2"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -330,5 +331,112 @@ func BenchmarkGet(b *testing.B) {
 			})
 			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "reads/s")
 		})
+	}
+}
+
+// BenchmarkNewKeys inserts new keys until each Merkle leaf holds about 16. A quarter of a million keys in 64
+// partitions have the same density as four million keys in 1,024 partitions.
+func BenchmarkNewKeys(b *testing.B) {
+	const keys, inFlight = 1 << 18, 256
+	var actor atomic.Uint64
+	mint := func() vclock.Actor { return vclock.Actor(actor.Add(1)) }
+	for b.Loop() {
+		s, cpu := benchStore(b), cpuTime(b)
+		done := make(chan error, inFlight)
+		for n := range uint64(keys) {
+			if n >= inFlight {
+				if err := <-done; err != nil {
+					b.Fatal(err)
+				}
+			}
+			at := benchSlot(n)
+			at.Partition >>= 4
+			u := storage.Update{Slot: at, Size: 100, Apply: overwriteWith(make([]byte, 100), mint), Done: func(err error) { done <- err }}
+			if err := s.Submit(u); err != nil {
+				b.Fatal(err)
+			}
+		}
+		b.ReportMetric(float64((cpuTime(b)-cpu).Microseconds())/keys, "cpu-µs/key")
+	}
+}
+
+// BenchmarkHasItems looks up collection items of keys that have none, as tombstone garbage collection does
+// for each deleted key. The store holds an equal number of keys that have one item.
+func BenchmarkHasItems(b *testing.B) {
+	s := benchStore(b)
+	rec, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
+	done := make(chan error, 1)
+	each := func(n, step int, do func(tx *storage.Tx, i uint64) error) {
+		for first := 0; first < n; first += step {
+			run := func(tx *storage.Tx) error {
+				for i := range step {
+					if err := do(tx, uint64(first+i)); err != nil {
+						return err
+					}
+				}
+				return nil
+			}
+			if err := s.SubmitStep(storage.Step{Run: run, Done: func(err error) { done <- err }}); err != nil {
+				b.Fatal(err)
+			}
+			if err := <-done; err != nil {
+				b.Fatal(err)
+			}
+		}
+	}
+	each(benchKeys, 100, func(tx *storage.Tx, i uint64) error {
+		slot := benchSlot(i)
+		if i%2 == 0 {
+			slot.Key = slot.Key.Of(kv.ItemSet, strconv.FormatUint(i, 10))
+		}
+		tx.Put(slot, storage.Change{Record: rec})
+		return nil
+	})
+	rnd := rand.New(rand.NewPCG(1, 1))
+	b.ResetTimer()
+	each(b.N, 256, func(tx *storage.Tx, _ uint64) error {
+		slot := benchSlot(rnd.Uint64N(benchKeys) | 1)
+		for kind := kv.ItemSet; kind <= kv.ItemReceipt; kind++ {
+			if found, err := tx.HasItems(slot.Partition, slot.Key, kind, ""); found || err != nil {
+				b.Error(found, err)
+			}
+		}
+		return nil
+	})
+}
+
+// BenchmarkScanOutlines scans a set of b.N items, as anti-entropy does. The reported time is per item.
+func BenchmarkScanOutlines(b *testing.B) {
+	s := benchStore(b)
+	item := kv.Sibling{Kind: kv.KindValue, N: 3, WriteID: kv.WriteID{1}}
+	rec, _ := kv.Record{}.Put(item, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
+	slot := benchSlot(1)
+	done := make(chan error, 1)
+	const step = 100
+	for first := 0; first < b.N; first += step {
+		run := func(tx *storage.Tx) error {
+			for i := range step {
+				at := slot
+				at.Key = at.Key.Of(kv.ItemSet, "an item of twenty "+strconv.Itoa(first+i))
+				tx.Put(at, storage.Change{Record: rec})
+			}
+			return nil
+		}
+		if err := s.SubmitStep(storage.Step{Run: run, Done: func(err error) { done <- err }}); err != nil {
+			b.Fatal(err)
+		}
+		if err := <-done; err != nil {
+			b.Fatal(err)
+		}
+	}
+	b.ReportAllocs()
+	b.ResetTimer()
+	read := 0
+	err := s.ScanOutlines(slot.Partition, slot.Key.Leaf(), slot.Key.Leaf(), func(kv.Key, kv.Record, uint64) error {
+		read++
+		return nil
+	})
+	if err != nil || read < b.N {
+		b.Fatal(read, err)
 	}
 }

@@ -1,27 +1,16 @@
 package badgerengine
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"os"
-	"os/exec"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"testing"
-	"time"
 
-	"github.com/cespare/xxhash/v2"
-
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/node/storage/engine"
-	"github.com/starling-kv/starling/node/storage/enginetest"
-	"github.com/starling-kv/starling/vclock"
 )
 
 // childEnv is the environment variable that makes this test binary run as a child process. The tests of kills
@@ -53,107 +42,6 @@ func childRun(path string, run func(*storage.Store) error) error {
 		return err
 	}
 	return errors.Join(run(s), s.Close())
-}
-
-func testOptions() storage.Options {
-	random := rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0))
-	return storage.Options{Random: random.Uint64, Now: time.Now, JournalLen: 64}
-}
-
-// startChild starts a child process that runs the workload mode in path. It returns the process and a scanner
-// of its output.
-func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
-	t.Helper()
-	child := enginetest.SelfCommand()
-	child.Env = append(os.Environ(), childEnv+"="+mode+" "+path)
-	child.Stderr = os.Stderr
-	out, err := child.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := child.Start(); err != nil {
-		t.Fatal(err)
-	}
-	return child, bufio.NewScanner(out)
-}
-
-// killChild kills a child process and returns its unread output lines.
-func killChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) []string {
-	t.Helper()
-	if err := child.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
-	var rest []string
-	for lines.Scan() {
-		rest = append(rest, lines.Text())
-	}
-	_ = child.Wait()
-	return rest
-}
-
-// testValue returns the value that write number n stores. Every 50th value is large enough to be stored in
-// pieces.
-func testValue(n uint64) []byte {
-	size := 100 + n%900
-	if n%50 == 0 {
-		size = 300 << 10
-	}
-	b := make([]byte, size)
-	source := rand.NewChaCha8([32]byte(fmt.Appendf(nil, "%032d", n)))
-	_, _ = source.Read(b)
-	return b
-}
-
-// testPartitions is the number of partitions over which the test records are spread.
-const testPartitions = 7
-
-func testSlot(n uint64) kv.Slot {
-	return kv.Slot{Partition: uint16(n % testPartitions), Key: kv.Key{Bucket: "b", Name: strconv.FormatUint(n, 10)}}
-}
-
-// testUpdate returns the update that performs write number n.
-func testUpdate(n uint64, sync bool, done func(error)) storage.Update {
-	value := testValue(n)
-	u := storage.Update{Slot: testSlot(n), Sync: sync, Size: len(value), Done: done}
-	u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
-		s := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(value)), Checksum: xxhash.Sum64(value)}
-		if s.External = len(value) > kv.InlineLimit; !s.External {
-			s.Inline = value
-		}
-		next, dot := old.Put(s, old.Clock, session, func() vclock.Actor { return vclock.Actor(n + 1) }, time.Time{})
-		return storage.Change{Record: next, Blobs: []kv.Blob{{Dot: dot, Data: value}}}, nil
-	}
-	return u
-}
-
-func submitWrite(s *storage.Store, n uint64, sync bool) error {
-	done := make(chan error, 1)
-	if err := s.Submit(testUpdate(n, sync, func(err error) { done <- err })); err != nil {
-		return err
-	}
-	return <-done
-}
-
-// readBack returns an error unless the store holds the value of write number n.
-func readBack(s *storage.Store, n uint64) error {
-	r, err := s.Get(testSlot(n))
-	if err != nil {
-		return err
-	}
-	if len(r.Live) != 1 {
-		return fmt.Errorf("%w: write %d left %d siblings", engine.ErrNotFound, n, len(r.Live))
-	}
-	v := r.Live[0]
-	data := v.Value.Inline
-	if v.Value.External {
-		if data, err = s.Value(testSlot(n), v.Dot, v.Value.Length, v.Value.Checksum); err != nil {
-			return err
-		}
-	}
-	if string(data) != string(testValue(n)) {
-		return fmt.Errorf("write %d reads another value", n)
-	}
-	return nil
 }
 
 // childWrite runs 32 concurrent writers and syncs every second write. It prints the number of each

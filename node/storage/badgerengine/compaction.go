@@ -6,11 +6,15 @@ import (
 	"fmt"
 	"regexp"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
+	_ "unsafe" // for go:linkname
 
+	"github.com/dgraph-io/badger/v4"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/trace"
@@ -183,4 +187,151 @@ func parsePrintedKey(text string) []byte {
 		key = append(key, byte(b))
 	}
 	return key
+}
+
+// compactorIdleTimeout is how long the compactors keep running after a memtable fills up. It leaves time for
+// that memtable to be flushed to disk.
+const compactorIdleTimeout = 10 * time.Second
+
+// compactorSwitch runs badger's compactors only while they may have work: it starts them when a memtable
+// fills up, and stops them once no level exceeds its target size. Each compactor polls for work twenty times
+// a second, which would otherwise be most of an idle node's CPU use.
+type compactorSwitch struct {
+	db           *badger.DB
+	throttle     *throttle
+	memtableFull <-chan struct{} // signaled whenever a memtable fills up
+	idleTimeout  time.Duration   // minimum time between that signal and stopping the compactors
+	stop         chan struct{}
+	done         chan struct{}
+}
+
+// startCompactorSwitch starts a compactorSwitch for a newly opened database, whose compactors are running.
+func startCompactorSwitch(db *badger.DB, limiter *throttle, memtableFull <-chan struct{}, idleTimeout time.Duration) *compactorSwitch {
+	s := &compactorSwitch{db: db, throttle: limiter, memtableFull: memtableFull, idleTimeout: idleTimeout, stop: make(chan struct{}), done: make(chan struct{})}
+	go s.run()
+	return s
+}
+
+func (s *compactorSwitch) run() {
+	defer close(s.done)
+	for {
+		for working := true; working; {
+			select {
+			case <-s.stop:
+				return
+			case <-s.memtableFull:
+			case <-time.After(s.idleTimeout):
+				working = !s.isIdle()
+			}
+		}
+		stopCompactions(s.db)
+		select {
+		case <-s.stop:
+			return
+		case <-s.memtableFull:
+		}
+		startCompactions(s.db)
+	}
+}
+
+// isIdle reports whether there is nothing to compact and no compaction has been active recently. Level sizes
+// are not enough to tell, because they exclude the input of a running compaction. Stopping the compactors
+// would wait for that compaction, while new tables pile up and stall writes.
+func (s *compactorSwitch) isIdle() bool {
+	return s.throttle.idleTime() >= s.idleTimeout && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
+}
+
+// Badger has no public way to pause its compactors. It calls these two private methods
+// itself around DropPrefix, and a database can be closed while they are paused.
+//
+// The linker checks only the names, so link to nothing that has parameters or results:
+// TestLinknamesMatchBadger enforces that.
+//
+//go:linkname stopCompactions github.com/dgraph-io/badger/v4.(*DB).stopCompactions
+func stopCompactions(db *badger.DB)
+
+//go:linkname startCompactions github.com/dgraph-io/badger/v4.(*DB).startCompactions
+func startCompactions(db *badger.DB)
+
+const (
+	// tableWrittenPrefix begins the message that badger logs after a compaction has built an output table
+	// (levels.go, subcompact). It is logged on the compaction's goroutine with no lock held, and its last
+	// argument is the time that the table took. TestCompactionsPause fails if a new version of badger changes
+	// the text.
+	tableWrittenPrefix = "[%d] LOG Compact. Added"
+
+	// A compaction pauses for pauseFactor times as long as it has worked, but at most for maxPause at a time.
+	// This limits compactions to a quarter of one CPU, where they would otherwise use all CPUs.
+	pauseFactor = 3
+	maxPause    = time.Second
+	// l0UrgentTrigger is the number of level 0 tables at which compactions stop pausing, because tables are
+	// being flushed faster than they are compacted.
+	l0UrgentTrigger = l0CompactionTrigger + 1
+)
+
+// throttle pauses compactions between output tables, so that they do not take the CPU from requests for a
+// second at a time. Slow compactions delay nothing as long as level 0 has few tables.
+type throttle struct {
+	db      atomic.Pointer[badger.DB] // nil until the database is open
+	closing chan struct{}             // closed when the database begins to close
+	pauses  atomic.Int64              // number of pauses so far
+
+	mu         sync.Mutex
+	resumeAt   time.Time // end of the latest pause that was assigned
+	lastActive time.Time // when a compaction last reported progress
+}
+
+func newThrottle() *throttle { return &throttle{closing: make(chan struct{})} }
+
+// pauseAfterTable pauses the calling compaction. args are the arguments of badger's tableWrittenPrefix
+// message.
+func (p *throttle) pauseAfterTable(args []any) {
+	if len(args) == 0 {
+		return
+	}
+	if took, ok := args[len(args)-1].(time.Duration); ok {
+		p.pauseAfter(took)
+	}
+}
+
+// pauseAfter blocks a compaction that has just worked for the duration took, until it may continue.
+func (p *throttle) pauseAfter(took time.Duration) {
+	p.mu.Lock()
+	p.lastActive = time.Now()
+	p.mu.Unlock()
+	if p.isUrgent() {
+		return
+	}
+	p.pauses.Add(1)
+	timer := time.NewTimer(p.reservePause(time.Now(), took))
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+	case <-p.closing:
+	}
+}
+
+// reservePause returns how long a compaction must pause after working for the duration took. The pauses of
+// concurrent subcompactions add up. Time beyond maxPause is dropped, and not charged to later compactions.
+func (p *throttle) reservePause(now time.Time, took time.Duration) time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.resumeAt.Before(now) {
+		p.resumeAt = now
+	}
+	pause := min(p.resumeAt.Sub(now)+pauseFactor*took, maxPause)
+	p.resumeAt = now.Add(pause)
+	return pause
+}
+
+// idleTime returns the time since a compaction last reported progress.
+func (p *throttle) idleTime() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return time.Since(p.lastActive)
+}
+
+func (p *throttle) isUrgent() bool {
+	db := p.db.Load()
+	return db != nil && db.Levels()[0].NumTables >= l0UrgentTrigger
 }

@@ -6,11 +6,12 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
-	"time"
 
 	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
@@ -22,99 +23,167 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// smallOptions use the smallest memtables, so that tests soon cause log rotations, flushes and compactions.
-var smallOptions = Options{MemTableSize: minMemTable}
-
-// disk is a data directory for tests. It simulates a kill by continuing with a copy of the files, taken while
-// the engine is open.
-type disk struct {
-	path string
-	live *engineWithDir
-}
-
-// engineWithDir is an engine whose Close also closes its data directory.
-type engineWithDir struct {
-	engine.Checker
-	dir *datadir.Dir
-}
-
-func (o *engineWithDir) Close() error { return errors.Join(o.Checker.Close(), o.dir.Close()) }
-
-func newDisk(tb testing.TB) *disk {
-	tb.Helper()
-	return &disk{path: filepath.Join(tb.TempDir(), "data")}
-}
-
-func (d *disk) Open(tb testing.TB) engine.Engine {
-	tb.Helper()
-	e, err := d.openWith(smallOptions)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return e
-}
-
-// lastEngine returns the concrete engine that was most recently opened on d.
-func (d *disk) lastEngine(tb testing.TB) *badgerEngine {
-	tb.Helper()
-	e, ok := d.live.Checker.(*badgerEngine)
-	if !ok {
-		tb.Fatalf("engine of type %T", d.live.Checker)
-	}
-	return e
-}
-
-func (d *disk) openWith(o Options) (engine.Engine, error) {
-	dir, err := datadir.OpenDir(d.path, "node", func() uint64 { return 1 })
-	if err != nil {
-		return nil, err
-	}
-	e, err := Open(dir, o)
-	if err != nil {
-		return nil, errors.Join(err, dir.Close())
-	}
-	checker, ok := e.(engine.Checker)
-	if !ok {
-		return nil, fmt.Errorf("engine of type %T", e)
-	}
-	d.live = &engineWithDir{Checker: checker, dir: dir}
-	return d.live, nil
-}
-
-func (d *disk) Kill(tb testing.TB) {
-	tb.Helper()
-	d.waitForFlush(tb)
-	snapshot := filepath.Join(tb.TempDir(), "data")
-	if err := os.CopyFS(snapshot, os.DirFS(d.path)); err != nil {
-		tb.Fatal(err)
-	}
-	if err := d.live.Close(); err != nil {
-		tb.Fatal(err)
-	}
-	d.path = snapshot
-}
-
-// waitForFlush waits until badger has flushed the logs that it found at startup, so that the files do not
-// change while they are being copied.
-func (d *disk) waitForFlush(tb testing.TB) {
-	tb.Helper()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for range 2000 {
-		if d.countFiles(tb, "*"+logSuffix) == 1 {
-			return
-		}
-		<-tick.C
-	}
-	tb.Fatal("badger does not flush its logs")
-}
-
-// enginePath returns the path of the named file in the engine's directory.
-func (d *disk) enginePath(name string) string { return filepath.Join(d.path, "engine", name) }
-
 func TestEngine(t *testing.T) {
 	enginetest.Run(t, func(tb testing.TB) enginetest.Disk {
 		tb.Helper()
 		return newDisk(tb)
 	})
+}
+
+// Compactions must discard old versions, or the disk would fill up, but must keep the versions that a running
+// scan needs.
+func TestOldVersions(t *testing.T) {
+	d := newDisk(t)
+	e := d.Open(t)
+	const keys, rounds = 300, 60
+	generation := func(n int) *engine.Batch {
+		var b engine.Batch
+		for i := range keys {
+			b.Set(fmt.Appendf(nil, "%04d", i), fmt.Appendf(make([]byte, 1000), "%d", n))
+		}
+		return &b
+	}
+	if err := e.Commit(generation(0), false); err != nil {
+		t.Fatal(err)
+	}
+	seen := 0
+	err := e.Scan(nil, nil, func(_, value []byte) error {
+		if string(value[1000:]) != "0" {
+			return fmt.Errorf("generation %s at key %d", value[1000:], seen)
+		}
+		if seen++; seen%5 != 0 {
+			return nil
+		}
+		return e.Commit(generation(seen), false)
+	})
+	if err != nil || seen != keys {
+		t.Errorf("a scan during %d rounds of overwriting saw %d of %d keys: %v", rounds, seen, keys, err)
+	}
+	if n := len(d.lastEngine(t).readers.active); n != 0 {
+		t.Errorf("%d reads are noted as under way", n)
+	}
+	for n := range 200 {
+		if err := e.Commit(generation(n), false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	d.waitForCompaction(t, 40<<20)
+	if err := e.Close(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// waitForLock blocks until badger's lock on dir is released.
+func waitForLock(t *testing.T, dir string) {
+	t.Helper()
+	f, err := os.Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_EX), f.Close()); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Close must return if the disk fails, although badger would retry its flush forever. The committed writes
+// survive in the write-ahead logs.
+func TestCloseOnAFailingDisk(t *testing.T) {
+	d := newDisk(t)
+	s := openStore(t, d)
+	fillStore(t, s, 0, 100)
+	inside, moved := filepath.Join(d.path, "engine"), filepath.Join(d.path, "away")
+	if err := os.Rename(inside, moved); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.Close(); !errors.Is(err, storage.ErrFailed) {
+		t.Errorf("closed: %v", err)
+	}
+	if err := os.Rename(moved, inside); err != nil {
+		t.Fatal(err)
+	}
+	waitForLock(t, inside) // the abandoned badger holds its lock until its retry succeeds
+	s = openStore(t, d)
+	verifyWrites(t, s, 100)
+	closeStore(t, s)
+}
+
+// Reading a mapped page that the disk cannot return raises a signal, which must become an error. The test
+// provokes the same signal by truncating a table while the engine is open.
+func TestUnreadablePages(t *testing.T) {
+	d := newDisk(t)
+	s := openStore(t, d)
+	fillStore(t, s, 0, 120)
+	closeStore(t, s)
+	s = openStore(t, d)
+	if err := os.Truncate(d.enginePath("000001"+tableSuffix), 1<<12); err != nil {
+		t.Fatal(err)
+	}
+	damaged := 0
+	for n := range uint64(120) {
+		err := readBack(s, n)
+		if errors.Is(err, engine.ErrCorrupt) {
+			damaged++
+		} else if err != nil {
+			t.Errorf("write %d: %v", n, err)
+		}
+	}
+	if err := s.ScanPartition(1, func(kv.Key, kv.Record) error { return nil }); !errors.Is(err, engine.ErrCorrupt) {
+		t.Errorf("scan: %v, want ErrCorrupt", err)
+	}
+	if damaged == 0 {
+		t.Error("no read met the missing pages")
+	}
+	_ = s.Close()
+}
+
+// After overwrites, removals and kills, the Merkle trees are correct, and no start has to rebuild them from
+// the records.
+func TestTreesSurviveKills(t *testing.T) {
+	d := newDisk(t)
+	for start := range uint64(4) {
+		s := openStore(t, d)
+		if n := s.Stats().Rebuilt; n != 0 {
+			t.Errorf("start %d: %d leaves were rebuilt", start, n)
+		}
+		checkTrees(t, s)
+		for n := range uint64(400) {
+			if err := submitWrite(s, (n+start*7)%250, n%30 == 0); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for n := range uint64(20) {
+			removeRecord(t, s, n*start)
+		}
+		checkTrees(t, s)
+		closeOrKill(t, s, d, start)
+	}
+	s := openStore(t, d)
+	checkTrees(t, s)
+	closeStore(t, s)
+}
+
+func removeRecord(t *testing.T, s *storage.Store, n uint64) {
+	t.Helper()
+	done := make(chan error, 1)
+	u := storage.Update{Slot: testSlot(n), Done: func(err error) { done <- err }}
+	u.Apply = func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil }
+	if err := s.Submit(u); err != nil {
+		t.Fatal(err)
+	}
+	if err := <-done; err != nil {
+		t.Fatal(err)
+	}
+}
+
+// closeOrKill closes the store cleanly if start is odd, and simulates a kill otherwise.
+func closeOrKill(t *testing.T, s *storage.Store, d *disk, start uint64) {
+	t.Helper()
+	if start%2 == 1 {
+		closeStore(t, s)
+		return
+	}
+	d.Kill(t) // Kill also closes the engine
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
 }

@@ -1,1 +1,1 @@
-// Lets functions without a body be declared: see compactors.go.
+// This empty assembly file allows the bodyless go:linkname declarations in compaction.go.

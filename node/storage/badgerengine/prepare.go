@@ -270,3 +270,24 @@ func describeManifest(dir string) (string, error) {
 	}
 	return fmt.Sprintf("%d bytes, xxhash64 %016x", len(text), xxhash.Sum64(text)), nil
 }
+
+// removeUnusedFiles removes the value logs, their discard statistics and the encryption key registry. These
+// files hold no data here, and badger recreates them, but it would fail to open if one were damaged.
+func removeUnusedFiles(dir string) error {
+	paths, err := filesWithSuffix(dir, valueLogSuffix)
+	if err != nil {
+		return err
+	}
+	for _, name := range []string{"DISCARD", "KEYREGISTRY"} {
+		found, err := filesWithSuffix(dir, name)
+		if err != nil {
+			return err
+		}
+		paths = append(paths, found...)
+	}
+	var errs []error
+	for _, path := range paths {
+		errs = append(errs, os.Remove(path))
+	}
+	return errors.Join(errs...)
+}

@@ -4,6 +4,8 @@ package enginetest
 
 import (
 	"errors"
+	"os"
+	"os/exec"
 	"testing"
 
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -117,4 +119,14 @@ func closeEngine(tb testing.TB, e engine.Engine) {
 	if err := e.Close(); err != nil {
 		tb.Fatalf("close: %v", err)
 	}
+}
+
+// SelfCommand returns a command that runs the current test binary as a child process.
+// If the binary was built for another processor, STARLING_TEST_EMULATOR must name the
+// program that runs it, such as qemu-aarch64.
+func SelfCommand(args ...string) *exec.Cmd {
+	if emulator := os.Getenv("STARLING_TEST_EMULATOR"); emulator != "" {
+		return exec.Command(emulator, append([]string{os.Args[0]}, args...)...)
+	}
+	return exec.Command(os.Args[0], args...)
 }

@@ -2,10 +2,8 @@ package badgerengine
 
 import (
 	"errors"
-	"io"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync/atomic"
 	"testing"
 
@@ -101,27 +99,6 @@ func TestLiveTableEmptiedOrRemoved(t *testing.T) {
 				}
 			})
 		}
-	}
-}
-
-// A failed read of the manifest is retried only if the file has grown in the meantime.
-func TestManifestGrowsWhileRead(t *testing.T) {
-	f, err := os.Create(filepath.Join(t.TempDir(), "manifest"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	errInvalid := errors.New("invalid entry")
-	var seen []string
-	err = retryIfGrown(f, func() error {
-		text, err := io.ReadAll(f)
-		if seen = append(seen, string(text)); err == nil && len(seen) < 3 {
-			_, err = f.WriteString("x")
-		}
-		return errors.Join(errInvalid, err)
-	})
-	if want := []string{"", "x", "xx"}; !errors.Is(err, errInvalid) || !slices.Equal(seen, want) {
-		t.Errorf("read %q and returned %v, want %q and the last read's error", seen, err, want)
 	}
 }
 

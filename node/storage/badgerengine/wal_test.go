@@ -2,11 +2,48 @@ package badgerengine
 
 import (
 	"bytes"
+	"encoding/binary"
+	"hash/crc32"
 	"os"
 	"testing"
 
 	"github.com/starling-kv/starling/node/storage/engine"
 )
+
+// A sync must cover the logs from before a rotation, and the engine must close the logs that badger has
+// deleted. Unlike TestPowerCut, this test checks the engine's bookkeeping and needs no special privileges.
+func TestSyncCoversOlderLogs(t *testing.T) {
+	d := newDisk(t)
+	e := d.Open(t)
+	l := d.lastEngine(t).wal
+	rotations := 0
+	for i := 0; rotations < 6; i++ {
+		before := l.number
+		commitLargeValue(t, e, i, false)
+		if l.number != before {
+			rotations++
+			if n := len(l.older); n == 0 || l.newest == l.older[n-1] {
+				t.Fatalf("log %d is new, %d older ones are noted", l.number, n)
+			}
+		}
+		if len(l.older) > maxFullMemTables+2 {
+			t.Fatalf("%d older logs are kept open", len(l.older))
+		}
+		if _, err := os.Stat(l.logPath(l.number + 1)); err == nil {
+			t.Fatalf("log %d is not the newest", l.number)
+		}
+	}
+	commitLargeValue(t, e, -1, true)
+	if len(l.older) != 0 || l.dirDirty {
+		t.Errorf("after a sync %d older logs are not known to be durable", len(l.older))
+	}
+	if err := e.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if n := d.countFiles(t, "*"+logSuffix); n != 0 {
+		t.Errorf("%d logs are left after a close, which flushes all to tables", n)
+	}
+}
 
 // Log repair distinguishes a log that was cut short by a kill or a power failure from a log that the disk has
 // damaged.
@@ -96,4 +133,19 @@ func TestLogState(t *testing.T) {
 		}
 		closeStore(t, s)
 	}
+}
+
+// FuzzDamagedLog repairs arbitrary bytes as a write-ahead log. A second repair must find nothing more to
+// correct.
+func FuzzDamagedLog(f *testing.F) {
+	log := append(make([]byte, logHeaderLen), metaTxn, 0, 11, 2, 0)
+	log = append(log, "key\x00\x00\x00\x00\x00\x00\x00\x01v1"...)
+	f.Add(append(binary.BigEndian.AppendUint32(log, crc32.Checksum(log[logHeaderLen:], castagnoli)), make([]byte, 32)...))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		log := bytes.Clone(b)
+		_, end := repairLog(log)
+		if repaired, again := repairLog(log); repaired != 0 || again != end {
+			t.Fatalf("%x: the second start mends %d bits, and finds the end %v after %v", b, repaired, again, end)
+		}
+	})
 }

@@ -82,26 +82,6 @@ func TestTableChangesConcurrently(t *testing.T) {
 	}
 }
 
-func TestStaleTracker(t *testing.T) {
-	var d staleTracker
-	known := Peer{Name: "n2", Address: "old:1", Start: 3}
-	expect := func(want string) {
-		t.Helper()
-		if at, stale := d.staleAddress(known); stale != (want != "") || stale && at != want {
-			t.Errorf("about = %q, %t; want %q", at, stale, want)
-		}
-	}
-	expect("")
-	d.noteAnnouncement("n2", announcement{start: 4, address: "new:1"})
-	expect("new:1")
-	known.Start, known.Address = 4, "new:1" // memberlist has accepted the announcement
-	expect("")
-	d.noteListing("n2", false)
-	expect("new:1")
-	d.noteListing("n2", true)
-	expect("")
-}
-
 func BenchmarkAlive(b *testing.B) {
 	peers := make([]Peer, 0, 1000)
 	for i := range 1000 {

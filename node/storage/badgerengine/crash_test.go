@@ -1,0 +1,217 @@
+package badgerengine
+
+import (
+	"bufio"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/enginetest"
+)
+
+// startChild starts a child process that runs the workload mode in path. It returns the process and a scanner
+// of its output.
+func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
+	t.Helper()
+	child := enginetest.SelfCommand()
+	child.Env = append(os.Environ(), childEnv+"="+mode+" "+path)
+	child.Stderr = os.Stderr
+	out, err := child.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := child.Start(); err != nil {
+		t.Fatal(err)
+	}
+	return child, bufio.NewScanner(out)
+}
+
+// killChild kills a child process and returns its unread output lines.
+func killChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) []string {
+	t.Helper()
+	if err := child.Process.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	var rest []string
+	for lines.Scan() {
+		rest = append(rest, lines.Text())
+	}
+	_ = child.Wait()
+	return rest
+}
+
+// waitChild waits for a child whose disk has failed to notice the failure, close its store and exit. It fails
+// the test if that takes more than 30 seconds.
+func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
+	t.Helper()
+	stuck := time.AfterFunc(30*time.Second, func() { _ = child.Process.Kill() })
+	for lines.Scan() {
+		if line := lines.Text(); strings.HasPrefix(line, "ended") {
+			t.Log(line)
+		}
+	}
+	_ = child.Wait()
+	if !stuck.Stop() {
+		t.Error("the child did not end by itself after its disk had failed")
+	}
+}
+
+// A killed process loses no acknowledged write, whether or not it was synced.
+func TestKillNine(t *testing.T) {
+	d := newDisk(t)
+	for round := range 3 {
+		child, lines := startChild(t, "write", d.path)
+		var acked []string
+		for len(acked) < 3000 && lines.Scan() {
+			acked = append(acked, lines.Text())
+		}
+		acked = append(acked, killChild(t, child, lines)...)
+		s := openStore(t, d)
+		if end := d.lastEngine(t).End(); end != engine.EndWhole {
+			t.Errorf("round %d: end %d of the log", round, end)
+		}
+		for _, line := range acked {
+			n, err := strconv.ParseUint(line, 10, 64)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := readBack(s, n); err != nil {
+				t.Errorf("round %d: write %d was acknowledged: %v", round, n, err)
+			}
+		}
+		if len(acked) < 3000 {
+			t.Errorf("the child ended after %d writes", len(acked))
+		}
+		if s.Starts() != uint64(2*round+2) {
+			t.Errorf("start %d in round %d", s.Starts(), round)
+		}
+		if n := s.Stats().Rebuilt; n != 0 {
+			t.Errorf("round %d: %d leaves of the trees were rebuilt", round, n)
+		}
+		checkTrees(t, s)
+		closeStore(t, s)
+	}
+}
+
+// loopDisk is an ext4 file system on a loop device, on which a test can simulate a power failure.
+type loopDisk struct{ image, path string }
+
+func (l loopDisk) mountDisk(t *testing.T) {
+	t.Helper()
+	if out, err := exec.Command("mount", "-o", "loop", l.image, l.path).CombinedOutput(); err != nil {
+		t.Skipf("NOT TESTED: a power cut: mounting a file system needs root: %v %s", err, out)
+	}
+}
+
+// cutPower stops all writes to the disk immediately, so that data in the page cache is lost. It uses the
+// shutdown ioctl that ext4 and XFS provide for testing.
+func (l loopDisk) cutPower(t *testing.T) {
+	t.Helper()
+	const shutdown, noLogFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN is _IOR('X', 125, __u32)
+	f, err := os.Open(l.path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(unix.IoctlSetPointerInt(int(f.Fd()), shutdown, noLogFlush), f.Close()); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func (l loopDisk) remountDisk(t *testing.T) {
+	t.Helper()
+	if err := unix.Unmount(l.path, 0); err != nil {
+		t.Fatal(err)
+	}
+	l.mountDisk(t)
+}
+
+func newLoopDisk(t *testing.T) loopDisk {
+	t.Helper()
+	l := loopDisk{image: filepath.Join(t.TempDir(), "image"), path: t.TempDir()}
+	if err := errors.Join(os.WriteFile(l.image, nil, 0o600), os.Truncate(l.image, 400<<20)); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := exec.Command("mkfs.ext4", "-q", "-F", l.image).CombinedOutput(); err != nil {
+		t.Skipf("NOT TESTED: a power cut: making a file system: %v %s", err, out)
+	}
+	l.mountDisk(t)
+	t.Cleanup(func() { _ = unix.Unmount(l.path, 0) })
+	return l
+}
+
+// The power fails after a synced write that follows many unsynced writes and several log rotations. All of
+// these writes must survive, because a sync also makes earlier writes durable.
+func TestPowerCut(t *testing.T) {
+	l := newLoopDisk(t)
+	d := &disk{path: filepath.Join(l.path, "data")}
+	for round := range 3 {
+		child, lines := startChild(t, "rotate", d.path)
+		var durable uint64
+		for range 3 {
+			if !lines.Scan() {
+				t.Fatal("the child ended by itself")
+			}
+			n, err := strconv.ParseUint(lines.Text(), 10, 64)
+			if err != nil {
+				t.Fatal(err)
+			}
+			durable = n
+		}
+		l.cutPower(t)
+		waitChild(t, child, lines)
+		l.remountDisk(t)
+		s := openStore(t, d)
+		if d.lastEngine(t).End() == engine.EndLost {
+			t.Error("writes that were not synced are taken for damage of the disk")
+		}
+		from := durable &^ (1<<32 - 1)
+		t.Logf("round %d: %d writes are durable", round, (durable-from)/rotateStep+1)
+		for n := from; n <= durable; n += rotateStep {
+			if err := readBack(s, n); err != nil {
+				t.Errorf("write %d: %v", n, err)
+			}
+		}
+		checkTrees(t, s)
+		closeStore(t, s)
+	}
+}
+
+// Opening the engine syncs the data that a killed process left in the page cache, so that data survives a
+// later power failure.
+func TestPowerCutAfterAKill(t *testing.T) {
+	l := newLoopDisk(t)
+	d := &disk{path: filepath.Join(l.path, "data")}
+	child, lines := startChild(t, "async", d.path)
+	var acked []string
+	for len(acked) < 2000 && lines.Scan() {
+		acked = append(acked, lines.Text())
+	}
+	acked = append(acked, killChild(t, child, lines)...)
+	child, lines = startChild(t, "hold", d.path)
+	if !lines.Scan() {
+		t.Fatal("the child did not open the store")
+	}
+	l.cutPower(t)
+	_ = killChild(t, child, lines)
+	l.remountDisk(t)
+	s := openStore(t, d)
+	for _, line := range acked {
+		n, err := strconv.ParseUint(line, 10, 64)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := readBack(s, n); err != nil {
+			t.Errorf("write %d of %d: %v", n, len(acked), err)
+		}
+	}
+	checkTrees(t, s)
+	closeStore(t, s)
+}
