@@ -31,15 +31,15 @@ func chooseFounders(self identity, expect int, live []Peer) (members []Peer, wai
 		switch {
 		case p.ID == self.id:
 		case p.Cluster != (ring.ClusterID{}):
-			return nil, fmt.Sprintf("node %s is of cluster %s already, so no other is made; waiting to learn its layout "+
-				"(if that cluster was never finished: start the node that began it with bootstrap again, and this one without)", p.Name, p.Cluster)
+			return nil, fmt.Sprintf("node %s already belongs to cluster %s, so this node will not create one and is waiting for its layout "+
+				"(if that cluster's bootstrap was interrupted, restart its first node with --bootstrap, and this node without)", p.Name, p.Cluster)
 		case p.bootstraps:
-			return nil, fmt.Sprintf("nodes %s and %s were both told to bootstrap, so neither does: restart one of them without it",
+			return nil, fmt.Sprintf("nodes %s and %s were both started with --bootstrap, so neither creates a cluster: restart one without it",
 				self.name, p.Name)
 		}
 	}
 	if len(ids) < expect {
-		return nil, fmt.Sprintf("bootstrap expects %d nodes, %d are alive", expect, len(ids))
+		return nil, fmt.Sprintf("bootstrap expects %d nodes, but only %d are alive", expect, len(ids))
 	}
 	return live, ""
 }
@@ -97,7 +97,8 @@ func (g *Gossip) createFirstLayout(peers []Peer) error {
 	if err := g.views.Learn(view); err != nil {
 		return err
 	}
-	g.log.Info("made a cluster", zap.Stringer("cluster", cluster), zap.Int("members", len(members)), zap.Stringer("layout", layout.Hash()))
+	g.log.Info("created a new cluster",
+		zap.Stringer("cluster", cluster), zap.Int("members", len(members)), zap.Stringer("layout", layout.Hash()))
 	return nil
 }
 

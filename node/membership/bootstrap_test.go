@@ -34,7 +34,7 @@ func TestBootstrapOfOne(t *testing.T) {
 		n := w.addNode(1)
 		n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = true, 1, 8
 		n.start()
-		w.waitFor(100*time.Millisecond, "it is ready", func() bool { return allAgree(n) })
+		w.waitFor(100*time.Millisecond, "the node is ready", func() bool { return allAgree(n) })
 	})
 }
 
@@ -45,10 +45,10 @@ func TestBootstrapWaitsForAll(t *testing.T) {
 		first.start()
 		second.start()
 		w.sleep(time.Minute)
-		requireUnready(t, first, "expects 3 nodes, 2 are alive")
-		requireUnready(t, second, "no cluster yet")
+		requireUnready(t, first, "expects 3 nodes, but only 2 are alive")
+		requireUnready(t, second, "has not joined a cluster yet")
 		third := w.addNode(3, 2).start()
-		w.waitFor(10*time.Second, "there is a cluster", func() bool { return allAgree(first, second, third) })
+		w.waitFor(10*time.Second, "the cluster has formed", func() bool { return allAgree(first, second, third) })
 	})
 }
 
@@ -57,10 +57,10 @@ func TestNoClusterWithoutBootstrap(t *testing.T) {
 		a, b := w.addNode(1, 2).start(), w.addNode(2, 1).start()
 		w.sleep(5 * time.Minute)
 		if !allAlive(a, b) {
-			t.Error("they have not met")
+			t.Error("the nodes do not see each other")
 		}
-		requireUnready(t, a, "exactly one node must be started with bootstrap")
-		requireUnready(t, b, "exactly one node must be started with bootstrap")
+		requireUnready(t, a, "start exactly one node with --bootstrap")
+		requireUnready(t, b, "start exactly one node with --bootstrap")
 	})
 }
 
@@ -74,16 +74,16 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 			n.start()
 		}
 		w.sleep(time.Minute)
-		requireUnready(t, a, "nodes n1 and n2 were both told to bootstrap")
-		requireUnready(t, b, "nodes n2 and n1 were both told to bootstrap")
+		requireUnready(t, a, "nodes n1 and n2 were both started with --bootstrap")
+		requireUnready(t, b, "nodes n2 and n1 were both started with --bootstrap")
 		if _, bound := c.views.Cluster(); bound {
-			t.Error("a cluster was made")
+			t.Error("a cluster was created")
 		}
 		// Follow the advice in the message: restart one node without Bootstrap.
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()
-		w.waitFor(15*time.Second, "there is a cluster", func() bool { return allAgree(a, b, c) })
+		w.waitFor(15*time.Second, "the cluster has formed", func() bool { return allAgree(a, b, c) })
 	})
 }
 
@@ -93,7 +93,7 @@ func TestLateBootstrapJoins(t *testing.T) {
 		late := w.addNode(9, 1)
 		late.cfg.Bootstrap, late.cfg.Expect, late.cfg.Partitions = true, 1, 8
 		late.start()
-		w.waitFor(10*time.Second, "it has joined the cluster that there is", func() bool { return allAgree(append(nodes, late)...) })
+		w.waitFor(10*time.Second, "the late node has joined the existing cluster", func() bool { return allAgree(append(nodes, late)...) })
 	})
 }
 
@@ -127,16 +127,16 @@ func TestBootstrapResumesAfterCrash(t *testing.T) {
 				}
 				for _, n := range nodes[1:] {
 					if n.views.Current().Digest() != 0 {
-						t.Fatalf("%s was told of a layout that is not durable", n.cfg.Name)
+						t.Fatalf("%s learned a layout that is not durable", n.cfg.Name)
 					}
 				}
 
 				first.kill()
 				first.disk.Fail(membershiptest.None)
 				first.start()
-				w.waitFor(20*time.Second, "there is a cluster", func() bool { return allAgree(nodes...) })
+				w.waitFor(20*time.Second, "the cluster has formed", func() bool { return allAgree(nodes...) })
 				if now, _ := first.views.Cluster(); bound && now != cluster {
-					t.Errorf("a second cluster was made: %s after %s", now, cluster)
+					t.Errorf("a second cluster was created: %s after %s", now, cluster)
 				}
 				if active := first.views.Current().Active(); len(active) != 1 || active[0].Version() != 1 {
 					t.Errorf("%d active layouts", len(active))
@@ -157,13 +157,13 @@ func TestBootstrapWithALostDisk(t *testing.T) {
 		first.cfg.Peers = first.disk
 		first.cfg.ID = 0xff // an empty data directory gets a new node id
 		first.start()
-		w.waitFor(10*time.Second, "it stops", func() bool { ready, _ := first.Ready(); return !ready && first.hasLogged("must stop") })
+		w.waitFor(10*time.Second, "the node stops", func() bool { ready, _ := first.Ready(); return !ready && first.hasLogged("must stop") })
 		if id := fatalOf(first); id == nil || id.Name != "n1" || id.HeldBy != 0xa1 {
 			t.Errorf("fatal error %v, want one that says that n1 belongs to a1", id)
 		}
 		w.sleep(time.Minute)
 		if _, bound := first.disk.Cluster(); bound {
-			t.Error("it is bound to a cluster")
+			t.Error("the node with the empty disk is bound to a cluster")
 		}
 		if !allAgree(nodes[1:]...) {
 			t.Error("the others have changed their layout")
@@ -180,7 +180,7 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 				n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = i == 0, 3, 8
 				sides[s] = append(sides[s], n.start())
 			}
-			w.waitFor(10*time.Second, "there is a cluster", func() bool { return allAgree(sides[s]...) })
+			w.waitFor(10*time.Second, "the cluster has formed", func() bool { return allAgree(sides[s]...) })
 		}
 		x, y := sides[0], sides[1]
 		// Restart one node of each cluster with a seed from the other cluster.
@@ -194,7 +194,7 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 		w.sleep(5 * time.Minute)
 
 		if !allAgree(x...) || !allAgree(y...) || !allAlive(x...) || !allAlive(y...) {
-			t.Error("a cluster is no longer whole")
+			t.Error("the nodes of one cluster disagree or do not see each other")
 		}
 		cx, _ := x[0].views.Cluster()
 		cy, _ := y[0].views.Cluster()
@@ -204,17 +204,17 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 				own = cy
 			}
 			if c, _ := n.views.Cluster(); c != own || n.views.Current().Cluster() != own {
-				t.Errorf("%s is of cluster %s, want %s", n.cfg.Name, c, own)
+				t.Errorf("%s belongs to cluster %s, want %s", n.cfg.Name, c, own)
 			}
 			for _, p := range n.Peers() {
 				if p.Cluster != own {
-					t.Errorf("%s has let in %s of cluster %s", n.cfg.Name, p.Name, p.Cluster)
+					t.Errorf("%s has admitted %s of cluster %s", n.cfg.Name, p.Name, p.Cluster)
 				}
 			}
 		}
 		for _, n := range []*node{x[0], x[2], y[0], y[2]} {
 			if n.Stats().Refused[membership.ForeignCluster] == 0 || !n.hasLogged("two clusters never merge") {
-				t.Errorf("%s does not say that it refuses the other cluster", n.cfg.Name)
+				t.Errorf("%s did not count and log a refusal of the other cluster", n.cfg.Name)
 			}
 		}
 	})
@@ -231,13 +231,13 @@ func TestUnboundNodeBetweenTwoClusters(t *testing.T) {
 			sides[s] = n.start()
 		}
 		between := w.addNode(3, 1, 2).start()
-		w.waitFor(10*time.Second, "it is ready", func() bool { return allAgree(between) })
+		w.waitFor(10*time.Second, "the node is ready", func() bool { return allAgree(between) })
 		w.sleep(time.Minute)
 		if sides[0].Alive(sides[1].cfg.ID) || sides[1].Alive(sides[0].cfg.ID) {
-			t.Error("the clusters have met through it")
+			t.Error("the new node has connected the two clusters")
 		}
 		if sides[0].Alive(between.cfg.ID) == sides[1].Alive(between.cfg.ID) {
-			t.Error("it is alive in both clusters or in none")
+			t.Error("the new node is alive in both clusters or in neither")
 		}
 	})
 }

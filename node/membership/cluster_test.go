@@ -147,8 +147,8 @@ func (w *world) startCluster(count int) []*node {
 	for _, n := range nodes {
 		n.start()
 	}
-	w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes...) })
-	w.waitFor(5*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+	w.waitFor(10*time.Second, "all nodes have the same layout", func() bool { return allAgree(nodes...) })
+	w.waitFor(5*time.Second, "all nodes see each other", func() bool { return allAlive(nodes...) })
 	return nodes
 }
 
@@ -194,7 +194,7 @@ func (w *world) waitFor(d time.Duration, what string, cond func() bool) time.Dur
 	for !cond() {
 		if time.Since(began) > d {
 			w.dumpState()
-			w.t.Fatalf("not within %v: %s", d, what)
+			w.t.Fatalf("timed out after %v waiting until %s", d, what)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}

@@ -52,8 +52,8 @@ const (
 )
 
 var (
-	errNoNodeID = errors.New("node id 0 stands for no node")
-	errVersion  = errors.New("unknown encoding version: one of the two nodes runs a Starling of another generation")
+	errNoNodeID = errors.New("node id 0 is not valid")
+	errVersion  = errors.New("unknown encoding version: the two nodes run incompatible versions of Starling")
 )
 
 func (m metadata) encode() []byte {

@@ -82,8 +82,8 @@ func TestMetadataRefused(t *testing.T) {
 		{"unknown flag", func(b []byte) []byte { b[1] = 0x80; return b }, wire.ErrBadValue},
 		{"no node id", func(b []byte) []byte { clear(b[2:10]); return b }, errNoNodeID},
 		{"digest without a cluster", func(b []byte) []byte { b[41] = 1; return b }, wire.ErrBadValue},
-		{"cut off", func(b []byte) []byte { return b[:len(b)-1] }, wire.ErrShort},
-		{"more behind", func(b []byte) []byte { return append(b, 0) }, wire.ErrTrailing},
+		{"truncated", func(b []byte) []byte { return b[:len(b)-1] }, wire.ErrShort},
+		{"trailing bytes", func(b []byte) []byte { return append(b, 0) }, wire.ErrTrailing},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if m, err := decodeMetadata(c.change(good.encode())); !errors.Is(err, c.want) {
@@ -99,7 +99,7 @@ func TestValidateMetadata(t *testing.T) {
 		m    metadata
 		ok   bool
 	}{
-		{"least", metadata{peerAddress: "h:1"}, true},
+		{"minimal", metadata{peerAddress: "h:1"}, true},
 		{"all", metadata{peerAddress: "[::1]:7947", clientURL: "https://kv.example:8700", zone: "rack-1"}, true},
 		{"no peer address", metadata{}, false},
 		{"peer address without a port", metadata{peerAddress: "h"}, false},
@@ -171,7 +171,7 @@ func TestStateRefused(t *testing.T) {
 		t.Errorf("a state of another version: %v", err)
 	}
 	if _, err := decodeState([]byte{stateEncoding, 1, 'n'}); !errors.Is(err, wire.ErrShort) {
-		t.Errorf("a state cut off: %v", err)
+		t.Errorf("a truncated state: %v", err)
 	}
 }
 
@@ -221,10 +221,10 @@ func TestMetadataSizeLimit(t *testing.T) {
 	cfg.PeerAddress = strings.Repeat("h", 200) + ":7947"
 	cfg.ClientURL = "http://" + strings.Repeat("h", 200) + ":8700"
 	if err := cfg.validate(); err != nil {
-		t.Errorf("long names of hosts: %v", err)
+		t.Errorf("long host names: %v", err)
 	}
 	cfg.ClientURL += "/" + strings.Repeat("h", 60)
-	if err := cfg.validate(); err == nil || !strings.Contains(err.Error(), "bytes too long together") {
-		t.Errorf("names of hosts beyond %d bytes of metadata: %v", memberlist.MetaMaxSize, err)
+	if err := cfg.validate(); err == nil || !strings.Contains(err.Error(), "exceed the size limit") {
+		t.Errorf("host names beyond %d bytes of metadata: %v", memberlist.MetaMaxSize, err)
 	}
 }

@@ -108,11 +108,11 @@ func (c *Config) checkAndSetDefaults() error {
 		shortest = len(slices.MinFunc(c.Secrets, func(a, b []byte) int { return len(a) - len(b) }))
 	}
 	if shortest < secret.Least {
-		return fmt.Errorf("the cluster secret has %d bytes, it needs %d or more: make one with `openssl rand -hex 32` "+
+		return fmt.Errorf("the cluster secret has %d bytes, but needs at least %d: generate one with `openssl rand -hex 32` "+
 			"and give it to all nodes", shortest, secret.Least)
 	}
 	if c.Bootstrap && c.Expect < 1 {
-		return fmt.Errorf("bootstrap expects %d nodes: say how many nodes the cluster starts with, this one included", c.Expect)
+		return fmt.Errorf("bootstrap expects %d nodes: specify the initial number of nodes, including this one", c.Expect)
 	}
 	if err := c.validateAddresses(); err != nil {
 		return err
@@ -155,7 +155,7 @@ func (c *Config) validateSelf() error {
 		return fmt.Errorf("gossip configuration: %w", err)
 	}
 	if n := len(c.initialMetadata().encode()); n > memberlist.MetaMaxSize {
-		return fmt.Errorf("peer address, client URL and zone are %d bytes too long together: shorten them", n-memberlist.MetaMaxSize)
+		return fmt.Errorf("peer address, client URL and zone together exceed the size limit by %d bytes: shorten them", n-memberlist.MetaMaxSize)
 	}
 	return nil
 }
@@ -227,7 +227,7 @@ func (c *Config) openSockets(lc *memberlist.Config) (*memberlist.NetTransport, e
 		t, err = memberlist.NewNetTransport(nc)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("gossip cannot listen at %s, is another node running there? choose another address: %w", c.Bind, err)
+		return nil, fmt.Errorf("gossip cannot listen on %s (is another node running there?): choose another address: %w", c.Bind, err)
 	}
 	lc.BindAddr, lc.BindPort = nc.BindAddrs[0], t.GetAutoBindPort()
 	lc.AdvertisePort = lc.BindPort

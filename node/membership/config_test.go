@@ -33,14 +33,14 @@ func TestConfigIsValidated(t *testing.T) {
 		change func(*Config)
 		want   string // substring of the expected error; empty if the configuration is valid
 	}{
-		{"as it is", func(*Config) {}, ""},
+		{"valid", func(*Config) {}, ""},
 		{"no randomness", func(c *Config) { c.Random = nil }, "Random"},
-		{"no place for peers", func(c *Config) { c.Peers = nil }, "Peers"},
+		{"no peer store", func(c *Config) { c.Peers = nil }, "Peers"},
 		{"short secret", func(c *Config) { c.Secrets[0] = c.Secrets[0][1:] }, "openssl rand -hex 32"},
 		{"no secret", func(c *Config) { c.Secrets = nil }, "openssl rand -hex 32"},
 		{"bind to a name", func(c *Config) { c.Bind = "localhost:7946" }, "use an IP address and a port"},
 		{"bind without a port", func(c *Config) { c.Bind = "127.0.0.1" }, "use an IP address and a port"},
-		{"advertise everything", func(c *Config) { c.Advertise = "0.0.0.0:7946" }, "at which the other nodes reach this one"},
+		{"advertise the unspecified address", func(c *Config) { c.Advertise = "0.0.0.0:7946" }, "at which the other nodes reach this one"},
 		{"advertise a name", func(c *Config) { c.Advertise = "host:7946" }, "at which the other nodes reach this one"},
 		{"advertise an address", func(c *Config) { c.Advertise = "192.0.2.1:0" }, ""},
 		{"seed without a port", func(c *Config) { c.Seeds = []string{"host"} }, `seed "host"`},
@@ -51,9 +51,9 @@ func TestConfigIsValidated(t *testing.T) {
 		{"no id", func(c *Config) { c.ID = 0 }, "node id 0"},
 		{"no peer address", func(c *Config) { c.PeerAddress = "" }, "host:port"},
 		{"bad zone", func(c *Config) { c.Zone = "rack 1" }, `zone "rack 1"`},
-		{"owns nothing", func(c *Config) { c.Weight = 0 }, ""},
-		{"bootstrap of none", func(c *Config) { c.Bootstrap, c.Partitions = true, 8 }, "say how many nodes"},
-		{"bootstrap of odd partitions", func(c *Config) { c.Bootstrap, c.Expect, c.Partitions = true, 1, 100 }, "power of two"},
+		{"weight 0", func(c *Config) { c.Weight = 0 }, ""},
+		{"bootstrap with no expected nodes", func(c *Config) { c.Bootstrap, c.Partitions = true, 8 }, "specify the initial number of nodes"},
+		{"bootstrap with an invalid partition count", func(c *Config) { c.Bootstrap, c.Expect, c.Partitions = true, 1, 100 }, "power of two"},
 		{"bootstrap", func(c *Config) { c.Bootstrap, c.Expect, c.Partitions = true, 1, 64 }, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -94,7 +94,7 @@ func TestReplaceKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !slices.EqualFunc(read, before, bytes.Equal) {
-			t.Errorf("%v: what somebody reads has changed", want)
+			t.Errorf("%v: a key slice held by a reader was modified", want)
 		}
 		if read = ring.GetKeys(); !slices.EqualFunc(read, keys, bytes.Equal) {
 			t.Errorf("%v: %x", want, read)

@@ -13,7 +13,7 @@ import (
 	"go.uber.org/zap"
 )
 
-// contactLoop keeps this node in touch with all others, because memberlist forgets a dead node for good after
+// contactLoop keeps this node in touch with all others, because memberlist forgets a dead node entirely after
 // 30 seconds. It starts state exchanges with the seeds, with nodes that are not alive, with nodes whose view
 // of the layouts differs, and with nodes for which either side's information may be stale.
 type contactLoop struct {
@@ -119,7 +119,7 @@ func (c *contactLoop) handleResult(result contactResult) {
 		why := explainIsolation(result.address, result.err)
 		c.isolation.Store(&why)
 		if c.isolationTimer.shouldWarn(time.Now(), "alone") {
-			c.log.Warn("no other node is in reach", zap.String("why", why))
+			c.log.Warn("no other node is reachable", zap.String("why", why))
 		}
 	}
 }
@@ -129,12 +129,12 @@ func (c *contactLoop) handleResult(result contactResult) {
 func explainIsolation(address string, err error) string {
 	text := err.Error()
 	if strings.Contains(text, "no installed keys could decrypt") {
-		return fmt.Sprintf("the node at %s has another cluster secret: give all nodes of a cluster the same one", address)
+		return fmt.Sprintf("the node at %s uses a different cluster secret: give all nodes the same secret", address)
 	}
 	if _, first, many := strings.Cut(text, "* "); many { // memberlist formats even a single error as a list
 		text, _, _ = strings.Cut(first, "\n")
 	}
-	return fmt.Sprintf("no member could be reached or the cluster secret differs; the last attempt, at %s: %s", address, text)
+	return fmt.Sprintf("no member could be reached or the cluster secret differs; the last attempt, to %s, failed with: %s", address, text)
 }
 
 // exchangeState performs a memberlist state exchange (push/pull) with the node at address.

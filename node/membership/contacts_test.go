@@ -45,10 +45,10 @@ func TestContactSchedule(t *testing.T) {
 	// An address that is not requested anymore is dropped, but only after its contact has finished.
 	expect(6*time.Second, nil, nil, 0)
 	if len(a.entries) != 1 || !a.entries["y"].busy {
-		t.Errorf("entries %v, want y alone", a.entries)
+		t.Errorf("entries %v, want only y", a.entries)
 	}
 	a.markFinished(at(7*time.Second), "y")
-	a.markFinished(at(7*time.Second), "unheard of")
+	a.markFinished(at(7*time.Second), "unknown")
 	expect(7*time.Second, nil, nil, 0)
 	if len(a.entries) != 0 {
 		t.Errorf("entries %v, want none", a.entries)
@@ -83,7 +83,7 @@ func TestContactScheduleKeepsTrying(t *testing.T) {
 				busy = append(busy, address)
 			}
 			if len(busy) > limit {
-				t.Fatalf("%d contacts under way, room for %d", len(busy), limit)
+				t.Fatalf("%d contacts in progress, but the limit is %d", len(busy), limit)
 			}
 			// Either finish a contact, or advance the clock to the schedule's wake time.
 			if len(busy) > 0 && (wake.IsZero() || rng.IntN(2) == 0) {
@@ -103,7 +103,7 @@ func TestStaleTracker(t *testing.T) {
 	expect := func(want string) {
 		t.Helper()
 		if at, stale := d.staleAddress(known); stale != (want != "") || stale && at != want {
-			t.Errorf("about = %q, %t; want %q", at, stale, want)
+			t.Errorf("staleAddress = %q, %t; want %q", at, stale, want)
 		}
 	}
 	expect("")

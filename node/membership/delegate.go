@@ -74,7 +74,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 func checkAddress(n *memberlist.Node) error {
 	ip, ok := netip.AddrFromSlice(n.Addr)
 	if !ok || ip.IsUnspecified() || ip.IsMulticast() || n.Port == 0 {
-		return fmt.Errorf("gossip address %v port %d is no node's", n.Addr, n.Port)
+		return fmt.Errorf("gossip address %v port %d is not a valid node address", n.Addr, n.Port)
 	}
 	return nil
 }
@@ -127,7 +127,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	}
 	d.table.markDead(n.Name)
 	if p, ok := d.table.snapshot().findByName(n.Name); ok {
-		d.log.Info("node is gone", zap.String("node", p.Name), zap.Stringer("id", p.ID), zap.Stringer("state", p.State))
+		d.log.Info("node is down", zap.String("node", p.Name), zap.Stringer("id", p.ID), zap.Stringer("state", p.State))
 	}
 	notify.Set(d.contactsChanged)
 }
@@ -161,7 +161,7 @@ func (d delegate) encodeView(view ring.View) []byte {
 		e.bytes = view.Append(nil)
 	}
 	if len(e.bytes) > maxViewLen {
-		d.log.Error("the view is too large for gossip: let the pending layout changes complete", zap.Int("bytes", len(e.bytes)))
+		d.log.Error("the active layouts are too large for gossip: let the pending topology changes finish", zap.Int("bytes", len(e.bytes)))
 		e.bytes = nil
 	}
 	d.encoded.Store(e)
@@ -189,7 +189,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 		return
 	}
 	view, merged := d.newerView(s)
-	if err := own.checkAgainstState(s, len(roster.livePeers())); err != nil && (!d.cfg.Curious || own.withView(merged).checkAgainstLayout() == nil) {
+	if err := own.checkAgainstState(s, len(roster.livePeers())); err != nil &&
+		(!d.cfg.Curious || own.withView(merged).checkAgainstLayout() == nil) {
 		d.reportFatal(err)
 		return
 	}
@@ -228,7 +229,7 @@ func (d delegate) newerView(s gossipState) (view, merged ring.View) {
 		return ring.View{}, ring.View{}
 	}
 	if merged, err = d.views.Current().Merge(view); err != nil {
-		d.log.Error("a layout could not be learnt", zap.String("from", s.sender.name), zap.Error(err))
+		d.log.Error("could not apply a layout from another node", zap.String("from", s.sender.name), zap.Error(err))
 		return ring.View{}, ring.View{}
 	}
 	return view, merged
@@ -274,7 +275,7 @@ func (g *Gossip) learnViews() {
 			continue
 		}
 		if err := g.views.Learn(g.inbox.takeView()); err != nil {
-			g.log.Error("a layout could not be learnt", zap.Error(err))
+			g.log.Error("could not apply a layout from another node", zap.Error(err))
 		}
 	}
 }

@@ -12,7 +12,7 @@ type fixedBinder ring.ClusterID
 
 func (b fixedBinder) Cluster() (ring.ClusterID, bool) { return ring.ClusterID(b), true }
 
-func (fixedBinder) Bind(ring.ClusterID) error { return errors.New("it is bound") }
+func (fixedBinder) Bind(ring.ClusterID) error { return errors.New("already bound") }
 
 // A state exchange includes the view only during a join, or if a live node has a different view.
 func TestStateCarriesViewIfNeeded(t *testing.T) {
@@ -34,10 +34,10 @@ func TestStateCarriesViewIfNeeded(t *testing.T) {
 		join  bool
 		whole bool
 	}{
-		{"all know it", Peer{Name: "n2", ViewDigest: view.Digest()}, false, false},
-		{"a first meeting", Peer{Name: "n2", ViewDigest: view.Digest()}, true, true},
-		{"one knows another", Peer{Name: "n2", ViewDigest: 5}, false, true},
-		{"one that knew another is dead", Peer{Name: "n2", ViewDigest: 5, State: Dead}, false, false},
+		{"same view everywhere", Peer{Name: "n2", ViewDigest: view.Digest()}, false, false},
+		{"join", Peer{Name: "n2", ViewDigest: view.Digest()}, true, true},
+		{"a live node has a different view", Peer{Name: "n2", ViewDigest: 5}, false, true},
+		{"a dead node has a different view", Peer{Name: "n2", ViewDigest: 5, State: Dead}, false, false},
 	} {
 		d.table.putPeer(tt.other)
 		s, err := decodeState(d.LocalState(tt.join))
@@ -45,7 +45,7 @@ func TestStateCarriesViewIfNeeded(t *testing.T) {
 			t.Errorf("%s: %+v, %v", tt.what, s, err)
 		}
 		if whole := len(s.view) > 0; whole != tt.whole {
-			t.Errorf("%s: with the view: %v", tt.what, whole)
+			t.Errorf("%s: state includes the view: %v", tt.what, whole)
 		}
 	}
 }

@@ -124,7 +124,7 @@ func (g *Gossip) startMemberlist() error {
 	lc.Transport = g.transport
 	ip, port, err := inner.FinalAdvertiseAddr(lc.AdvertiseAddr, lc.AdvertisePort)
 	if err != nil {
-		return errors.Join(fmt.Errorf("gossip: no address to advertise, set one: %w", err), g.transport.Shutdown())
+		return errors.Join(fmt.Errorf("gossip cannot determine an address to advertise: set one explicitly: %w", err), g.transport.Shutdown())
 	}
 	g.address = net.JoinHostPort(ip.String(), strconv.Itoa(port))
 	if g.list, err = memberlist.Create(lc); err != nil {
@@ -183,10 +183,10 @@ func (g *Gossip) Ready() (ready bool, reason string) {
 		return false, *why
 	}
 	if cluster, bound := g.views.Cluster(); bound {
-		return false, fmt.Sprintf("this node is of cluster %s, but knows no layout of it yet: no node that does has been reached; "+
-			"if this node was making the cluster, start it with bootstrap again", cluster)
+		return false, fmt.Sprintf("this node belongs to cluster %s, but has not yet reached a node that has its layout; "+
+			"if this node was creating the cluster, restart it with --bootstrap", cluster)
 	}
-	return false, "this node is in no cluster yet: exactly one node must be started with bootstrap, and the others must reach it"
+	return false, "this node has not joined a cluster yet: start exactly one node with --bootstrap, and make sure the others can reach it"
 }
 
 // Alone reports whether no other node seems alive.
@@ -307,7 +307,7 @@ func (g *Gossip) Close() error {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)
 		if leave := g.list.Leave(leaveTimeout); leave != nil {
-			g.log.Debug("left without telling", zap.Error(leave))
+			g.log.Debug("could not announce the shutdown", zap.Error(leave))
 		}
 	}
 	err := g.list.Shutdown()

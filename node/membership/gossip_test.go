@@ -19,13 +19,13 @@ func TestPartitionHeals(t *testing.T) {
 		nodes := w.startCluster(5)
 		few, many := nodes[:2], nodes[2:]
 		w.net.Partition(addrsOf(few...), addrsOf(many...))
-		noticed := w.waitFor(30*time.Second, "each side takes the other for dead", func() bool {
+		noticed := w.waitFor(30*time.Second, "each side considers the other dead", func() bool {
 			return nobodySees(nodes[0], many...) && nobodySees(nodes[4], few...)
 		})
 		w.sleep(10 * time.Minute)
 		w.net.Heal()
-		healed := w.waitFor(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
-		t.Logf("cut noticed after %v, healed after %v", noticed, healed)
+		healed := w.waitFor(5*time.Second, "all nodes see each other again", func() bool { return allAlive(nodes...) })
+		t.Logf("partition detected after %v, healed after %v", noticed, healed)
 	})
 }
 
@@ -35,10 +35,10 @@ func TestOneWayPartitionHeals(t *testing.T) {
 		for _, n := range nodes[1:] {
 			w.net.Cut(nodes[0].addr, n.addr) // node 0 can receive, but cannot send
 		}
-		w.waitFor(30*time.Second, "it is taken for dead", func() bool { return nobodySees(nodes[0], nodes[1:]...) })
+		w.waitFor(30*time.Second, "the isolated node is declared dead", func() bool { return nobodySees(nodes[0], nodes[1:]...) })
 		w.sleep(3 * time.Minute)
 		w.net.Heal()
-		w.waitFor(5*time.Second, "all see all alive again", func() bool { return allAlive(nodes...) })
+		w.waitFor(5*time.Second, "all nodes see each other again", func() bool { return allAlive(nodes...) })
 	})
 }
 
@@ -49,11 +49,11 @@ func TestKilledNodeIsNoticed(t *testing.T) {
 		victim, rest := nodes[4], nodes[:4]
 		began := time.Now()
 		victim.kill()
-		w.waitFor(10*time.Second, "all notice", func() bool { return nobodySees(victim, rest...) })
+		w.waitFor(10*time.Second, "all other nodes notice", func() bool { return nobodySees(victim, rest...) })
 		t.Logf("noticed after %v", time.Since(began))
 		for _, n := range rest {
 			if got := peerOf(n, victim).State; got != membership.Dead {
-				t.Errorf("%s takes it for %s, want dead", n.cfg.Name, got)
+				t.Errorf("%s reports the node as %s, want dead", n.cfg.Name, got)
 			}
 		}
 	})
@@ -72,13 +72,13 @@ func TestNodeThatLeavesIsNoticedAtOnce(t *testing.T) {
 		if took := time.Since(began); took > 4*time.Second {
 			t.Errorf("Close took %v", took)
 		}
-		w.waitFor(2*time.Second, "all notice", func() bool { return nobodySees(leaver, rest...) })
+		w.waitFor(2*time.Second, "all other nodes notice", func() bool { return nobodySees(leaver, rest...) })
 		for _, n := range rest {
 			if got := peerOf(n, leaver).State; got != membership.Left {
-				t.Errorf("%s takes it for %s, want left", n.cfg.Name, got)
+				t.Errorf("%s reports the node as %s, want left", n.cfg.Name, got)
 			}
 			if at, ok := n.Resolve(leaver.cfg.ID); !ok || at != leaver.cfg.PeerAddress {
-				t.Errorf("%s resolves it to %q: it is an owner still", n.cfg.Name, at)
+				t.Errorf("%s resolves the node to %q, want its peer address because it is still a member", n.cfg.Name, at)
 			}
 		}
 	})
@@ -105,14 +105,14 @@ func TestKilledNodeReturns(t *testing.T) {
 		away  time.Duration
 		move  bool
 	}{
-		{name: "at once after it left", leave: true},
-		{name: "when it is forgotten after it left", leave: true, away: 5 * time.Minute},
-		{name: "at once"},
-		{name: "when it is taken for dead", away: 15 * time.Second},
-		{name: "when it is forgotten", away: 5 * time.Minute},
-		{name: "at once, to another address", move: true},
-		{name: "when it is taken for dead, to another address", away: 15 * time.Second, move: true},
-		{name: "when it is forgotten, to another address", away: 5 * time.Minute, move: true},
+		{name: "immediately after leaving", leave: true},
+		{name: "after leaving and being forgotten", leave: true, away: 5 * time.Minute},
+		{name: "immediately"},
+		{name: "after it is declared dead", away: 15 * time.Second},
+		{name: "after it is forgotten", away: 5 * time.Minute},
+		{name: "immediately, to another address", move: true},
+		{name: "after it is declared dead, to another address", away: 15 * time.Second, move: true},
+		{name: "after it is forgotten, to another address", away: 5 * time.Minute, move: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, func(w *world) {
@@ -129,7 +129,7 @@ func TestKilledNodeReturns(t *testing.T) {
 				}
 				back.cfg.Seeds = nil // the node must rely on its stored peers
 				back.start()
-				took := w.waitFor(15*time.Second, "all see this start of it", func() bool {
+				took := w.waitFor(15*time.Second, "all nodes see the restart", func() bool {
 					return allAlive(nodes...) && allKnowStart(back, nodes...)
 				})
 				t.Logf("back after %v", took)
@@ -153,7 +153,7 @@ func TestAllKilledReturn(t *testing.T) {
 		for _, n := range nodes {
 			n.start() // the first node still has Bootstrap set
 		}
-		w.waitFor(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAlive(nodes...) })
 		if !allAgree(nodes...) || nodes[0].views.Durable().Digest() != layout {
 			t.Error("the layout has changed")
 		}
@@ -170,11 +170,11 @@ func TestViewSpreads(t *testing.T) {
 		if err := nodes[3].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		took := w.waitFor(3*time.Second, "all know it", func() bool {
+		took := w.waitFor(3*time.Second, "all nodes have the new layout", func() bool {
 			return allAgree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
 		})
 		t.Logf("spread after %v", took)
-		w.waitFor(2*time.Second, "all say so", func() bool {
+		w.waitFor(2*time.Second, "all nodes announce the new digest", func() bool {
 			for _, n := range nodes {
 				for _, p := range n.Peers() {
 					if p.ViewDigest != next.Digest() {
@@ -200,7 +200,7 @@ func TestViewReachesPartitionedNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.net.Heal()
-		w.waitFor(7*time.Second, "all know it", func() bool {
+		w.waitFor(7*time.Second, "all nodes have the new layout", func() bool {
 			return allAgree(nodes...) && nodes[0].views.Durable().Digest() == next.Digest()
 		})
 	})
@@ -210,9 +210,9 @@ func TestNonMemberLearnsTheLayout(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
 		spare := w.addNode(9, 2).start()
-		w.waitFor(5*time.Second, "it knows the layout", func() bool { return allAgree(append(nodes, spare)...) })
+		w.waitFor(5*time.Second, "the new node has the layout", func() bool { return allAgree(append(nodes, spare)...) })
 		if _, member := spare.views.Current().Active()[0].Member(spare.cfg.ID); member {
-			t.Error("it is in the layout, which nobody changed")
+			t.Error("the new node is a member, although the layout was not changed")
 		}
 	})
 }
@@ -222,7 +222,7 @@ func TestResolve(t *testing.T) {
 		nodes := w.startCluster(3)
 		n := nodes[0]
 		if at, ok := n.Resolve(0xdead); ok {
-			t.Errorf("a node that nobody knows is resolved to %s", at)
+			t.Errorf("an unknown node resolves to %s", at)
 		}
 		// Add a layout member that gossip has never seen.
 		next := nextLayout(t, n.views.Current(), func(members []ring.Member) []ring.Member {
@@ -235,7 +235,7 @@ func TestResolve(t *testing.T) {
 			t.Errorf("Resolve = %q, %t; want the address in the layout", at, ok)
 		}
 		if n.Alive(0xb1) {
-			t.Error("a node that was never met seems alive")
+			t.Error("a node that gossip has never seen is reported alive")
 		}
 	})
 }
@@ -309,7 +309,7 @@ func TestRealSockets(t *testing.T) {
 		g, views := startReal(t, loopbackConfig(name, id, "localhost:"+portOf(first.Address())))
 		all[g] = views
 	}
-	eventually(t, "all know one layout and see all alive", func() bool {
+	eventually(t, "all nodes have the same layout and see each other", func() bool {
 		for g, views := range all {
 			ready, _ := g.Ready()
 			if !ready || views.Durable().Digest() != firstViews.Durable().Digest() || !g.Alive(1) || !g.Alive(2) || !g.Alive(3) {
@@ -323,12 +323,12 @@ func TestRealSockets(t *testing.T) {
 	stranger.PeerAddress = "127.0.0.1:9009"
 	stranger.Secrets = secret.Set{[]byte(strings.Repeat("wrong", 10))}
 	g, _ := startReal(t, stranger)
-	eventually(t, "it is told of the wrong secret", func() bool {
+	eventually(t, "the node reports its wrong secret", func() bool {
 		_, why := g.Ready()
-		return strings.Contains(why, "another cluster secret")
+		return strings.Contains(why, "different cluster secret")
 	})
 	if first.Alive(9) {
-		t.Error("it was let in nevertheless")
+		t.Error("the node with the wrong secret was admitted")
 	}
 }
 
@@ -366,7 +366,7 @@ func eventually(t *testing.T, what string, cond func() bool) {
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatalf("not within 30 s: %s", what)
+			t.Fatalf("timed out after 30 s waiting until %s", what)
 		}
 	}
 }

@@ -56,15 +56,15 @@ type IdentityError struct {
 
 func (e *IdentityError) Error() string {
 	if e.ID == e.HeldBy {
-		text := fmt.Sprintf("node id %s belongs to node %s (says %s), and this node is named %s: "+
-			"start it under that name; or, if its own was copied, with another, empty data directory", e.ID, e.Holder, e.Source, e.Name)
+		text := fmt.Sprintf("node id %s belongs to node %s (according to %s), but this node is named %s: "+
+			"start it under that name or, if its data directory is a copy, with an empty data directory", e.ID, e.Holder, e.Source, e.Name)
 		if e.Alive {
-			text += "; if it had that name until a moment ago, start it again once the others have noticed that, in some ten seconds"
+			text += "; if you have just renamed this node, wait about ten seconds for the others to notice, and start it again"
 		}
 		return text
 	}
-	return fmt.Sprintf("name %s belongs to node %s (says %s), and this node is %s: "+
-		"start it with the data directory of that name (is its disk mounted?), or choose another name; if the disk of that node is lost, "+
+	return fmt.Sprintf("name %s belongs to node %s (according to %s), but this node's id is %s: "+
+		"start it with that node's data directory (is its disk mounted?), or choose another name; if that node's disk is lost, "+
 		"start this one with an empty directory and --rejoin-empty", e.Name, e.HeldBy, e.Source, e.ID)
 }
 
@@ -102,7 +102,7 @@ func (i identity) isGone(id kv.NodeID) bool { return i.gone != nil && i.gone(id)
 // permanently removed node has no claim to its name.
 func (i identity) checkNode(gossipName string, m metadata, others *roster) *refusal {
 	if !isValidName(gossipName) {
-		return newRefusal(BadMetadata, "", "a node is named %q", gossipName)
+		return newRefusal(BadMetadata, "", "invalid node name %q", gossipName)
 	}
 	name, shared := parseGossipName(gossipName, m.id)
 	if name == i.name && m.id == i.id {
@@ -119,20 +119,20 @@ func (i identity) checkNode(gossipName string, m metadata, others *roster) *refu
 	}
 	if holder, ok := i.findHolder(name, shared, m.id, others); ok {
 		if holder.id == m.id {
-			return newRefusal(TakenID, name, "node id %s belongs to node %s, so that node %s is refused: "+
-				"its data directory is a copy; start it with another, empty one", m.id, holder.name, name)
+			return newRefusal(TakenID, name, "node id %s belongs to node %s, so node %s is refused: "+
+				"its data directory is a copy; start it with an empty one", m.id, holder.name, name)
 		}
-		return newRefusal(TakenName, name, "name %s belongs to node %s, so that node %s is refused: "+
-			"start it with the data directory of that name, or under another name", name, holder.id, m.id)
+		return newRefusal(TakenName, name, "name %s belongs to node %s, so node %s is refused: "+
+			"start it with the original node's data directory, or under another name", name, holder.id, m.id)
 	}
 	if _, known := others.findByName(gossipName); !known && len(others.peers) >= maxPeers {
-		return newRefusal(TooMany, name, "node %s is refused: %d nodes are known already", name, maxPeers)
+		return newRefusal(TooMany, name, "node %s is refused: the limit of %d known nodes has been reached", name, maxPeers)
 	}
 	return nil
 }
 
 func newGoneRefusal(name string, id kv.NodeID) *refusal {
-	return newRefusal(Gone, name, "node %s is refused: its id %s is gone for good; started again, it gets another one", name, id)
+	return newRefusal(Gone, name, "node %s is refused: its id %s was permanently removed; restart it to give it a new id", name, id)
 }
 
 // isMember reports whether any active layout contains this node's id.
@@ -152,8 +152,8 @@ func (i identity) checkCluster(name string, cluster ring.ClusterID, others *rost
 	if cluster == none || own == none || cluster == own {
 		return nil
 	}
-	return newRefusal(ForeignCluster, name, "node %s is of cluster %s, node %s of cluster %s: two clusters never merge; "+
-		"check the seeds; a node changes its cluster by starting with another, empty data directory", name, cluster, i.name, own)
+	return newRefusal(ForeignCluster, name, "node %s belongs to cluster %s, but node %s to cluster %s, and two clusters never merge: "+
+		"check the seeds; to move a node to another cluster, start it with an empty data directory", name, cluster, i.name, own)
 }
 
 // findHolder returns another node that holds name or id, if there is one. Equal names do not conflict if one

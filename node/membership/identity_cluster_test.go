@@ -30,7 +30,7 @@ func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 	}
 	requireUnready(w.t, n, id.Error())
 	if _, bound := n.disk.Cluster(); bound {
-		w.t.Error("it is bound to the cluster")
+		w.t.Error("the refused node is bound to the cluster")
 	}
 }
 
@@ -39,11 +39,11 @@ func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 func requireUntouched(t *testing.T, nodes ...*node) {
 	t.Helper()
 	if !allAgree(nodes...) || !allAlive(nodes...) {
-		t.Error("the cluster has suffered")
+		t.Error("the members disagree or do not see each other")
 	}
 	for _, n := range nodes {
-		if n.hasLogged("node is gone") {
-			t.Errorf("%s took a node for gone", n.cfg.Name)
+		if n.hasLogged("node is down") {
+			t.Errorf("%s reported a node as down", n.cfg.Name)
 		}
 	}
 }
@@ -60,7 +60,7 @@ func TestNameOfALiveMember(t *testing.T) {
 		w.sleep(time.Minute)
 		requireUntouched(t, nodes...)
 		if nodes[0].Stats().Refused[membership.TakenName] == 0 || !nodes[0].hasLogged("name n2 belongs to node") {
-			t.Error("n1 does not say that it refused the newcomer")
+			t.Error("n1 did not count and log a refusal of the impostor")
 		}
 	})
 }
@@ -74,7 +74,7 @@ func TestNameOfADeadMember(t *testing.T) {
 		requireFatal(w, n, "n2", 0xa2)
 		n.Close()
 		nodes[1].start()
-		w.waitFor(10*time.Second, "its owner is back", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "the name's rightful holder is back", func() bool { return allAlive(nodes...) })
 	})
 }
 
@@ -84,7 +84,7 @@ func TestNameOfALiveNonMember(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
 		spare := w.addNode(9, 1).start()
-		w.waitFor(5*time.Second, "it is in", func() bool { return allAlive(append(nodes, spare)...) })
+		w.waitFor(5*time.Second, "the non-member has joined", func() bool { return allAlive(append(nodes, spare)...) })
 		n := w.addImpostor(20, "n9", 2).start()
 		requireFatal(w, n, "n9", 0xa9)
 		n.Close()
@@ -100,14 +100,14 @@ func TestTwoNewcomersOfOneName(t *testing.T) {
 		w.waitFor(15*time.Second, "one of them stops", func() bool { return a.hasLogged("must stop") != b.hasLogged("must stop") })
 		w.sleep(time.Minute)
 		if a.hasLogged("must stop") && b.hasLogged("must stop") {
-			t.Error("both have stopped")
+			t.Error("both nodes have stopped")
 		}
 		winner := a
 		if a.hasLogged("must stop") {
 			winner = b
 		}
 		if peerOf(hub, winner).ID != winner.cfg.ID || !hub.Alive(winner.cfg.ID) {
-			t.Error("the one that goes on is not the one that is known")
+			t.Error("the third node knows a different node than the one that kept running")
 		}
 	})
 }
@@ -121,7 +121,7 @@ func TestTwoNodesOfOneNameAlone(t *testing.T) {
 		requireFatal(w, b, "n9", a.cfg.ID) // with otherwise equal claims, the smaller id wins
 		w.sleep(time.Minute)
 		if a.hasLogged("must stop") {
-			t.Error("both have stopped")
+			t.Error("both nodes have stopped")
 		}
 	})
 }
@@ -150,7 +150,7 @@ func TestLayoutReassignsName(t *testing.T) {
 		by := w.addNode(99, 1)
 		by.cfg.Name, by.cfg.ID, by.cfg.Shared = "n2", 0xb2, true
 		by.start()
-		w.waitFor(5*time.Second, "all see both", func() bool { return allAlive(append(nodes, by)...) })
+		w.waitFor(5*time.Second, "all nodes see both holders of the name", func() bool { return allAlive(append(nodes, by)...) })
 		next := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member {
 			for i := range members {
 				if members[i].Name == "n2" {
@@ -162,10 +162,10 @@ func TestLayoutReassignsName(t *testing.T) {
 		if err := nodes[0].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		w.waitFor(10*time.Second, "both know the layout", func() bool { return allAgree(append(nodes, by)...) })
+		w.waitFor(10*time.Second, "all nodes have the new layout", func() bool { return allAgree(append(nodes, by)...) })
 		w.sleep(time.Minute)
 		if nodes[1].hasLogged("must stop") || !allAlive(append(nodes, by)...) {
-			t.Error("one of the two is not taken for a member")
+			t.Error("the member or its replacement has stopped or is not seen alive")
 		}
 		next, err := next.Retire(nodes[0].views.Current().Active()[1].Hash())
 		if err != nil {
@@ -185,7 +185,7 @@ func TestLayoutReassignsName(t *testing.T) {
 		}
 		var id *membership.IdentityError
 		if err := nodes[1].tryStart(); !errors.As(err, &id) {
-			t.Errorf("it starts again: %v", err)
+			t.Errorf("restarting the replaced node returned %v, want an IdentityError", err)
 		}
 	})
 }
@@ -197,12 +197,12 @@ func TestWrongSecret(t *testing.T) {
 		n.cfg.Secrets = secret.Set{[]byte(strings.Repeat("another secret ", 3))}
 		n.start()
 		w.sleep(time.Minute)
-		requireUnready(t, n, "another cluster secret")
+		requireUnready(t, n, "different cluster secret")
 		if !nobodySees(n, nodes...) || !nobodySees(nodes[0], n) {
-			t.Error("they have met")
+			t.Error("nodes with different secrets see each other")
 		}
 		if !allAgree(nodes...) || !allAlive(nodes...) {
-			t.Error("the cluster has suffered")
+			t.Error("the members disagree or do not see each other")
 		}
 	})
 }
@@ -225,10 +225,10 @@ func TestPeersThatCannotBeRead(t *testing.T) {
 			t.Fatal(err)
 		}
 		nodes[2].start()
-		if !nodes[2].hasLogged("going by the seeds") {
-			t.Error("it does not say that it could not read them")
+		if !nodes[2].hasLogged("falling back to the seeds") {
+			t.Error("the node did not log that its stored peers are unreadable")
 		}
-		w.waitFor(10*time.Second, "it is back", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "the node has rejoined", func() bool { return allAlive(nodes...) })
 	})
 }
 
@@ -243,7 +243,7 @@ func TestRestartWithoutSeeds(t *testing.T) {
 		for _, n := range nodes {
 			n.start()
 		}
-		w.waitFor(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
+		w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAlive(nodes...) })
 	})
 }
 
@@ -258,12 +258,12 @@ func TestViewThatCannotBeStored(t *testing.T) {
 		if err := nodes[0].views.Learn(next); err != nil {
 			t.Fatal(err)
 		}
-		w.waitFor(10*time.Second, "it knows the layout and says that it is not stored", func() bool {
+		w.waitFor(10*time.Second, "the node uses the layout and reports that it is not stored", func() bool {
 			ready, why := nodes[1].Ready()
 			return !ready && strings.Contains(why, "could not be stored") && nodes[1].views.Current().Digest() == next.Digest()
 		})
 		if nodes[1].views.Durable().Digest() == next.Digest() {
-			t.Error("it says of itself that it knows the layout durably")
+			t.Error("the unstored layout is reported as durable")
 		}
 	})
 }
@@ -280,10 +280,10 @@ func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 			}
 			n.start()
 		}
-		w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes...) })
+		w.waitFor(10*time.Second, "all nodes have the same layout", func() bool { return allAgree(nodes...) })
 		removed.Store(true)
 		nodes[2].kill()
-		w.waitFor(time.Minute, "it is down", func() bool { return nobodySees(nodes[2], nodes[:2]...) })
+		w.waitFor(time.Minute, "the killed node is declared dead", func() bool { return nobodySees(nodes[2], nodes[:2]...) })
 		own := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member { return members[2:] })
 		if err := nodes[2].views.Learn(own); err != nil {
 			t.Fatal(err)
@@ -291,10 +291,10 @@ func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 		nodes[2].start()
 		w.sleep(30 * time.Second)
 		if !nobodySees(nodes[2], nodes[:2]...) || !allAgree(nodes[:2]...) || nodes[0].views.Durable().Newest().Version() != 1 {
-			t.Error("it is taken for a member, or its layout for one of the cluster")
+			t.Error("the removed node was admitted, or its layout was learned")
 		}
 		if nodes[0].Stats().Refused[membership.Gone] == 0 {
-			t.Error("it was not refused")
+			t.Error("the removed node was not refused")
 		}
 	})
 }
@@ -307,11 +307,11 @@ func TestNameIsUsedAgain(t *testing.T) {
 		leave bool // shut down gracefully instead of being killed
 		away  time.Duration
 	}{
-		{name: "at once after a farewell", leave: true},
-		{name: "at once after it was removed"},
-		{name: "when the former one is about to be taken for dead", away: 4 * time.Second},
-		{name: "when the former one is taken for dead", away: 20 * time.Second},
-		{name: "when the former one is forgotten", away: 5 * time.Minute},
+		{name: "immediately after a graceful shutdown", leave: true},
+		{name: "immediately after a kill"},
+		{name: "just before the old node is declared dead", away: 4 * time.Second},
+		{name: "after the old node is declared dead", away: 20 * time.Second},
+		{name: "after the old node is forgotten", away: 5 * time.Minute},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, func(w *world) {
@@ -325,7 +325,7 @@ func TestNameIsUsedAgain(t *testing.T) {
 				for _, n := range nodes[:4] {
 					n.start()
 				}
-				w.waitFor(10*time.Second, "all see all alive", func() bool { return allAgree(nodes[:4]...) && allAlive(nodes[:4]...) })
+				w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAgree(nodes[:4]...) && allAlive(nodes[:4]...) })
 				w.sleep(time.Minute)
 				removed.Store(true)
 				if c.leave {
@@ -336,7 +336,7 @@ func TestNameIsUsedAgain(t *testing.T) {
 				w.sleep(c.away)
 				next.cfg.ID = 0xb9
 				next.start()
-				w.waitFor(time.Second, "all see it", func() bool { return allAlive(append(members, next)...) })
+				w.waitFor(time.Second, "all members see the new node", func() bool { return allAlive(append(members, next)...) })
 			})
 		})
 	}
@@ -357,44 +357,46 @@ func TestNameIsShared(t *testing.T) {
 		for _, n := range nodes[:3] {
 			n.start()
 		}
-		w.waitFor(10*time.Second, "all know one layout", func() bool { return allAgree(nodes[:3]...) && allAlive(nodes[:3]...) })
+		w.waitFor(10*time.Second, "all nodes have the same layout", func() bool { return allAgree(nodes[:3]...) && allAlive(nodes[:3]...) })
 
 		next.cfg.Name, next.cfg.Curious = "n3", true
 		next.start()
-		w.waitFor(10*time.Second, "it stops", func() bool { return next.hasLogged("must stop") })
+		w.waitFor(10*time.Second, "the node stops", func() bool { return next.hasLogged("must stop") })
 		if id := fatalOf(next); id == nil || id.HeldBy != lost.cfg.ID || id.Alive {
-			t.Errorf("it stops for %v", id)
+			t.Errorf("fatal error %v, want a conflict with the member in the layout", id)
 		}
 		if next.views.Durable().Newest() == nil {
-			t.Error("it has not learnt the layout")
+			t.Error("the node has not stored the layout")
 		}
 		next.Close()
 
 		next.cfg.Shared = true
 		next.start()
-		w.waitFor(5*time.Second, "all see both", func() bool { return allAlive(nodes...) })
+		w.waitFor(5*time.Second, "all nodes see both holders of the name", func() bool { return allAlive(nodes...) })
 		w.sleep(time.Minute)
 		if !allAlive(nodes...) || lost.hasLogged("must stop") || next.hasLogged("must stop") {
-			t.Error("one of the two does not stay")
+			t.Error("the member or its replacement has stopped or is not seen alive")
 		}
 		if p := peerOfID(members[0], next.cfg.ID); p.Name != "n3" || p.PeerAddress != next.cfg.PeerAddress {
-			t.Errorf("it is known as %+v", p)
+			t.Errorf("the replacement is listed as %+v", p)
 		}
 
 		lost.kill()
-		w.waitFor(10*time.Second, "it is down", func() bool { return nobodySees(lost, members...) && members[0].Alive(next.cfg.ID) })
+		w.waitFor(10*time.Second, "the killed node is declared dead", func() bool {
+			return nobodySees(lost, members...) && members[0].Alive(next.cfg.ID)
+		})
 		removed.Store(true)
 		next.Close()
 		next.cfg.Shared = false
 		next.addr, next.cfg.PeerAddress = gossipAddr(50), "10.0.0.50:7947"
 		next.start()
-		w.waitFor(5*time.Second, "all see it", func() bool { return allAlive(members[0], members[1], next) })
+		w.waitFor(5*time.Second, "all members see the new node", func() bool { return allAlive(members[0], members[1], next) })
 		w.sleep(time.Minute)
 		if p := peerOfID(members[0], next.cfg.ID); p.State != membership.Alive {
-			t.Errorf("it is known as %+v, too", p)
+			t.Errorf("the replacement is also listed as %+v", p)
 		}
 		if at, _ := members[1].Resolve(next.cfg.ID); at != next.cfg.PeerAddress || !allAlive(members[0], members[1], next) {
-			t.Errorf("it is taken to be at %s", at)
+			t.Errorf("the replacement resolves to %s, or is not seen alive", at)
 		}
 	})
 }

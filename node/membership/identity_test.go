@@ -55,13 +55,13 @@ func TestCheckNode(t *testing.T) {
 		{name: "this node itself, before it was bound", bound: ours, node: "n1", id: 1},
 		{name: "first node met", node: "n2", id: 2},
 		{name: "member", bound: ours, layout: members, node: "n2", id: 2, cluster: ours},
-		{name: "spare", bound: ours, layout: members, node: "n9", id: 9, cluster: ours},
+		{name: "non-member", bound: ours, layout: members, node: "n9", id: 9, cluster: ours},
 		{name: "newcomer", bound: ours, layout: members, node: "n9", id: 9},
 
 		{name: "another cluster", bound: ours, layout: members, node: "n9", id: 9, cluster: theirs, want: "foreign_cluster"},
-		{name: "a cluster, at a node of none", node: "n9", id: 9, cluster: theirs},
+		{name: "a cluster, at an unbound node", node: "n9", id: 9, cluster: theirs},
 		{
-			name: "a second cluster, at a node of none", known: []Peer{alivePeer("n2", 2, ours)},
+			name: "a second cluster, at an unbound node", known: []Peer{alivePeer("n2", 2, ours)},
 			node: "n9", id: 9, cluster: theirs, want: "foreign_cluster",
 		},
 		{name: "a second cluster, after the first is dead", known: []Peer{deadPeer("n2", 2, ours)}, node: "n9", id: 9, cluster: theirs},
@@ -72,7 +72,7 @@ func TestCheckNode(t *testing.T) {
 		{name: "id of a member", bound: ours, layout: members, node: "n9", id: 2, cluster: ours, want: "taken_id"},
 		{name: "name of one member, id of another", bound: ours, layout: members, node: "n2", id: 3, cluster: ours, want: "taken_name"},
 		{
-			name: "member whose name another one goes by", bound: ours, layout: members, known: []Peer{alivePeer("n2", 9, none)},
+			name: "member whose name another live node uses", bound: ours, layout: members, known: []Peer{alivePeer("n2", 9, none)},
 			node: "n2", id: 2, cluster: ours,
 		},
 		{name: "name of a live node", known: []Peer{alivePeer("n2", 2, none)}, node: "n2", id: 9, want: "taken_name"},
@@ -80,10 +80,10 @@ func TestCheckNode(t *testing.T) {
 		{name: "name of a dead node", known: []Peer{deadPeer("n2", 2, none)}, node: "n2", id: 9},
 		{name: "id of a dead node", known: []Peer{deadPeer("n2", 2, none)}, node: "n9", id: 2},
 
-		{name: "gone", bound: ours, node: "n7", id: 7, cluster: ours, want: "gone"},
-		{name: "gone, and a member still", bound: ours, layout: former, node: "n7", id: 7, cluster: ours, want: "gone"},
-		{name: "name of a member that is gone", bound: ours, layout: former, node: "n7", id: 9, cluster: ours},
-		{name: "name of a live node that is gone", known: []Peer{alivePeer("n7", 7, none)}, node: "n7", id: 9},
+		{name: "removed node", bound: ours, node: "n7", id: 7, cluster: ours, want: "gone"},
+		{name: "removed node that is still in the layout", bound: ours, layout: former, node: "n7", id: 7, cluster: ours, want: "gone"},
+		{name: "name of a removed member", bound: ours, layout: former, node: "n7", id: 9, cluster: ours},
+		{name: "name of a removed node that is still alive", known: []Peer{alivePeer("n7", 7, none)}, node: "n7", id: 9},
 
 		{name: "no name", node: "", id: 9, want: "bad_metadata"},
 		{name: "name with a newline", node: "n\n9", id: 9, want: "bad_metadata"},
@@ -97,7 +97,7 @@ func TestCheckNode(t *testing.T) {
 				got = r.reason.String()
 			}
 			if got != c.want {
-				t.Errorf("judged %q, want %q: %v", got, c.want, r)
+				t.Errorf("refusal reason %q, want %q: %v", got, c.want, r)
 			}
 		})
 	}
@@ -110,7 +110,7 @@ func TestCheckNodeLimitsPeers(t *testing.T) {
 	}
 	self := identity{name: "n1", id: 1}
 	if r := self.checkNode("n2", metadata{id: 2, peerAddress: "h:1"}, newRoster(known)); r == nil || r.reason != TooMany {
-		t.Errorf("one node more: %v", r)
+		t.Errorf("one node over the limit: got %v, want TooMany", r)
 	}
 	if r := self.checkNode(known[7].Name, metadata{id: known[7].ID, peerAddress: "h:1"}, newRoster(known)); r != nil {
 		t.Errorf("a known node: %v", r)
@@ -131,20 +131,20 @@ func TestCheckAgainstState(t *testing.T) {
 		lists   []binding
 		holder  kv.NodeID // id of the node that wins the conflict; 0 if this node may continue
 	}{
-		{name: "listed as it is", live: 2, sender: third, lists: []binding{me, third}},
-		{name: "listed as it was", live: 2, sender: third, lists: []binding{{name: "n1", id: 1, start: 7}, third}},
+		{name: "listed with its current start", live: 2, sender: third, lists: []binding{me, third}},
+		{name: "listed with another start", live: 2, sender: third, lists: []binding{{name: "n1", id: 1, start: 7}, third}},
 		{name: "not listed", live: 2, sender: third, lists: []binding{third}},
-		{name: "a third node lists another one", live: 9, sender: third, lists: []binding{other, third}, holder: 9},
+		{name: "a third node lists a rival", live: 9, sender: third, lists: []binding{other, third}, holder: 9},
 		{
-			name: "a third node lists another one, the layout this one", bound: ours, layout: members, live: 9,
+			name: "a third node lists a rival, but the layout has this node", bound: ours, layout: members, live: 9,
 			sender: third, cluster: ours, lists: []binding{other, third},
 		},
-		{name: "a third node lists one that is gone", live: 9, sender: third, lists: []binding{{name: "n1", id: 7}, third}},
+		{name: "a third node lists a removed rival", live: 9, sender: third, lists: []binding{{name: "n1", id: 7}, third}},
 		{name: "a third node lists a copy", live: 9, sender: third, lists: []binding{copied, third}, holder: 1},
-		{name: "the other one has a cluster", live: 9, sender: other, cluster: ours, lists: []binding{other}, holder: 9},
-		{name: "this one has a cluster", bound: ours, live: 1, sender: other, lists: []binding{other, third}},
-		{name: "the other one knows more nodes", live: 1, sender: other, lists: []binding{other, third}, holder: 9},
-		{name: "this one knows more nodes", live: 2, sender: other, lists: []binding{other}},
+		{name: "the rival has a cluster", live: 9, sender: other, cluster: ours, lists: []binding{other}, holder: 9},
+		{name: "this node has a cluster", bound: ours, live: 1, sender: other, lists: []binding{other, third}},
+		{name: "the rival knows more nodes", live: 1, sender: other, lists: []binding{other, third}, holder: 9},
+		{name: "this node knows more nodes", live: 2, sender: other, lists: []binding{other}},
 		{name: "equal claims, smaller id", live: 1, sender: other, lists: []binding{other}},
 		{name: "equal claims, larger id", live: 1, sender: binding{name: "n1", id: 0xa}, lists: []binding{{name: "n1", id: 0xa}}},
 	} {
@@ -155,9 +155,9 @@ func TestCheckAgainstState(t *testing.T) {
 			errors.As(err, &id)
 			switch {
 			case c.holder == 0 && err != nil:
-				t.Errorf("it must stop: %v", err)
+				t.Errorf("unexpected conflict: %v", err)
 			case c.holder != 0 && (id == nil || id.HeldBy != c.holder || !id.Alive):
-				t.Errorf("contested = %v, want one that says that %s has it and is alive", err, c.holder)
+				t.Errorf("got %v, want a conflict with the live node %s", err, c.holder)
 			}
 		})
 	}
@@ -176,7 +176,7 @@ func TestExactlyOneClaimWins(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b, c := gen.Draw(t, "a"), gen.Draw(t, "b"), gen.Draw(t, "c")
 		if a != b && a.beats(b) == b.beats(a) {
-			t.Fatalf("%+v and %+v: both stand or neither", a, b)
+			t.Fatalf("%+v and %+v: both win or neither does", a, b)
 		}
 		if a.beats(b) && b.beats(c) && !a.beats(c) {
 			t.Fatalf("%+v, %+v, %+v: not an order", a, b, c)
@@ -199,14 +199,20 @@ func TestChooseFounders(t *testing.T) {
 		waitReason string // substring of the expected reason for waiting
 	}{
 		{name: "one of one", expect: 1, live: []Peer{me}, want: 1},
-		{name: "too few", expect: 3, live: []Peer{me, n2}, waitReason: "expects 3 nodes, 2 are alive"},
+		{name: "too few", expect: 3, live: []Peer{me, n2}, waitReason: "expects 3 nodes, but only 2 are alive"},
 		{name: "enough", expect: 3, live: []Peer{me, n2, n3}, want: 3},
 		{name: "more than enough", expect: 2, live: []Peer{me, n2, n3}, want: 3},
 		{name: "two names of one node", expect: 3, live: []Peer{me, n2, alivePeer("n5", 2, ring.ClusterID{})}, waitReason: "2 are alive"},
-		{name: "another bootstrap", expect: 2, live: []Peer{me, n2, boots}, waitReason: "nodes n1 and n4 were both told to bootstrap"},
-		{name: "a cluster exists", expect: 2, live: []Peer{me, alivePeer("n2", 2, theirs)}, waitReason: "is of cluster " + theirs.String() + " already"},
-		{name: "going on after a crash", expect: 2, live: []Peer{mine, n2}, want: 2},
-		{name: "the layout was out before the crash", expect: 2, live: []Peer{mine, alivePeer("n2", 2, ours)}, waitReason: "waiting to learn its layout"},
+		{name: "another bootstrap", expect: 2, live: []Peer{me, n2, boots}, waitReason: "nodes n1 and n4 were both started with --bootstrap"},
+		{
+			name: "a cluster exists", expect: 2, live: []Peer{me, alivePeer("n2", 2, theirs)},
+			waitReason: "already belongs to cluster " + theirs.String(),
+		},
+		{name: "resuming after a crash", expect: 2, live: []Peer{mine, n2}, want: 2},
+		{
+			name: "the layout was announced before the crash", expect: 2, live: []Peer{mine, alivePeer("n2", 2, ours)},
+			waitReason: "waiting for its layout",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			members, waitReason := chooseFounders(self, c.expect, c.live)

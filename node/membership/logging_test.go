@@ -60,12 +60,12 @@ func TestRepeatedRefusalsAreWarnings(t *testing.T) {
 		return log && level == zap.WarnLevel
 	}
 	if level, log := l.addRefusal(start, passing); !log || level != zap.InfoLevel {
-		t.Error("the first refusal is no information")
+		t.Error("the first refusal was not logged at info level")
 	}
 	for s := range 150 {
 		now := start.Add(time.Duration(s) * time.Second)
 		if s < 15 && warns(now, passing) {
-			t.Errorf("a warning after %d s, although it passes", s)
+			t.Errorf("a warning after %d s, although the refusals are still recent", s)
 		}
 		if warns(now, staying) {
 			warnings++
@@ -75,7 +75,7 @@ func TestRepeatedRefusalsAreWarnings(t *testing.T) {
 		t.Errorf("%d warnings", warnings)
 	}
 	if warns(start.Add(time.Hour), passing) {
-		t.Error("a warning when it is met again")
+		t.Error("a refusal after a long gap was logged as a warning")
 	}
 	for i := range 10 * maxRefusals {
 		l.addRefusal(start, newRefusal(TakenName, string(rune('a'+i)), ""))
@@ -104,7 +104,7 @@ func TestLastingProblemWarnsOnce(t *testing.T) {
 		{100, "one is missing", true},
 	} {
 		if got := at(step.second, step.why); got != step.told {
-			t.Errorf("after %d s, %q: told %v", step.second, step.why, got)
+			t.Errorf("after %d s, %q: shouldWarn returned %v", step.second, step.why, got)
 		}
 	}
 }

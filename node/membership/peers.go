@@ -116,7 +116,7 @@ func newRoster(peers []Peer) *roster {
 }
 
 func (r *roster) findByName(gossipName string) (Peer, bool) {
-	i, ok := slices.BinarySearchFunc(r.peers, gossipName, func(p Peer, gossipName string) int { return cmp.Compare(p.gossipName(), gossipName) })
+	i, ok := slices.BinarySearchFunc(r.peers, gossipName, func(p Peer, name string) int { return cmp.Compare(p.gossipName(), name) })
 	if !ok {
 		return Peer{}, false
 	}
@@ -251,7 +251,7 @@ func (g *Gossip) loadPeers() []Peer {
 		}
 	}
 	if err != nil {
-		g.log.Warn("the addresses of the other nodes could not be read: going by the seeds", zap.Error(err))
+		g.log.Warn("could not read the stored peer addresses: falling back to the seeds", zap.Error(err))
 	}
 	return nil
 }
@@ -268,7 +268,7 @@ func (g *Gossip) runPeerSaver() {
 			return
 		}
 		if err := g.cfg.Peers.SavePeers([]byte(now)); err != nil {
-			g.log.Warn("the addresses of the other nodes could not be saved", zap.Error(err))
+			g.log.Warn("could not save the peer addresses", zap.Error(err))
 			return
 		}
 		saved = now

@@ -34,7 +34,7 @@ func TestTable(t *testing.T) {
 		t.Errorf("cluster of the live peers %s, want %s", c, ours)
 	}
 	if _, ok := tab.snapshot().findByName("n9"); ok {
-		t.Error("a node that was never seen is there")
+		t.Error("markDead added an unknown node")
 	}
 }
 
@@ -44,11 +44,11 @@ func TestNodeThatLeftIsNotDead(t *testing.T) {
 	tab.putPeer(leaving)
 	tab.markDead("n1")
 	if p, _ := tab.snapshot().findByName("n1"); p.State != Left {
-		t.Errorf("it is %s, want left", p.State)
+		t.Errorf("state is %s, want left", p.State)
 	}
 	tab.putPeer(alivePeer("n1", 1, ring.ClusterID{}))
 	if p, _ := tab.snapshot().findByName("n1"); p.State != Alive {
-		t.Errorf("it is %s after it came back, want alive", p.State)
+		t.Errorf("state is %s after the node came back, want alive", p.State)
 	}
 }
 
@@ -59,7 +59,7 @@ func TestTwoNamesOfOneID(t *testing.T) {
 		{deadPeer("a-old", 1, ours), alivePeer("new", 1, ours)},
 	} {
 		if p, ok := newRoster(peers).findByID(1); !ok || p.Name != "new" {
-			t.Errorf("identified %q, want the live one", p.Name)
+			t.Errorf("findByID returned %q, want the live entry", p.Name)
 		}
 	}
 }
@@ -72,7 +72,7 @@ func TestTableChangesConcurrently(t *testing.T) {
 			id := kv.NodeID(i + 1)
 			tab.putPeer(alivePeer(id.String(), id, ours))
 			if _, ok := tab.snapshot().findByID(id); !ok {
-				t.Errorf("%s is not there", id)
+				t.Errorf("peer %s is missing", id)
 			}
 		})
 	}

@@ -53,12 +53,12 @@ func (o *viewCache) deriveView(v ring.View, p *ring.Prospect, withProposal bool)
 func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
 	stored, err := journal.Load()
 	if err != nil {
-		return nil, fmt.Errorf("load the changes of the layout: %w", err)
+		return nil, fmt.Errorf("load the pending layout changes: %w", err)
 	}
 	var p ring.Prospect
 	if len(stored) > 0 {
 		if p, err = ring.DecodeProspect(stored); err != nil {
-			return nil, fmt.Errorf("what is stored of the changes of the layout is damaged (%w): %s", err, kv.KeepDirectory)
+			return nil, fmt.Errorf("the stored pending layout changes are damaged (%w): %s", err, kv.KeepDirectory)
 		}
 	}
 	ps := &Prospects{journal: journal, views: views}
@@ -140,7 +140,7 @@ func (p *Prospects) Learn(in ring.Prospect) error {
 		return next.Append(nil), nil
 	})
 	if err != nil {
-		return fmt.Errorf("learn of a change of the layout: %w", err)
+		return fmt.Errorf("store a pending layout change: %w", err)
 	}
 	p.mu.Lock()
 	durable := p.durable.Load().Under(p.views.Current()).Merge(next)

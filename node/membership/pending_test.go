@@ -27,11 +27,11 @@ func TestProposeAgain(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := p.Durable().Proposed; got == nil || got.Hash() != next.Hash() {
-			t.Fatalf("proposal %d was not learnt", i)
+			t.Fatalf("proposal %d was not learned", i)
 		}
 		err := views.Change(func(v ring.View) (ring.View, error) { return v.Withdraw(next) })
 		if err != nil || p.Durable().Proposed != nil {
-			t.Fatalf("withdrawn, and there is one still: %v", err)
+			t.Fatalf("a proposal remains after the withdrawal: %v", err)
 		}
 	}
 }
@@ -48,12 +48,12 @@ func TestPause(t *testing.T) {
 		t.Fatal(err)
 	}
 	if p.Compared().Digest() != views.Current().Digest() {
-		t.Error("nodes compare by a proposal that is paused")
+		t.Error("the anti-entropy view includes a paused proposal")
 	}
 	if err := views.Learn(viewOf(t, one, two)); err != nil {
 		t.Fatal(err)
 	}
 	if p.Compared().Digest() != p.Ahead().Digest() {
-		t.Error("nodes do not compare by the view under which they say how far they are")
+		t.Error("with two active layouts, the anti-entropy view differs from the pending view")
 	}
 }

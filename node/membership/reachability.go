@@ -17,7 +17,7 @@ import (
 )
 
 // ErrNoPacket means that a node accepts TCP connections but does not reply to UDP packets.
-var ErrNoPacket = errors.New("it takes connections, and answers no packets")
+var ErrNoPacket = errors.New("it accepts TCP connections, but does not reply to UDP packets")
 
 const (
 	probeDialTimeout = 2 * time.Second // time limit for connecting to a seed
@@ -131,7 +131,7 @@ func (c *callbackRegistry) handleMessage(msg []byte) {
 func (g *Gossip) CallBack(to kv.NodeID, token uint64) error {
 	p, ok := g.table.snapshot().findByID(to)
 	if !ok {
-		return fmt.Errorf("node %s has not been seen", to)
+		return fmt.Errorf("gossip has not seen node %s", to)
 	}
 	at, err := netip.ParseAddrPort(p.Address)
 	if err != nil {

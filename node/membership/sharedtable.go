@@ -32,7 +32,7 @@ func OpenShared[T tablesync.Table[T]](
 	}
 	t, err := decode(stored)
 	if err != nil {
-		return nil, fmt.Errorf("what is stored of %s cannot be read: %w", description, err)
+		return nil, fmt.Errorf("cannot decode the stored copy of %s: %w", description, err)
 	}
 	s := &Shared[T]{description: description, journal: journal, prune: prune}
 	s.current.Store(&t)

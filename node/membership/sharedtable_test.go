@@ -25,11 +25,11 @@ func TestSharedTableSurvivesRestart(t *testing.T) {
 	}
 	disk.Fail(membershiptest.DuringView)
 	if err := create("lost"); !errors.Is(err, membershiptest.ErrFault) || len(b.Durable().Names()) != 1 || len(b.Current().Names()) != 2 {
-		t.Errorf("%v: durable %v, in force %v", err, b.Durable().Names(), b.Current().Names())
+		t.Errorf("%v: durable %v, current %v", err, b.Durable().Names(), b.Current().Names())
 	}
 	disk.Fail(membershiptest.None)
 	if err := b.Learn(b.Current()); err != nil || len(openBuckets(t, disk).Durable().Names()) != 2 {
-		t.Errorf("once there is room: %v", err)
+		t.Errorf("the change was not stored after the disk recovered: %v", err)
 	}
 }
 

@@ -107,6 +107,6 @@ func (g *Gossip) Usurped(within time.Duration) (names []string) {
 func (g *Gossip) recordRefusal(r *refusal) {
 	g.stats.refused[r.reason].Add(1)
 	if level, log := g.refusals.addRefusal(time.Now(), r); log {
-		g.log.Log(level, "another node is refused", zap.Stringer("reason", r.reason), zap.String("node", r.name), zap.String("why", r.text))
+		g.log.Log(level, "refused another node", zap.Stringer("reason", r.reason), zap.String("node", r.name), zap.String("why", r.text))
 	}
 }

@@ -51,18 +51,18 @@ func TestTransportLimitsConnections(t *testing.T) {
 		}
 		second, _ := open()
 		if g.pool.PutOut() != 0 {
-			t.Error("there was room")
+			t.Error("a connection was evicted below the limit")
 		}
 		open()
 		if g.pool.PutOut() != 1 {
-			t.Errorf("%d have given way, want 1", g.pool.PutOut())
+			t.Errorf("%d connections were evicted, want 1", g.pool.PutOut())
 		}
 		_ = second.SetReadDeadline(time.Now().Add(time.Second))
 		if _, err := second.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("the newest but one has given way: %v", err)
+			t.Errorf("the second newest connection was evicted: %v", err)
 		}
 		if _, err := oldest.Read(make([]byte, 1)); err == nil {
-			t.Error("what was closed is open")
+			t.Error("the closed connection is still open")
 		}
 	})
 }

@@ -36,15 +36,15 @@ type Binder interface {
 // the new layouts, but may forget them in a restart. The next view that is stored successfully includes them,
 // for example after space is freed on a full disk. After a failed sync, however, the store accepts no writes
 // until the node restarts.
-var ErrViewNotDurable = errors.New("the view of the layouts could not be stored: free some space on the node's disk, " +
-	"or restart the node once the disk is well")
+var ErrViewNotDurable = errors.New("the cluster layout could not be stored: free some space on the node's disk, " +
+	"or repair the disk and restart the node")
 
 // ErrNoLayout means that [Views.Learn] or [Views.Change] rejected a change, because it would leave no active
 // layout. This can happen after a network partition, if one side removed the other and the other continued on
 // its own, so that each has retired the other's layout.
-var ErrNoLayout = errors.New("the layouts that this node goes by were retired elsewhere, and those there were retired here: " +
-	"start the nodes of the smaller side again with other, empty directories, and keep the old ones: " +
-	"only they may have what clients wrote there")
+var ErrNoLayout = errors.New("the cluster has split into two sides that have retired each other's layouts: " +
+	"restart the nodes of the smaller side with new, empty data directories, and keep the old directories, " +
+	"which may hold the only copy of data written on that side")
 
 // Views holds a node's view, which is the set of layouts that the node knows. It is safe for concurrent use.
 //
@@ -93,12 +93,12 @@ func (m *staggeredEvent) addWaiter() time.Duration {
 func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	stored, err := journal.Load()
 	if err != nil {
-		return nil, fmt.Errorf("load the view of the layouts: %w", err)
+		return nil, fmt.Errorf("load the cluster layouts: %w", err)
 	}
 	var view ring.View
 	if len(stored) > 0 {
 		if view, err = ring.DecodeView(stored); err != nil {
-			return nil, fmt.Errorf("the stored view of the layouts is damaged (%w): %s", err, kv.KeepDirectory)
+			return nil, fmt.Errorf("the stored cluster layouts are damaged (%w): %s", err, kv.KeepDirectory)
 		}
 	}
 	v := &Views{journal: journal, binder: binder, learning: make(map[uint64]*staggeredEvent), changed: newStaggeredEvent()}
@@ -131,7 +131,7 @@ func (v *Views) OnChange(f func(ring.View)) {
 }
 
 // ErrForeign means that [Views.Learn] rejected a view because of the check set with [Views.SetForeignCheck].
-var ErrForeign = errors.New("the layouts are those of nodes that were removed, and leave this one out")
+var ErrForeign = errors.New("the layouts were created by removed nodes, and exclude this node")
 
 // SetForeignCheck makes Learn fail with [ErrForeign] for every view for which f returns true. f must not
 // block.

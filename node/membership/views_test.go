@@ -66,16 +66,16 @@ func TestLearn(t *testing.T) {
 	}
 	both := viewOf(t, one, two)
 	if v.Current().Digest() != both.Digest() || v.Durable().Digest() != both.Digest() {
-		t.Error("the view is not the union of what was learnt")
+		t.Error("the view is not the union of the learned views")
 	}
 	if want := []uint64{viewOf(t, one).Digest(), both.Digest()}; !slices.Equal(heard, want) {
-		t.Errorf("heard of %x, want each change once: %x", heard, want)
+		t.Errorf("OnChange reported %x, want each change once: %x", heard, want)
 	}
 	if cluster, bound := v.Cluster(); !bound || cluster != ours {
 		t.Errorf("bound to %s", cluster)
 	}
 	if again := openViews(t, d); again.Durable().Digest() != both.Digest() || again.Current().Digest() != both.Digest() {
-		t.Error("the view is not there after a restart")
+		t.Error("the view was lost in a restart")
 	}
 }
 
@@ -103,7 +103,7 @@ func TestViewTakesEffectBeforeItIsDurable(t *testing.T) {
 	d.Sync = func() error {
 		synced = true
 		if v.Current().Digest() != in.Digest() {
-			t.Error("a write that is committed next would not be judged by the layout")
+			t.Error("the layout is not in effect before its sync")
 		}
 		if v.Durable().Digest() != 0 {
 			t.Error("the layout counts as durable before its sync")
@@ -155,17 +155,17 @@ func TestFollowReturnsBeforeTheSync(t *testing.T) {
 		}
 		began := time.Now()
 		if err := v.Follow(in); err != nil || v.Current().Digest() != in.Digest() {
-			t.Errorf("Follow returned %v, with %x in force", err, v.Current().Digest())
+			t.Errorf("Follow returned %v, with current view %x", err, v.Current().Digest())
 		}
 		if took := time.Since(began); took >= time.Second || v.Durable().Digest() != 0 {
-			t.Errorf("it took %v, and %x is durable", took, v.Durable().Digest())
+			t.Errorf("Follow took %v, and the durable view is %x; want it to return before the sync", took, v.Durable().Digest())
 		}
 		if v.Wait(); v.Durable().Digest() != in.Digest() {
 			t.Error("the view is not durable")
 		}
 		foreign := viewOf(t, newLayout(t, theirs, 1, "x"))
 		if err := v.Follow(foreign); err == nil {
-			t.Error("followed another cluster")
+			t.Error("Follow accepted a view of another cluster")
 		}
 	})
 }
@@ -180,17 +180,17 @@ func TestViewThatWasNotSynced(t *testing.T) {
 		t.Errorf("Learn returned %v", err)
 	}
 	if err := v.Learn(one); !errors.Is(err, membership.ErrViewNotDurable) {
-		t.Errorf("Learn of what is in force alone returned %v", err)
+		t.Errorf("Learn of a view that is current but not durable returned %v", err)
 	}
 	if v.Current().Digest() != one.Digest() || v.Durable().Digest() != 0 {
-		t.Error("want the layout in force, and not durable")
+		t.Error("want the layout to be current but not durable")
 	}
 	d.Sync = nil // as if space were freed on a full disk; a real sync failure would be permanent
 	if err := v.Learn(two); err != nil {
-		t.Errorf("Learn returned %v once the disk took it", err)
+		t.Errorf("Learn returned %v after the disk recovered", err)
 	}
 	if both := v.Current(); !both.Contains(one) || v.Durable().Digest() != both.Digest() {
-		t.Error("want all that is in force to be durable")
+		t.Error("want the whole current view to be durable")
 	}
 }
 
@@ -236,7 +236,7 @@ func TestLearnConcurrently(t *testing.T) {
 		}
 		done.Wait()
 		if v.Durable().Digest() != all.Digest() || openViews(t, d).Current().Digest() != all.Digest() {
-			rt.Error("not all that was learnt is there")
+			rt.Error("some learned layouts are missing")
 		}
 	})
 }

@@ -37,7 +37,7 @@ const (
 )
 
 // ErrFault is the error that an injected [Fault] causes.
-var ErrFault = errors.New("injected fault of the disk")
+var ErrFault = errors.New("injected disk fault")
 
 // Fail makes the disk fail with f until the next call. Fail(None) repairs it.
 func (d *Disk) Fail(f Fault) {

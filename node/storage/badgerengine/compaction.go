@@ -113,7 +113,7 @@ func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 			if err == nil {
 				continue
 			}
-			e.inspector.log.Error("the tables of a compaction are not all in order", zap.Error(err))
+			e.inspector.log.Error("could not verify all input tables of a compaction", zap.Error(err))
 			if errors.Is(err, errUnreadable) && len(open) == 1 { // with one engine open, the compaction must be its own
 				e.alarm.raise(fmt.Errorf("%w: %s", err, kv.KeepDirectory))
 				runtime.Goexit() // ending the compactor's goroutine is the only way to abort a compaction
@@ -206,8 +206,11 @@ type compactorSwitch struct {
 }
 
 // startCompactorSwitch starts a compactorSwitch for a newly opened database, whose compactors are running.
-func startCompactorSwitch(db *badger.DB, limiter *throttle, memtableFull <-chan struct{}, idleTimeout time.Duration) *compactorSwitch {
-	s := &compactorSwitch{db: db, throttle: limiter, memtableFull: memtableFull, idleTimeout: idleTimeout, stop: make(chan struct{}), done: make(chan struct{})}
+func startCompactorSwitch(db *badger.DB, throttle *throttle, memtableFull <-chan struct{}, idleTimeout time.Duration) *compactorSwitch {
+	s := &compactorSwitch{
+		db: db, throttle: throttle, memtableFull: memtableFull, idleTimeout: idleTimeout,
+		stop: make(chan struct{}), done: make(chan struct{}),
+	}
 	go s.run()
 	return s
 }

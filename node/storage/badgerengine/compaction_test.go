@@ -29,16 +29,16 @@ import (
 // The compactors stop while there is nothing to compact, restart when there is, and stop again. The database
 // can be closed while they are stopped.
 func TestCompactorsStopWhenIdle(t *testing.T) {
-	alarm, limiter := newAlarm(), newThrottle()
-	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, limiter)))
+	alarm, throttle := newAlarm(), newThrottle()
+	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, throttle)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := startCompactorSwitch(db, limiter, alarm.flushing, 10*time.Millisecond)
-	eventually(t, "compactors rest", func() bool { return !compactorsRunning() })
+	s := startCompactorSwitch(db, throttle, alarm.flushing, 10*time.Millisecond)
+	eventually(t, "the compactors stop", func() bool { return !compactorsRunning() })
 
 	value := make([]byte, 64<<10)
-	for version := uint64(1); limiter.pauses.Load() == 0; version++ {
+	for version := uint64(1); throttle.pauses.Load() == 0; version++ {
 		if version > 10*l0CompactionTrigger*minMemTable/uint64(len(value)) {
 			t.Fatal("nothing was compacted")
 		}
@@ -50,9 +50,9 @@ func TestCompactorsStopWhenIdle(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "compactors rest again", func() bool { return !compactorsRunning() })
+	eventually(t, "the compactors stop again", func() bool { return !compactorsRunning() })
 	if slices.ContainsFunc(db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 }) {
-		t.Error("compactors rest although a level is too large")
+		t.Error("the compactors stopped although a level is too large")
 	}
 	close(s.stop)
 	<-s.done
@@ -64,13 +64,13 @@ func TestCompactorsStopWhenIdle(t *testing.T) {
 // Writes that arrive just as the compactors are being stopped must restart them. Otherwise level 0 would fill
 // up and stall the writes forever.
 func TestWritesWakeCompactors(t *testing.T) {
-	alarm, limiter := newAlarm(), newThrottle()
-	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, limiter)))
+	alarm, throttle := newAlarm(), newThrottle()
+	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, throttle)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	limiter.db.Store(db)
-	s := startCompactorSwitch(db, limiter, alarm.flushing, time.Millisecond)
+	throttle.db.Store(db)
+	s := startCompactorSwitch(db, throttle, alarm.flushing, time.Millisecond)
 	value, stopped := make([]byte, 400<<10), false
 	for version := range uint64(2 * l0StallTrigger * minMemTable / len(value)) {
 		txn, done := db.NewTransactionAt(version, true), make(chan error, 1)
@@ -86,12 +86,12 @@ func TestWritesWakeCompactors(t *testing.T) {
 				t.Fatal(err)
 			}
 		case <-time.After(time.Minute):
-			t.Fatalf("write %d waits, with %d flushed tables", version, db.Levels()[0].NumTables)
+			t.Fatalf("write %d is stalled, with %d tables in level 0", version, db.Levels()[0].NumTables)
 		}
 		stopped = stopped || !compactorsRunning()
 	}
 	if !stopped {
-		t.Error("compactors never rested")
+		t.Error("the compactors never stopped")
 	}
 	close(s.stop)
 	<-s.done
@@ -163,7 +163,7 @@ func TestCompactionsPause(t *testing.T) {
 	defer tick.Stop()
 	for begun := time.Now(); p.pauses.Load() == 0; <-tick.C {
 		if time.Since(begun) > time.Minute {
-			t.Fatal("badger compacts without a rest")
+			t.Fatal("no compaction paused")
 		}
 	}
 	if err := e.Close(); err != nil {
@@ -231,7 +231,7 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 		t.Fatalf("%d tables were not compacted", levels[0].NumTables)
 	}
 	if len(descriptions) != 1 || !compactionPattern.MatchString(descriptions[0]) {
-		t.Errorf("badger says of its compactions %q", descriptions)
+		t.Errorf("badger described its compactions as %q, want one description that matches the pattern", descriptions)
 	}
 	if got, want := e.Damage(), (engine.Damage{Mended: uint64(3 * len(paths))}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
@@ -253,14 +253,14 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	go func() { // imitate a badger compactor that is about to read its input
 		defer close(ended)
 		new(compactionTrace).SetAttributes(attribute.String(compactionAttribute, "all tables"))
-		t.Error("the compaction goes on")
+		t.Error("the compaction was not aborted")
 	}()
 	<-ended
 	if err := submitWrite(s, 1000, false); !errors.Is(err, storage.ErrFailed) || !strings.Contains(err.Error(), kv.KeepDirectory) {
-		t.Errorf("written: %v", err)
+		t.Errorf("write returned %v, want ErrFailed with advice", err)
 	}
 	if err := s.Close(); err == nil {
-		t.Error("closed in good order")
+		t.Error("Close succeeded, want an error")
 	}
 	if err := closeBadger(e.db, newAlarm()); err != nil { // the engine's Close left badger open
 		t.Error(err)

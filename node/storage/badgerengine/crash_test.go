@@ -60,7 +60,7 @@ func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
 	}
 	_ = child.Wait()
 	if !stuck.Stop() {
-		t.Error("the child did not end by itself after its disk had failed")
+		t.Error("the child process did not exit after its disk failed")
 	}
 }
 
@@ -76,7 +76,7 @@ func TestKillNine(t *testing.T) {
 		acked = append(acked, killChild(t, child, lines)...)
 		s := openStore(t, d)
 		if end := d.lastEngine(t).End(); end != engine.EndWhole {
-			t.Errorf("round %d: end %d of the log", round, end)
+			t.Errorf("round %d: log state is %d, want intact", round, end)
 		}
 		for _, line := range acked {
 			n, err := strconv.ParseUint(line, 10, 64)
@@ -88,10 +88,10 @@ func TestKillNine(t *testing.T) {
 			}
 		}
 		if len(acked) < 3000 {
-			t.Errorf("the child ended after %d writes", len(acked))
+			t.Errorf("the child process exited after only %d writes", len(acked))
 		}
 		if s.Starts() != uint64(2*round+2) {
-			t.Errorf("start %d in round %d", s.Starts(), round)
+			t.Errorf("unexpected start number %d in round %d", s.Starts(), round)
 		}
 		if n := s.Stats().Rebuilt; n != 0 {
 			t.Errorf("round %d: %d leaves of the trees were rebuilt", round, n)
@@ -157,7 +157,7 @@ func TestPowerCut(t *testing.T) {
 		var durable uint64
 		for range 3 {
 			if !lines.Scan() {
-				t.Fatal("the child ended by itself")
+				t.Fatal("the child process exited early")
 			}
 			n, err := strconv.ParseUint(lines.Text(), 10, 64)
 			if err != nil {
@@ -170,7 +170,7 @@ func TestPowerCut(t *testing.T) {
 		l.remountDisk(t)
 		s := openStore(t, d)
 		if d.lastEngine(t).End() == engine.EndLost {
-			t.Error("writes that were not synced are taken for damage of the disk")
+			t.Error("lost unsynced writes were reported as disk damage")
 		}
 		from := durable &^ (1<<32 - 1)
 		t.Logf("round %d: %d writes are durable", round, (durable-from)/rotateStep+1)

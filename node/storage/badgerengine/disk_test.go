@@ -52,7 +52,7 @@ func TestDiskFull(t *testing.T) {
 	defer closeStore(t, s)
 	written := fillUntilFull(t, s, size)
 	if st := s.Stats(); st.State != storage.StateFull {
-		t.Errorf("the store is %v", st.State)
+		t.Errorf("store state is %v, want full", st.State)
 	}
 	readAll := func() {
 		for _, n := range written {
@@ -141,7 +141,7 @@ func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint6
 		}
 		written = append(written, n)
 	}
-	t.Fatal("the disk did not run full")
+	t.Fatal("the disk did not fill up")
 	return nil
 }
 

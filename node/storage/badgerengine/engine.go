@@ -71,21 +71,21 @@ func openEngine(path string, o Options) (*badgerEngine, error) {
 	if err := flushOversizedLogs(path, o); err != nil {
 		return nil, err
 	}
-	alarm, limiter := newAlarm(), newThrottle()
-	logger := newLogger(o.Logger, alarm, limiter)
+	alarm, throttle := newAlarm(), newThrottle()
+	logger := newLogger(o.Logger, alarm, throttle)
 	db, err := openBadger(o.badgerOptions(path, logger))
 	if err != nil {
 		return nil, err
 	}
-	limiter.db.Store(db)
+	throttle.db.Store(db)
 	wal, err := newWALSyncer(path, o.memTable()+o.maxTxn())
 	if err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
 	version := db.MaxVersion()
 	e := &badgerEngine{
-		path: path, db: db, alarm: alarm, throttle: limiter, shortages: logger.shortages,
-		compactors: startCompactorSwitch(db, limiter, alarm.flushing, compactorIdleTimeout),
+		path: path, db: db, alarm: alarm, throttle: throttle, shortages: logger.shortages,
+		compactors: startCompactorSwitch(db, throttle, alarm.flushing, compactorIdleTimeout),
 		maxBatch:   int(o.maxTxn()) - 1, readers: newReadTracker(version), inspector: in, version: version, wal: wal,
 		compacting: o.Compacting,
 	}
@@ -112,7 +112,7 @@ func recoverFaults(err *error) func() {
 	return func() {
 		debug.SetPanicOnFault(before)
 		if r := recover(); r != nil {
-			*err = fmt.Errorf("%w: badger gave up: %v", engine.ErrCorrupt, r)
+			*err = fmt.Errorf("%w: badger panicked: %v", engine.ErrCorrupt, r)
 		}
 	}
 }
@@ -208,7 +208,7 @@ func (e *badgerEngine) Commit(b *engine.Batch, sync bool) error {
 	}
 	defer e.readers.endRead(version)
 	if b.Size() > e.maxBatch {
-		return fmt.Errorf("%w: %d bytes, at most %d", engine.ErrTooLarge, b.Size(), e.maxBatch)
+		return fmt.Errorf("%w: %d bytes, but the limit is %d", engine.ErrTooLarge, b.Size(), e.maxBatch)
 	}
 	e.version++
 	if err := e.commitBatch(b, sync); err != nil {
@@ -301,7 +301,7 @@ func (e *badgerEngine) Close() error {
 	close(e.compactors.stop)
 	err := errors.Join(e.alarm.err(), e.wal.sync(), e.wal.close())
 	if err != nil || e.failed {
-		return fmt.Errorf("badger is left open, its disk failed: %w", cmp.Or(err, storage.ErrFailed))
+		return fmt.Errorf("cannot close badger because the disk has failed: %w", cmp.Or(err, storage.ErrFailed))
 	}
 	select {
 	case <-e.compactors.done:

@@ -60,7 +60,7 @@ func TestOldVersions(t *testing.T) {
 		t.Errorf("a scan during %d rounds of overwriting saw %d of %d keys: %v", rounds, seen, keys, err)
 	}
 	if n := len(d.lastEngine(t).readers.active); n != 0 {
-		t.Errorf("%d reads are noted as under way", n)
+		t.Errorf("%d reads are still registered as in progress", n)
 	}
 	for n := range 200 {
 		if err := e.Commit(generation(n), false); err != nil {
@@ -96,7 +96,7 @@ func TestCloseOnAFailingDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := s.Close(); !errors.Is(err, storage.ErrFailed) {
-		t.Errorf("closed: %v", err)
+		t.Errorf("Close returned %v, want ErrFailed", err)
 	}
 	if err := os.Rename(moved, inside); err != nil {
 		t.Fatal(err)
@@ -131,7 +131,7 @@ func TestUnreadablePages(t *testing.T) {
 		t.Errorf("scan: %v, want ErrCorrupt", err)
 	}
 	if damaged == 0 {
-		t.Error("no read met the missing pages")
+		t.Error("no read hit the missing pages")
 	}
 	_ = s.Close()
 }

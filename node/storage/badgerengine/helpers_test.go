@@ -136,7 +136,7 @@ func (d *disk) expectOpenError(tb testing.TB, what string, kind error, words ...
 	tables := d.countFiles(tb, "*"+tableSuffix)
 	e, err := d.openWith(smallOptions)
 	if err == nil {
-		tb.Errorf("%s: opened", what)
+		tb.Errorf("%s: Open succeeded, want an error", what)
 		_ = e.Close()
 		return
 	}
@@ -145,7 +145,7 @@ func (d *disk) expectOpenError(tb testing.TB, what string, kind error, words ...
 	}
 	for _, w := range append(words, "keep the data directory") {
 		if !strings.Contains(err.Error(), w) {
-			tb.Errorf("%s: error %q does not say %q", what, err, w)
+			tb.Errorf("%s: error %q does not contain %q", what, err, w)
 		}
 	}
 	if left := d.countFiles(tb, "*"+tableSuffix); left != tables {
@@ -290,7 +290,7 @@ func readBack(s *storage.Store, n uint64) error {
 		}
 	}
 	if string(data) != string(testValue(n)) {
-		return fmt.Errorf("write %d reads another value", n)
+		return fmt.Errorf("write %d reads back the wrong value", n)
 	}
 	return nil
 }
@@ -317,7 +317,7 @@ func checkTrees(tb testing.TB, s *storage.Store) {
 			tb.Fatal(err)
 		}
 		if got := s.TreeOf(partition, 1); got != want {
-			tb.Errorf("partition %d: the tree counts %d records, there are %d", partition, got.Count(), want.Count())
+			tb.Errorf("partition %d: the tree counts %d records, want %d", partition, got.Count(), want.Count())
 		}
 	}
 }
@@ -328,7 +328,7 @@ func eventually(t *testing.T, what string, is func() bool) {
 	defer tick.Stop()
 	for begun := time.Now(); !is(); <-tick.C {
 		if time.Since(begun) > time.Minute {
-			t.Fatalf("not within a minute: %s", what)
+			t.Fatalf("timed out after a minute waiting until %s", what)
 		}
 	}
 }

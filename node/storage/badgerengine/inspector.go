@@ -74,11 +74,11 @@ func (in *inspector) checkTable(id uint64, part engine.Range) error {
 	}
 	in.mu.Unlock()
 	if f.repaired > 0 {
-		in.log.Warn("the disk had changed single bits of a table; they are as they were: see to the disk",
+		in.log.Warn("repaired flipped bits in a table file: check the disk for faults",
 			zap.String("table", path), zap.Int("bits", f.repaired))
 	}
 	if len(f.lost) > 0 {
-		in.log.Error("the disk has damaged a table; what could not be read is fetched from the other owners: see to the disk",
+		in.log.Error("a table file is damaged; the lost records will be fetched from other replicas: check the disk for faults",
 			zap.String("table", path), zap.Int("blocks", len(f.lost)))
 	}
 	if err != nil && !in.isDeleted(id) {
@@ -266,7 +266,7 @@ func (in *inspector) listTables() ([]tableInfo, error) {
 			continue
 		}
 		if err != nil {
-			in.log.Error("the keys of a table cannot be read", zap.Error(err))
+			in.log.Error("cannot read the key range of a table", zap.Error(err))
 		}
 		list = append(list, tableInfo{id: id, level: int(t.Level), keys: keys})
 	}

@@ -87,7 +87,8 @@ func (l logger) alarmIfFatal(format string, args []any) {
 	for _, prefix := range fatalPrefixes {
 		if strings.HasPrefix(format, prefix) {
 			message := fmt.Sprintf(format, args...)
-			if isShortage(errors.New(message)) && slices.ContainsFunc(retryableFailures, func(part string) bool { return strings.Contains(message, part) }) {
+			if isShortage(errors.New(message)) &&
+				slices.ContainsFunc(retryableFailures, func(part string) bool { return strings.Contains(message, part) }) {
 				return
 			}
 			// Keep only the cause, which follows a very long description of the compaction.

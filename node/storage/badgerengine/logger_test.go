@@ -35,11 +35,11 @@ func TestAlarm(t *testing.T) {
 	l.Warningf("Block cache might be too small. Metrics: %s\n", "x")
 	l.Errorf("unable to do something else")
 	if err := a.err(); err != nil {
-		t.Fatalf("raised by %v", err)
+		t.Fatalf("harmless messages raised the alarm: %v", err)
 	}
 	l.Errorf("error flushing memtable to disk: %v, retrying", "input/output error")
 	l.Warningf("While running doCompact: %v\n", "another")
 	if err := a.err(); err == nil || !strings.Contains(err.Error(), "input/output error") {
-		t.Errorf("raised by %v, want the first cause", err)
+		t.Errorf("alarm cause is %v, want the first failure", err)
 	}
 }

@@ -21,7 +21,7 @@ func TestReserve(t *testing.T) {
 	for _, disk := range []uint64{100 << 20, 400 << 20, 1 << 30, 100 << 30} {
 		reserve, fixed := o.Reserve(disk), uint64(70<<20)
 		if stored := disk - min(disk, reserve); stored < (disk-fixed)/2-1<<20 || reserve < min(stored, 400<<20) {
-			t.Errorf("a disk of %d MiB: %d MiB are kept free", disk>>20, reserve>>20)
+			t.Errorf("a disk of %d MiB: unexpected reserve of %d MiB", disk>>20, reserve>>20)
 		}
 	}
 }
@@ -51,7 +51,7 @@ func TestBaseTableSize(t *testing.T) {
 	} {
 		size := baseTableSize(tt.stored, int64(tt.heap))
 		if tables := estimateTables(tt.stored, size); size>>20 != tt.size || tables > tt.atMost {
-			t.Errorf("%d GiB with a heap of %d MiB: %d tables from %d MiB on; want %d of %d at most",
+			t.Errorf("%d GiB with a heap of %d MiB: %d tables with a base size of %d MiB; want %d MiB and at most %d tables",
 				tt.stored/gib, tt.heap>>20, tables, size>>20, tt.size, tt.atMost)
 		}
 	}

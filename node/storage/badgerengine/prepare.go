@@ -84,7 +84,7 @@ func checkFreeSpace(dir string, o Options) error {
 		return err
 	}
 	if free < need {
-		return fmt.Errorf("%w: %d bytes are free and opening needs %d", engine.ErrDiskFull, free, need)
+		return fmt.Errorf("%w: %d bytes are free, but opening the database needs %d", engine.ErrDiskFull, free, need)
 	}
 	return nil
 }
@@ -136,9 +136,9 @@ func flushOversizedLogs(dir string, o Options) error {
 		return err
 	}
 	o.MemTableSize = maxMemTable
-	alarm, limiter := newAlarm(), newThrottle()
-	close(limiter.closing) // no requests are being served yet, so compactions need not pause
-	db, err := openBadger(o.badgerOptions(dir, newLogger(o.Logger, alarm, limiter)))
+	alarm, throttle := newAlarm(), newThrottle()
+	close(throttle.closing) // no requests are being served yet, so compactions need not pause
+	db, err := openBadger(o.badgerOptions(dir, newLogger(o.Logger, alarm, throttle)))
 	if err != nil {
 		return err
 	}
@@ -189,7 +189,7 @@ func checkManifest(dir string) (badger.Manifest, error) {
 	// After a crash, the table of the first flush may exist without being listed. A second table cannot,
 	// because flushes are sequential and compactions need listed tables.
 	if len(manifest.Tables) == 0 && len(tables) > 1 {
-		return badger.Manifest{}, fmt.Errorf("%w: %s names none of %d tables",
+		return badger.Manifest{}, fmt.Errorf("%w: %s lists none of the %d table files",
 			datadir.ErrIncomplete, badger.ManifestFilename, len(tables))
 	}
 	return manifest, nil

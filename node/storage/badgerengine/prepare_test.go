@@ -60,7 +60,7 @@ func TestManifestMissing(t *testing.T) {
 	if err := os.Remove(d.enginePath(badger.ManifestFilename)); err != nil {
 		t.Fatal(err)
 	}
-	d.expectOpenError(t, "manifest gone", datadir.ErrIncomplete, "MANIFEST")
+	d.expectOpenError(t, "manifest missing", datadir.ErrIncomplete, "MANIFEST")
 	if _, err := openEngine(filepath.Dir(d.enginePath("x")), smallOptions); !errors.Is(err, datadir.ErrIncomplete) {
 		t.Errorf("without the marker: %v, want ErrIncomplete", err)
 	}
@@ -79,7 +79,7 @@ func TestManifestTruncatedOrChanged(t *testing.T) {
 	}
 	for _, n := range []int{0, 4, 8, 20, len(text) / 2, len(text) - 1} {
 		replace(d, text[:n])
-		what := fmt.Sprintf("cut to %d of %d bytes", n, len(text))
+		what := fmt.Sprintf("truncated to %d of %d bytes", n, len(text))
 		if n < 8 {
 			d.expectOpenError(t, what, engine.ErrCorrupt, "bad magic")
 			continue
@@ -91,7 +91,7 @@ func TestManifestTruncatedOrChanged(t *testing.T) {
 		flipped[n] ^= 4
 		replace(d, flipped)
 		if e, err := d.openWith(smallOptions); err == nil {
-			t.Errorf("byte %d flipped: opened", n)
+			t.Errorf("byte %d flipped: Open succeeded, want an error", n)
 			_ = e.Close()
 		}
 	}
@@ -112,7 +112,7 @@ func TestManifestTruncatedAfterKill(t *testing.T) {
 	if err := os.Truncate(d.enginePath(badger.ManifestFilename), 16); err != nil {
 		t.Fatal(err)
 	}
-	d.expectOpenError(t, "cut to the head", datadir.ErrIncomplete, "MANIFEST names none of")
+	d.expectOpenError(t, "truncated to the header", datadir.ErrIncomplete, "MANIFEST lists none of")
 }
 
 // A failed read of the manifest is retried only if the file has grown in the meantime.
@@ -138,9 +138,9 @@ func TestManifestGrowsWhileRead(t *testing.T) {
 
 func TestTableMissingOrTruncated(t *testing.T) {
 	for name, corrupt := range map[string]func(path string) error{
-		"gone":       os.Remove,
+		"missing":    os.Remove,
 		"empty":      func(path string) error { return os.Truncate(path, 0) },
-		"cut":        func(path string) error { return os.Truncate(path, 1000) },
+		"truncated":  func(path string) error { return os.Truncate(path, 1000) },
 		"tail of 00": func(path string) error { return overwriteTail(path, 0) },
 		"tail of ff": func(path string) error { return overwriteTail(path, 0xff) },
 	} {
@@ -153,7 +153,7 @@ func TestTableMissingOrTruncated(t *testing.T) {
 			t.Fatal(err)
 		}
 		kind := engine.ErrCorrupt
-		if name == "gone" {
+		if name == "missing" {
 			kind = datadir.ErrIncomplete
 		}
 		d.expectOpenError(t, name, kind, "table ")

@@ -18,15 +18,15 @@ func TestOldestVersionInUse(t *testing.T) {
 	}
 	r.endRead(first)
 	if got := r.publishVersion(7); got != 5 {
-		t.Errorf("after one of two left it is %d, want 5", got)
+		t.Errorf("after one of two reads ended, the oldest version is %d, want 5", got)
 	}
 	r.endRead(second)
 	if got := r.publishVersion(8); got != 6 {
-		t.Errorf("after both left it is %d, want 6", got)
+		t.Errorf("after both reads ended, the oldest version is %d, want 6", got)
 	}
 	r.endRead(third)
 	if got := r.publishVersion(9); got != 9 {
-		t.Errorf("without reads it is %d, want 9", got)
+		t.Errorf("without reads, the oldest version is %d, want 9", got)
 	}
 }
 
@@ -43,14 +43,14 @@ func TestReadersClose(t *testing.T) {
 	}
 	select {
 	case <-closed:
-		t.Error("closed with a read under way")
+		t.Error("close returned while a read was in progress")
 	default:
 	}
 	r.endRead(version)
 	if !<-closed {
-		t.Error("the first close says that it was not the first")
+		t.Error("the first close returned false")
 	}
 	if r.close() {
-		t.Error("the second close says that it was the first")
+		t.Error("the second close returned true")
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-var rotFlag = flag.Int("rot", 0, "how many times a disk is damaged in TestRot (default 60, with -short 15)")
+var rotFlag = flag.Int("rot", 0, "number of rounds in TestRot (default 60, with -short 15)")
 
 const rotKeys = 150
 
@@ -202,7 +202,7 @@ func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (ou
 	e, err := d.openWith(smallOptions)
 	if err != nil {
 		if !strings.Contains(err.Error(), kv.KeepDirectory) || strings.Contains(what, tableSuffix+", a bit") {
-			t.Errorf("refused: %v", err)
+			t.Errorf("Open failed without advice, or on repairable damage: %v", err)
 		}
 		return "refused: " + strings.TrimLeft(strings.Split(what, ",")[0], "0123456789")
 	}
@@ -218,7 +218,7 @@ func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (ou
 	h.repairAll()
 	for key := range uint64(rotKeys) {
 		if err := h.checkKey(key); err != nil {
-			t.Errorf("healed: key %d: %v", key, err)
+			t.Errorf("after the repair: key %d: %v", key, err)
 		}
 	}
 	checkTrees(t, s)
@@ -226,12 +226,12 @@ func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (ou
 	closeStore(t, s)
 	s = openStore(t, d)
 	if st := s.Stats(); st.Disk != (engine.Damage{}) || st.Corrupt != 0 {
-		t.Errorf("damage is left: %+v, %d entries", st.Disk, st.Corrupt)
+		t.Errorf("damage remains after the repair: %+v, %d corrupt entries", st.Disk, st.Corrupt)
 	}
 	h.s = s
 	for key := range uint64(rotKeys) {
 		if err := h.checkKey(key); err != nil {
-			t.Errorf("opened again: key %d: %v", key, err)
+			t.Errorf("after reopening: key %d: %v", key, err)
 		}
 	}
 	checkTrees(t, s)
@@ -282,7 +282,7 @@ func (h *repairer) checkKey(key uint64) error {
 		return err
 	}
 	if len(r.Live) != 1 {
-		return fmt.Errorf("it has %d siblings", len(r.Live))
+		return fmt.Errorf("got %d siblings, want 1", len(r.Live))
 	}
 	v := r.Live[0]
 	data := v.Value.Inline
@@ -292,7 +292,7 @@ func (h *repairer) checkKey(key uint64) error {
 		}
 	}
 	if !bytes.Equal(data, revisionValue(key, latestRevision(key))) {
-		return fmt.Errorf("it reads %.40q", data)
+		return fmt.Errorf("wrong value %.40q", data)
 	}
 	return nil
 }
@@ -300,19 +300,19 @@ func (h *repairer) checkKey(key uint64) error {
 // readAll reads every key. Each key must be correct, cause an error that reveals the damage, or belong to a
 // Merkle leaf that is known to be suspect.
 func (h *repairer) readAll() (outcome string) {
-	outcome = "as it was"
+	outcome = "intact"
 	for key := range uint64(rotKeys) {
 		err := h.checkKey(key)
 		if err == nil {
 			continue
 		}
-		outcome = "healed by others"
+		outcome = "repaired from another replica"
 		at := leafID{testSlot(key).Partition, testSlot(key).Key.Leaf()}
 		if errors.Is(h.s.CheckLeaf(at.partition, at.leaf), storage.ErrLeaf) {
 			h.suspect[at] = true
 		}
 		if !h.suspect[at] && !errors.Is(err, engine.ErrCorrupt) && !errors.Is(err, engine.ErrNotFound) {
-			h.t.Errorf("key %d: %v, and nothing tells", key, err)
+			h.t.Errorf("key %d: undetected damage: %v", key, err)
 		}
 	}
 	return outcome

@@ -61,9 +61,9 @@ func measureTables(dir string, log *zap.Logger) (stored uint64, err error) {
 	}
 	switch count := uint64(len(tables)); {
 	case count >= limit:
-		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit, datadir.MoreFiles)
+		return 0, fmt.Errorf("the store has %d table files, but the open file limit is %d: %s", count, limit, datadir.MoreFiles)
 	case count+nonTableFiles > limit:
-		log.Warn("the tables of the store leave few open files for clients, and writes may have to wait: "+datadir.MoreFiles,
+		log.Warn("the store's table files leave few file descriptors for clients, so writes may stall: "+datadir.MoreFiles,
 			zap.Uint64("tables", count), zap.Uint64("open_files", limit))
 	}
 	return stored, nil
@@ -92,7 +92,7 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
 	since := time.Now()
-	s.log.Error("writes wait for open files: "+datadir.MoreFiles+", or end what uses them up", zap.Error(err))
+	s.log.Error("writes are blocked by a lack of file descriptors: "+datadir.MoreFiles+", or reduce their use", zap.Error(err))
 	for isShortage(err) {
 		select {
 		case <-s.closing:
@@ -102,7 +102,7 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 		time.Sleep(shortagePollInterval)
 		err = fn()
 	}
-	s.log.Info("the shortage has ended: writes go on", zap.Duration("after", time.Since(since)))
+	s.log.Info("file descriptors are available again: writes resume", zap.Duration("after", time.Since(since)))
 	return err
 }
 

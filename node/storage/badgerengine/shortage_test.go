@@ -61,7 +61,7 @@ func TestFileDescriptorShortage(t *testing.T) {
 	s := openStore(t, d)
 	waiter, ok := d.live.Checker.(engine.Waiter)
 	if !ok {
-		t.Fatal("the engine does not say what it waits for")
+		t.Fatal("the engine does not implement engine.Waiter")
 	}
 	const writes, waits = 4000, 300 * time.Millisecond
 	short, served := 0, 0
@@ -86,7 +86,7 @@ func TestFileDescriptorShortage(t *testing.T) {
 		}
 	}
 	if err := waiter.Short(); err != nil || short == 0 || served < short/2 {
-		t.Errorf("at last %v; it was short of files %d times, and reads went on in %d", err, short, served)
+		t.Errorf("final shortage error %v; the engine reported %d shortages, and reads succeeded during %d", err, short, served)
 	}
 	verifyWrites(t, s, writes)
 	closeStore(t, s)

@@ -22,7 +22,7 @@ func TestRepairFlippedBit(t *testing.T) {
 		t.Fatal(err)
 	}
 	if f, err := checkFile(path, engine.Range{}); err != nil || f.repaired+len(f.lost) != 0 {
-		t.Fatalf("untouched: %+v, %v", f, err)
+		t.Fatalf("undamaged table: %+v, %v", f, err)
 	}
 	flips := 300
 	if testing.Short() {
@@ -44,7 +44,7 @@ func TestRepairFlippedBit(t *testing.T) {
 			t.Fatalf("bit %d of %d: %+v, %v", bit, len(text)*8, f, err)
 		}
 		if now, err := os.ReadFile(path); err != nil || !bytes.Equal(now, text) {
-			t.Fatalf("bit %d of %d: the table is another", bit, len(text)*8)
+			t.Fatalf("bit %d of %d: the repaired table differs from the original", bit, len(text)*8)
 		}
 	}
 }
@@ -53,7 +53,10 @@ func TestRepairFlippedBit(t *testing.T) {
 // its size, because the index holds the offsets.
 func FuzzDamagedBlock(f *testing.F) {
 	first := []byte("key-a\x00\x00\x00\x00\x00\x00\x00\x01")
-	whole := encodeEntries([]blockEntry{{first, []byte("\x00\x00\x00one")}, {[]byte("key-b\x00\x00\x00\x00\x00\x00\x00\x01"), []byte("\x01\x00\x00")}})
+	whole := encodeEntries([]blockEntry{
+		{first, []byte("\x00\x00\x00one")},
+		{[]byte("key-b\x00\x00\x00\x00\x00\x00\x00\x01"), []byte("\x01\x00\x00")},
+	})
 	f.Add(appendTrailer(whole, crc32.Checksum(whole, castagnoli)))
 	f.Fuzz(func(t *testing.T, block []byte) {
 		if bit, ok := findFlippedBit(block); ok {

@@ -63,7 +63,7 @@ func newWALSyncer(dir string, size int64) (*walSyncer, error) {
 		return nil, err
 	}
 	if len(numbers) == 0 {
-		return nil, errors.New("badger made no write-ahead log")
+		return nil, errors.New("badger did not create a write-ahead log")
 	}
 	l := &walSyncer{dir: dir, fullSize: size, number: numbers[len(numbers)-1], dirDirty: true}
 	if l.newest, err = os.OpenFile(l.logPath(l.number), os.O_RDWR, 0); err != nil {
@@ -90,7 +90,7 @@ func logNumbers(dir string) ([]int, error) {
 		}
 		n, err := strconv.Atoi(name)
 		if err != nil {
-			return nil, fmt.Errorf("%s is no write-ahead log: move it elsewhere", e.Name())
+			return nil, fmt.Errorf("%s is not a write-ahead log: move it out of the data directory", e.Name())
 		}
 		numbers = append(numbers, n)
 	}
@@ -107,7 +107,7 @@ func (l *walSyncer) logPath(number int) string {
 func (l *walSyncer) followRotation() error {
 	f, err := os.OpenFile(l.logPath(l.number+1), os.O_RDWR, 0)
 	if err != nil {
-		return fmt.Errorf("new write-ahead log: %w", err)
+		return fmt.Errorf("open the new write-ahead log: %w", err)
 	}
 	preallocate(f, l.fullSize)
 	l.older = append(l.older, l.newest)
@@ -211,14 +211,14 @@ func (in *inspector) repairLogs() error {
 		}
 		repaired, end := repairLog(text)
 		if repaired > 0 {
-			in.log.Warn("the disk had changed single bits of a log; they are as they were: see to the disk",
+			in.log.Warn("repaired flipped bits in a write-ahead log: check the disk for faults",
 				zap.String("log", path), zap.Int("bits", repaired))
 			if err := datadir.ReplaceFile(path, text); err != nil {
 				return err
 			}
 		}
 		if end == engine.EndLost {
-			in.log.Error("the disk has damaged a log, and what was written last is lost: see to the disk", zap.String("log", path))
+			in.log.Error("a write-ahead log is damaged, and the latest writes are lost: check the disk for faults", zap.String("log", path))
 			in.damage.Lost++
 		}
 		in.damage.Mended += uint64(repaired)

@@ -23,7 +23,7 @@ func TestSyncCoversOlderLogs(t *testing.T) {
 		if l.number != before {
 			rotations++
 			if n := len(l.older); n == 0 || l.newest == l.older[n-1] {
-				t.Fatalf("log %d is new, %d older ones are noted", l.number, n)
+				t.Fatalf("after rotating to log %d, the previous log is not among the %d older logs", l.number, n)
 			}
 		}
 		if len(l.older) > maxFullMemTables+2 {
@@ -76,26 +76,26 @@ func TestLogState(t *testing.T) {
 	}{
 		{"killed", func([]byte) {}, engine.EndWhole},
 		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, engine.EndWhole},
-		{"killed in the head of an entry", func(log []byte) { clear(log[middle+2:]) }, engine.EndWhole},
+		{"killed in an entry's header", func(log []byte) { clear(log[middle+2:]) }, engine.EndWhole},
 		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, engine.EndWhole},
 		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, engine.EndGap},
-		{"the end of a page", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, engine.EndGap},
+		{"the end of a page not synced", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, engine.EndGap},
 		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, engine.EndLost},
 		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, engine.EndLost},
 		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, engine.EndLost},
-		{"its checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.EndLost},
+		{"the last checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.EndLost},
 	} {
 		log := bytes.Clone(text)
 		c.corrupt(log)
 		if _, got := repairLog(log); got != c.want {
-			t.Errorf("%s: end %d, want %d", c.what, got, c.want)
+			t.Errorf("%s: log state %d, want %d", c.what, got, c.want)
 		}
 	}
 	for at := 512; at < used; at += 512 { // a killed process typically stops at a page boundary
 		log := bytes.Clone(text)
 		clear(log[at:])
 		if _, got := repairLog(log); got != engine.EndWhole {
-			t.Errorf("killed at byte %d: end %d", at, got)
+			t.Errorf("killed at byte %d: log state %d, want intact", at, got)
 		}
 	}
 	for _, at := range starts { // a large memory copy stores the bytes before the first 32-byte boundary last
@@ -103,7 +103,7 @@ func TestLogState(t *testing.T) {
 		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
 		if _, got := repairLog(log); got != engine.EndWhole {
-			t.Errorf("killed before the first bytes of the entry at %d were there: end %d", at, got)
+			t.Errorf("killed before the first bytes of the entry at %d were written: log state %d, want intact", at, got)
 		}
 	}
 
@@ -111,7 +111,7 @@ func TestLogState(t *testing.T) {
 		log := bytes.Clone(text)
 		copy(log[at:], "damaged by the disk")
 		if _, got := repairLog(log); got == engine.EndWhole {
-			t.Errorf("damaged at byte %d of %d: end %d", at, used, got)
+			t.Errorf("damaged at byte %d of %d: log state %d, want not intact", at, used, got)
 		}
 	}
 
@@ -124,7 +124,7 @@ func TestLogState(t *testing.T) {
 		s = openStore(t, d)
 		e := d.lastEngine(t)
 		if got := e.End(); got != want {
-			t.Errorf("start %d: end %d, want %d", start, got, want)
+			t.Errorf("start %d: log state %d, want %d", start, got, want)
 		}
 		if start > 0 {
 			if err := e.ForgetEnd(); err != nil {
@@ -145,7 +145,7 @@ func FuzzDamagedLog(f *testing.F) {
 		log := bytes.Clone(b)
 		_, end := repairLog(log)
 		if repaired, again := repairLog(log); repaired != 0 || again != end {
-			t.Fatalf("%x: the second start mends %d bits, and finds the end %v after %v", b, repaired, again, end)
+			t.Fatalf("%x: the second repair corrected %d bits and found log state %v, want 0 and %v", b, repaired, again, end)
 		}
 	})
 }

@@ -34,12 +34,12 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 		run  func(*testing.T, Disk)
 	}{
 		{"get", testGet},
-		{"last operation counts", testLastOpWins},
+		{"last operation wins", testLastOpWins},
 		{"scan", testScan},
 		{"scan stops", testScanStops},
 		{"scan is a snapshot", testScanSnapshot},
 		{"snapshots", testSnapshots},
-		{"callers own what they get", testOwnership},
+		{"callers own returned slices", testOwnership},
 		{"large batches", testLargeBatch},
 		{"oversized batch changes nothing", testOversized},
 		{"close", testClose},
@@ -47,7 +47,7 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 		{"reopen", testReopen},
 		{"commits are atomic to readers", testAtomicReads},
 		{"kill loses nothing", testKill},
-		{"crash keeps what was synced", testCrash},
+		{"crash keeps synced commits", testCrash},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) { tt.run(t, newDisk(t)) })

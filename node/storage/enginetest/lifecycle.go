@@ -124,7 +124,7 @@ func testKill(t *testing.T, d Disk) {
 	t.Helper()
 	killer, ok := d.(Killer)
 	if !ok {
-		t.Skip("the engine of this disk cannot be killed in a test")
+		t.Skip("this disk does not implement Killer")
 	}
 	for i := range 3 {
 		e := d.Open(t)
@@ -142,7 +142,7 @@ func testCrash(t *testing.T, d Disk) {
 	t.Helper()
 	crasher, ok := d.(Crasher)
 	if !ok {
-		t.Skip("the power of this disk cannot be cut in a test")
+		t.Skip("this disk does not implement Crasher")
 	}
 	const batches = 40
 	for seed := range uint64(20) {

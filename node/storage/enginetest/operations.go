@@ -182,7 +182,7 @@ func testLargeBatch(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
 	if e.MaxBatch() < engine.MinMaxBatch {
-		t.Fatalf("MaxBatch is %d, at least %d is promised", e.MaxBatch(), engine.MinMaxBatch)
+		t.Fatalf("MaxBatch is %d, want at least %d", e.MaxBatch(), engine.MinMaxBatch)
 	}
 	shapes := map[string]int{"few large": 200 << 10, "many small": 1}
 	for name, size := range shapes {
@@ -228,7 +228,7 @@ func testOversized(t *testing.T, d Disk) {
 		t.Fatalf("commit of %d bytes where %d are allowed: %v, want ErrTooLarge", b.Size(), e.MaxBatch(), err)
 	}
 	if got := scanPairs(t, e, nil, nil); len(got) != 0 {
-		t.Errorf("%d keys are there after a refused batch", len(got))
+		t.Errorf("%d keys exist after a rejected batch", len(got))
 	}
 	Commit(t, e, true, "a", "1")
 	expectValue(t, e, "a", "1")

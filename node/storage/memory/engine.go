@@ -120,7 +120,7 @@ func (e *memEngine) Commit(b *engine.Batch, sync bool) error {
 		return engine.ErrClosed
 	}
 	if b.Size() > e.MaxBatch() {
-		return fmt.Errorf("%w: %d bytes, at most %d", engine.ErrTooLarge, b.Size(), e.MaxBatch())
+		return fmt.Errorf("%w: %d bytes, but the limit is %d", engine.ErrTooLarge, b.Size(), e.MaxBatch())
 	}
 	return e.disk.commitBatch(e.generation, b, sync)
 }

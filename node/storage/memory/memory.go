@@ -257,7 +257,7 @@ func (d *Disk) makeDurable() {
 // generation was opened.
 func (d *Disk) checkAlive(generation int) error {
 	if generation != d.generation {
-		return fmt.Errorf("memory engine: its process is dead: %w", engine.ErrClosed)
+		return fmt.Errorf("memory engine: the disk has crashed or was reopened: %w", engine.ErrClosed)
 	}
 	return nil
 }

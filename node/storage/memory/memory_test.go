@@ -39,7 +39,7 @@ func TestCrashChoosesWhatIsLost(t *testing.T) {
 		loss memory.Loss
 		want string
 	}{
-		{"all that was not synced", memory.LoseAll, "ab"},
+		{"all unsynced commits", memory.LoseAll, "ab"},
 		{"a suffix", memory.LoseFrom(2), "abcd"},
 		{"nothing", memory.LoseFrom(9), "abcdef"},
 		{"holes", func(i, _ int) bool { return i == 1 }, "abcef"},
@@ -58,7 +58,7 @@ func TestCrashChoosesWhatIsLost(t *testing.T) {
 			e = d.Open()
 			for _, key := range []string{"a", "b", "c", "d", "e", "f"} {
 				if got, want := hasKey(t, e, key), strings.Contains(tt.want, key); got != want {
-					t.Errorf("after the crash %s is there: %v, want %v", key, got, want)
+					t.Errorf("after the crash, key %s exists: %v, want %v", key, got, want)
 				}
 			}
 		})
@@ -79,15 +79,15 @@ func TestLoseSomeIsAFunctionOfItsSeed(t *testing.T) {
 			t.Errorf("seed %d loses %d of 64", seed, n)
 		}
 		if !slices.Equal(lost(seed), lost(seed)) {
-			t.Errorf("seed %d loses this or that", seed)
+			t.Errorf("seed %d gives different results on each call", seed)
 		}
 		if slices.Equal(lost(seed), lost(seed+1)) {
-			t.Errorf("seeds %d and %d lose the same", seed, seed+1)
+			t.Errorf("seeds %d and %d lose the same commits", seed, seed+1)
 		}
 	}
 }
 
-var errInjected = errors.New("planned")
+var errInjected = errors.New("injected error")
 
 func TestFailedCommitChangesNothing(t *testing.T) {
 	d := memory.New()

@@ -43,7 +43,7 @@ func TestLikeAMap(t *testing.T) {
 				s.set(tags[i], key, value)
 				want[i] = value
 				if _, _, ok := s.findEntry(tags[i], key); !ok {
-					t.Fatalf("step %d: what was just set is not there", n)
+					t.Fatalf("step %d: the key that was just set is missing", n)
 				}
 			}
 			if n%64 == 0 {
@@ -54,7 +54,7 @@ func TestLikeAMap(t *testing.T) {
 		for i, tag := range tags {
 			_, e, ok := s.findEntry(tag, binary.BigEndian.AppendUint16(nil, uint16(i)))
 			if value, set := want[i]; ok && (!set || !bytes.Equal(e.value(), value)) {
-				t.Fatalf("key %d: %d bytes that were not set last", i, len(e.value()))
+				t.Fatalf("key %d: got a stale value of %d bytes", i, len(e.value()))
 			}
 		}
 	})
@@ -119,7 +119,7 @@ func TestGrownValuesStay(t *testing.T) {
 		}
 	}
 	if missed > 2*keys/50 {
-		t.Errorf("%d of %d keys were gone", missed, 2*keys)
+		t.Errorf("%d of %d lookups missed", missed, 2*keys)
 	}
 }
 
@@ -139,7 +139,7 @@ func TestBounds(t *testing.T) {
 	}
 	c.Set([]byte("k"), append(large, 'v'))
 	if _, ok := c.HasGet(nil, []byte("k")); ok {
-		t.Error("what was replaced by a pair that is too large is still there")
+		t.Error("the old value is still cached after Set with an oversized value")
 	}
 	// With many tiny entries, the index fills up before the ring does.
 	for i := range 3 * numSlots {
@@ -149,7 +149,7 @@ func TestBounds(t *testing.T) {
 		t.Errorf("%d slots are used", got)
 	}
 	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*numSlots-1)); !ok {
-		t.Error("the last pair is gone")
+		t.Error("the newest entry was evicted")
 	}
 	c.Reset()
 	if _, ok := c.HasGet(nil, fmt.Appendf(nil, "%d", 3*numSlots-1)); ok {
@@ -177,7 +177,7 @@ func TestConcurrentUse(t *testing.T) {
 					c.Set(key, bytes.Repeat([]byte{byte(i)}, 100+i%300))
 				}
 				if got, ok := c.HasGet(nil, key); ok && len(bytes.TrimLeft(got, string(got[:1]))) > 0 {
-					t.Errorf("key %s: torn", key)
+					t.Errorf("key %s: torn value", key)
 				}
 			}
 		})
