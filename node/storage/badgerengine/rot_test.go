@@ -18,13 +18,14 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/vclock"
 )
 
-var rotFlag = flag.Int("rot", 0, "number of rounds in TestRot (default 60, with -short 15)")
+var rotFlag = flag.Int("rot", 0, "number of rounds in TestRot (default 12; 60 with TRIALS=all, 15 with -short)")
 
 const rotKeys = 150
 
@@ -118,7 +119,7 @@ func TestRot(t *testing.T) {
 	case testing.Short():
 		rounds = 15
 	default:
-		rounds = 60
+		rounds = int(trials.Of(60))
 	}
 	disks, seen := newUsedDirs(t), map[string]int{}
 	others := readReplicaCopies(t, disks[1])

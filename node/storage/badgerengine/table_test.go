@@ -7,6 +7,7 @@ import (
 	"os"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
@@ -24,7 +25,7 @@ func TestRepairFlippedBit(t *testing.T) {
 	if f, err := checkFile(path, engine.Range{}); err != nil || f.repaired+len(f.lost) != 0 {
 		t.Fatalf("undamaged table: %+v, %v", f, err)
 	}
-	flips := 300
+	flips := int(trials.Of(300))
 	if testing.Short() {
 		flips = 50
 	}
