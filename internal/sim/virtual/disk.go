@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/sim/random"
-	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -29,7 +29,7 @@ type Disk struct {
 func NewDisk(seed uint64) *Disk { return &Disk{Disk: memory.New(), Seed: seed} }
 
 // OpenEngine returns a storage engine for the node's next start.
-func (d *Disk) OpenEngine() storageengine.Engine { return &engine{Engine: d.Disk.Open(), disk: d} }
+func (d *Disk) OpenEngine() engine.Engine { return &slowEngine{Engine: d.Disk.Open(), disk: d} }
 
 // NewStoreDelay returns a function that the store calls before each commit round and after each reply, during
 // one start of the node. The function sleeps very briefly, so that all goroutines that are runnable at that
@@ -55,9 +55,9 @@ func (d *Disk) EndFaults() {
 	d.Heal()
 }
 
-// engine wraps the memory engine, and makes reads and commits take virtual time.
-type engine struct {
-	storageengine.Engine
+// slowEngine wraps the memory engine, and makes reads and commits take virtual time.
+type slowEngine struct {
+	engine.Engine
 	disk *Disk
 }
 
@@ -69,8 +69,8 @@ const minReadTime = 20 * time.Microsecond
 // smallJitter maps x to a duration of up to about 4 microseconds.
 func smallJitter(x uint64) time.Duration { return time.Duration(x % 4096) }
 
-// Get implements [storageengine.Engine].
-func (e *engine) Get(key []byte) ([]byte, error) {
+// Get implements [engine.Engine].
+func (e *slowEngine) Get(key []byte) ([]byte, error) {
 	time.Sleep(e.disk.readTime(key))
 	return e.Engine.Get(key)
 }
@@ -92,7 +92,7 @@ type cache struct {
 // NewCache returns an empty record cache for the given start of the node.
 func (d *Disk) NewCache(start int) *cache { return &cache{disk: d, start: uint64(start)} }
 
-// HasGet implements [storageengine.Cache].
+// HasGet implements [engine.Cache].
 func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	tenth := uint64(time.Now().UnixMilli() / 100)
 	if random.Mix(c.disk.Seed, c.start, random.HashString(string(key)), tenth)%4 == 0 {
@@ -106,9 +106,9 @@ func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return value, ok
 }
 
-// Commit implements [storageengine.Engine]. Half of a slow commit's time passes after the batch has reached the
+// Commit implements [engine.Engine]. Half of a slow commit's time passes after the batch has reached the
 // disk, so that a crash can fall between the write and its acknowledgement.
-func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
+func (e *slowEngine) Commit(b *engine.Batch, sync bool) error {
 	half := time.Duration(e.disk.CommitTime.Load()) / 2
 	if half > 0 {
 		time.Sleep(half)
