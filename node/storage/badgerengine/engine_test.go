@@ -3,9 +3,11 @@ package badgerengine
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
@@ -186,4 +188,39 @@ func closeOrKill(t *testing.T, s *storage.Store, d *disk, start uint64) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// waitForCompaction waits until the total size of the tables is at most limit bytes.
+func (d *disk) waitForCompaction(t *testing.T, limit int64) {
+	t.Helper()
+	tick := time.NewTicker(10 * time.Millisecond)
+	defer tick.Stop()
+	for range 3000 {
+		if d.totalSize(t, tableSuffix) <= limit {
+			return
+		}
+		<-tick.C
+	}
+	t.Errorf("%d bytes of tables, want %d at most", d.totalSize(t, tableSuffix), limit)
+}
+
+// totalSize returns the total size of the engine's files whose names end in suffix.
+func (d *disk) totalSize(tb testing.TB, suffix string) int64 {
+	tb.Helper()
+	paths, err := filesWithSuffix(filepath.Dir(d.enginePath("x")), suffix)
+	if err != nil {
+		tb.Fatal(err)
+	}
+	var size int64
+	for _, path := range paths {
+		st, err := os.Stat(path)
+		switch {
+		case errors.Is(err, fs.ErrNotExist): // a compaction has deleted the file
+		case err != nil:
+			tb.Fatal(err)
+		default:
+			size += st.Size()
+		}
+	}
+	return size
 }

@@ -3,7 +3,6 @@ package badgerengine
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -21,41 +20,6 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/vclock"
 )
-
-// waitForCompaction waits until the total size of the tables is at most limit bytes.
-func (d *disk) waitForCompaction(t *testing.T, limit int64) {
-	t.Helper()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for range 3000 {
-		if d.totalSize(t, tableSuffix) <= limit {
-			return
-		}
-		<-tick.C
-	}
-	t.Errorf("%d bytes of tables, want %d at most", d.totalSize(t, tableSuffix), limit)
-}
-
-// totalSize returns the total size of the engine's files whose names end in suffix.
-func (d *disk) totalSize(tb testing.TB, suffix string) int64 {
-	tb.Helper()
-	paths, err := filesWithSuffix(filepath.Dir(d.enginePath("x")), suffix)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	var size int64
-	for _, path := range paths {
-		st, err := os.Stat(path)
-		switch {
-		case errors.Is(err, fs.ErrNotExist): // a compaction has deleted the file
-		case err != nil:
-			tb.Fatal(err)
-		default:
-			size += st.Size()
-		}
-	}
-	return size
-}
 
 // disk is a data directory for tests. It simulates a kill by continuing with a copy of the files, taken while
 // the engine is open.

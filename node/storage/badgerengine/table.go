@@ -31,7 +31,6 @@ import (
 //
 // Every key ends in a version. Entry offsets and entry headers are little endian, and everything else is big
 // endian.
-
 const (
 	maxChecksumLen = 6 // largest size of a trailer's protobuf message, in bytes
 	entryHeaderLen = 4

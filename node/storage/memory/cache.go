@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Cache is an [memEngine.Cache] that never evicts entries, for tests and the simulation. The zero value is an
+// Cache is an [engine.Cache] that never evicts entries, for tests and the simulation. The zero value is an
 // empty cache.
 type Cache struct {
 	mu      sync.Mutex
@@ -16,7 +16,7 @@ type Cache struct {
 
 var _ engine.Cache = (*Cache)(nil)
 
-// HasGet implements [memEngine.Cache].
+// HasGet implements [engine.Cache].
 func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -24,7 +24,7 @@ func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return append(dst, value...), ok
 }
 
-// Set implements [memEngine.Cache].
+// Set implements [engine.Cache].
 func (c *Cache) Set(key, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -34,14 +34,14 @@ func (c *Cache) Set(key, value []byte) {
 	c.entries[string(key)] = bytes.Clone(value)
 }
 
-// Del implements [memEngine.Cache].
+// Del implements [engine.Cache].
 func (c *Cache) Del(key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.entries, string(key))
 }
 
-// Reset implements [memEngine.Cache].
+// Reset implements [engine.Cache].
 func (c *Cache) Reset() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// memEngine implements [memEngine.Engine] on a [Disk]. It stands for one process, and stops working when the
+// memEngine implements [engine.Engine] on a [Disk]. It stands for one process, and stops working when the
 // disk crashes or is opened again.
 type memEngine struct {
 	disk       *Disk
@@ -79,7 +79,7 @@ func (e *memEngine) Snapshot() (engine.EngineSnapshot, error) {
 	return &snapshot{engine: e, table: table{entries: entries}}, nil
 }
 
-// snapshot implements [memEngine.Snapshot] with a copy of the table.
+// snapshot implements [engine.Snapshot] with a copy of the table.
 type snapshot struct {
 	engine   *memEngine
 	table    table

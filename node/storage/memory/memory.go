@@ -96,7 +96,7 @@ func (d *Disk) Clone() *Disk {
 }
 
 // SetCapacity limits the total size of keys and values to n bytes, or removes the limit if n is 0. A commit
-// that would exceed the limit fails with [memEngine.ErrDiskFull].
+// that would exceed the limit fails with [engine.ErrDiskFull].
 func (d *Disk) SetCapacity(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
