@@ -216,3 +216,85 @@ func errorCode(body []byte) string {
 	_ = json.Unmarshal(body, &told) // not every server sends a JSON error
 	return told.Code
 }
+
+// Routed is like [HTTP], but each connection reaches all nodes and picks the node for a request by its key.
+type Routed struct {
+	HTTP
+
+	// Node returns the index in Endpoints of the node for a key.
+	Node func(key []byte) int
+}
+
+// Dial opens one socket to every node. It is a [Dial] function.
+func (r *Routed) Dial(ctx context.Context, _ int) (Conn, error) {
+	c := &routedConn{node: r.Node}
+	for i := range r.Endpoints {
+		conn, err := r.HTTP.Dial(ctx, i)
+		if err != nil {
+			return nil, errors.Join(err, c.Close())
+		}
+		c.conns = append(c.conns, conn)
+	}
+	return c, nil
+}
+
+type routedConn struct {
+	node  func(key []byte) int
+	conns []Conn
+}
+
+func (c *routedConn) Get(key []byte) (Answer, error) { return c.conns[c.node(key)].Get(key) }
+
+func (c *routedConn) Put(key, value, token []byte) (Answer, error) {
+	return c.conns[c.node(key)].Put(key, value, token)
+}
+
+func (c *routedConn) Close() error {
+	errs := make([]error, len(c.conns))
+	for i, conn := range c.conns {
+		errs[i] = conn.Close()
+	}
+	return errors.Join(errs...)
+}
+
+// Typed is like [HTTP], but turns each key of the load into a request for a counter, set, hash or sorted set.
+type Typed struct {
+	HTTP
+
+	// Request returns the request to send for a key. It is a GET if the body is empty, and a POST otherwise.
+	Request func(key []byte) (path, body string)
+}
+
+// Dial opens connection i. It is a [Dial] function.
+func (t *Typed) Dial(ctx context.Context, i int) (Conn, error) {
+	conn, err := t.open(ctx, i)
+	if err != nil {
+		return nil, err
+	}
+	return &typedConn{conn, t.Request}, nil
+}
+
+type typedConn struct {
+	*httpConn
+
+	request func(key []byte) (path, body string)
+}
+
+func (c *typedConn) Get(key []byte) (Answer, error) { return c.ask(key) }
+
+func (c *typedConn) Put(key, _, _ []byte) (Answer, error) { return c.ask(key) }
+
+func (c *typedConn) ask(key []byte) (Answer, error) {
+	method := fasthttp.MethodPost
+	path, body := c.request(key)
+	if body == "" {
+		method = fasthttp.MethodGet
+	}
+	c.out = fmt.Appendf(c.out[:0], "%s %s HTTP/1.1\r\nHost: %s\r\n", method, path, c.conn.RemoteAddr())
+	c.out = fmt.Appendf(c.out, "Content-Length: %d\r\n\r\n%s", len(body), body)
+	status, err := c.exchange()
+	if err == nil && status != fasthttp.StatusOK {
+		err = c.refused(status)
+	}
+	return Answer{Found: true, Siblings: 1}, err
+}

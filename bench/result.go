@@ -1,6 +1,10 @@
 package bench
 
 import (
+	"slices"
+	"sync"
+	"time"
+
 	hdr "github.com/HdrHistogram/hdrhistogram-go"
 )
 
@@ -97,4 +101,196 @@ func (m *cpuMeter) of(done int64) *CPU {
 		Others:  max(0, (s.all - s.servers - s.self).Seconds()), // can be negative, because the clocks are read at different times
 		Per100k: s.servers.Seconds() * 1e5 / max(1, float64(done)), Costs: m.costs.each(max(1, float64(done))),
 	}
+}
+
+// Histograms record microseconds with a precision of 1%.
+const (
+	longest = 10 * time.Minute
+	digits  = 2
+)
+
+func newHistogram() *hdr.Histogram { return hdr.New(1, longest.Microseconds(), digits) }
+
+// recordLatency adds d to h, clamped to the histogram's range.
+func observe(h *hdr.Histogram, d time.Duration) {
+	us := min(max(d.Microseconds(), 1), longest.Microseconds())
+	_ = h.RecordValue(us) // cannot fail for a value in range
+}
+
+// recorder collects the results of one connection. The worker adds to it, and the timeline goroutine reads
+// it.
+type recorder struct {
+	mu     sync.Mutex
+	from   time.Time // requests scheduled before this time are warm-up
+	total  [operations]*hdr.Histogram
+	lag    *hdr.Histogram // delay from the scheduled time to the send, in an open loop
+	second *hdr.Histogram // latencies in the current timeline interval
+	failed int64          // failures in the current timeline interval
+	counts Counts
+}
+
+// Counts holds the errors and other notable events of a run.
+type Counts struct {
+	Errors map[string]int64 `json:"errors,omitempty"` // failed requests by kind; their latency is not recorded
+	// Missing counts reads that found no value, and Conflicts counts write replies that reported siblings.
+	// Resolving counts the extra reads before writes, which are needed after a conflict or when the key's
+	// context token is unknown.
+	Missing   int64 `json:"missing"`
+	Conflicts int64 `json:"conflicts"`
+	Resolving int64 `json:"resolving_reads"`
+	// Unsent counts requests of an open loop that were never sent, because their connection was still busy
+	// with earlier ones when the run ended.
+	Unsent int64 `json:"unsent"`
+	// GivenUp counts requests of an open loop that were dropped because their connection was busy for longer
+	// than MaxSendDelay.
+	GivenUp int64 `json:"given_up,omitempty"`
+}
+
+func (c *Counts) add(o Counts) {
+	for kind, n := range o.Errors {
+		c.fail(kind, n)
+	}
+	c.Missing += o.Missing
+	c.Conflicts += o.Conflicts
+	c.Resolving += o.Resolving
+	c.Unsent += o.Unsent
+	c.GivenUp += o.GivenUp
+}
+
+func (c *Counts) fail(kind string, n int64) {
+	if c.Errors == nil {
+		c.Errors = map[string]int64{}
+	}
+	c.Errors[kind] += n
+}
+
+// Failed returns the number of errors.
+func (c *Counts) Failed() (n int64) {
+	for _, count := range c.Errors {
+		n += count
+	}
+	return n
+}
+
+func newRecorder(from time.Time) *recorder {
+	r := &recorder{from: from, lag: newHistogram(), second: newHistogram()}
+	for i := range r.total {
+		r.total[i] = newHistogram()
+	}
+	return r
+}
+
+// recordRequest records a finished request, given the times at which it was scheduled, sent and completed.
+func (r *recorder) done(op Operation, due, sent, end time.Time, saw Counts, err error) {
+	if due.Before(r.from) {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.counts.add(saw)
+	if err != nil {
+		r.counts.fail(kindOf(err), 1)
+		r.failed++
+		return
+	}
+	observe(r.total[op], end.Sub(due))
+	observe(r.second, end.Sub(due))
+	observe(r.lag, sent.Sub(due))
+}
+
+// addUnsent counts requests that were still unsent when the run ended.
+func (r *recorder) unsent(n int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.counts.Unsent += n
+}
+
+// addGivenUp counts requests that were dropped for being late.
+func (r *recorder) givenUp(n int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.counts.GivenUp += n
+}
+
+// Interval is one part of a run's timeline, by default one second long. It describes the requests that
+// completed in it.
+type Second struct {
+	At      float64 `json:"at"` // end of the interval, in seconds since the measurement began
+	Length  float64 `json:"length"`
+	Done    int64   `json:"done"`
+	Failed  int64   `json:"failed"`
+	Latency Latency `json:"latency"`
+}
+
+// Rate returns the successful requests per second.
+func (s Second) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
+
+// takeInterval merges and resets the current interval of all recorders.
+func takeSecond(all []*recorder, at, length time.Duration) Second {
+	sum := newHistogram()
+	s := Second{At: at.Seconds(), Length: length.Seconds()}
+	for _, r := range all {
+		r.mu.Lock()
+		sum.Merge(r.second)
+		r.second.Reset()
+		s.Failed += r.failed
+		r.failed = 0
+		r.mu.Unlock()
+	}
+	s.Done, s.Latency = sum.TotalCount(), latencyOf(sum)
+	return s
+}
+
+// Latency summarizes request latencies, in milliseconds.
+type Latency struct {
+	Mean float64 `json:"mean_ms"`
+	P50  float64 `json:"p50_ms"`
+	P90  float64 `json:"p90_ms"`
+	P99  float64 `json:"p99_ms"`
+	P999 float64 `json:"p99_9_ms"`
+	Max  float64 `json:"max_ms"`
+}
+
+func latencyOf(h *hdr.Histogram) Latency {
+	if h.TotalCount() == 0 {
+		return Latency{}
+	}
+	at := func(p float64) float64 { return milliseconds(h.ValueAtQuantile(p)) }
+	return Latency{
+		Mean: h.Mean() / 1000, P50: at(50), P90: at(90), P99: at(99), P999: at(99.9), Max: milliseconds(h.Max()),
+	}
+}
+
+func milliseconds(us int64) float64 { return float64(us) / 1000 }
+
+// Point is a latency at a percentile.
+type Point struct {
+	Percentile float64 `json:"percentile"`
+	Latency    float64 `json:"ms"`
+}
+
+// percentileCurve returns the latency at each percentile that has at least ten requests above it. Higher
+// percentiles would be noise.
+func curve(h *hdr.Histogram) []Point {
+	var points []Point
+	for _, p := range percentiles {
+		if float64(h.TotalCount())*(100-p)/100 >= 10 {
+			points = append(points, Point{p, milliseconds(h.ValueAtQuantile(p))})
+		}
+	}
+	return points
+}
+
+var percentiles = []float64{
+	10, 20, 30, 40, 50, 60, 70, 80, 85, 90, 92.5, 95, 97, 98, 98.5, 99, 99.3, 99.5, 99.7, 99.8, 99.85, 99.9,
+	99.93, 99.95, 99.97, 99.98, 99.99, 99.995, 99.998, 99.999,
+}
+
+// Median returns the median of v, or 0 if v is empty.
+func Median(v []float64) float64 {
+	if len(v) == 0 {
+		return 0
+	}
+	v = slices.Sorted(slices.Values(v))
+	return (v[(len(v)-1)/2] + v[len(v)/2]) / 2
 }

@@ -3,8 +3,10 @@ package bench
 import (
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -83,3 +85,128 @@ func (w *Workload) next(r *rand.Rand) Operation {
 
 // hasUpdates reports whether the workload changes existing keys.
 func (w *Workload) writes() bool { return w.Shares[Update]+w.Shares[Modify] > 0 }
+
+// Distribution determines how often each key is chosen.
+type Distribution string
+
+// The key distributions of YCSB. Uniform treats all keys alike, Zipf favors a few keys scattered over the key
+// space, and Latest favors the newest keys. With a million keys, the most popular one gets 3.8% of the
+// requests under Zipf and 6.5% under Latest.
+const (
+	Uniform Distribution = "uniform"
+	Zipf    Distribution = "zipf"
+	Latest  Distribution = "latest"
+)
+
+// chooser draws key indexes from a distribution. It is safe for concurrent use.
+type chooser struct {
+	dist Distribution
+	keys int64
+	zipf zipf // draws popularity ranks; unused for Uniform
+}
+
+// scrambledRanks is the number of ranks from which Zipf draws before it hashes them onto the keys. As in YCSB
+// 0.17, it does not depend on the number of keys, so popular keys get the same share of requests in small and
+// large stores.
+const scrambledRanks = 10_000_000_000
+
+func newChooser(d Distribution, keys int64) *chooser {
+	c := &chooser{dist: d, keys: keys}
+	switch d {
+	case Zipf:
+		c.zipf = newZipf(scrambledRanks)
+	case Latest:
+		c.zipf = newZipf(keys)
+	case Uniform:
+	}
+	return c
+}
+
+// next draws an index in [0, size). size must be at least the chooser's initial number of keys. Only Latest
+// draws the keys that were added since.
+func (c *chooser) next(r *rand.Rand, size int64) int64 {
+	switch c.dist {
+	case Latest:
+		return size - 1 - c.zipf.rank(r.Float64())
+	case Zipf:
+		// Hash the rank, so that popular keys are not adjacent.
+		return int64(mix(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
+	case Uniform:
+	}
+	return r.Int64N(c.keys)
+}
+
+// splitMix is the finalizer of SplitMix64, a bijective hash function.
+func mix(x uint64) uint64 {
+	x += 0x9e3779b97f4a7c15
+	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
+	x = (x ^ x>>27) * 0x94d049bb133111eb
+	return x ^ x>>31
+}
+
+// theta is the exponent of YCSB's Zipf distribution.
+const theta = 0.99
+
+// zipf draws ranks: rank i is (i+1)^theta times rarer than rank 0. The method
+// is that of Gray et al., "Quickly Generating Billion-Record Synthetic
+// Databases" (SIGMOD 1994), which needs no table. Ranks 0 and 1 are exact.
+type zipf struct {
+	n, zeta, eta, alpha, second float64
+}
+
+func newZipf(n int64) zipf {
+	z := zipf{n: float64(n), zeta: zeta(n), alpha: 1 / (1 - theta), second: 1 + math.Pow(0.5, theta)}
+	z.eta = (1 - math.Pow(2/z.n, 1-theta)) / (1 - z.second/z.zeta)
+	return z
+}
+
+// zeta returns the sum of i^-theta for i from 1 to n. It adds the first terms directly and approximates the
+// rest with the Euler-Maclaurin formula, which is accurate to twelve digits.
+func zeta(n int64) float64 {
+	const oneByOne = 1000
+	var sum float64
+	for i := int64(1); i <= min(n, oneByOne); i++ {
+		sum += math.Pow(float64(i), -theta)
+	}
+	if n <= oneByOne {
+		return sum
+	}
+	integral := func(x float64) float64 {
+		return math.Pow(x, 1-theta)/(1-theta) + math.Pow(x, -theta)/2 - theta*math.Pow(x, -theta-1)/12
+	}
+	return sum + integral(float64(n)) - integral(oneByOne)
+}
+
+// rank maps u, which is uniform in [0, 1), to a rank.
+func (z *zipf) rank(u float64) int64 {
+	switch uz := u * z.zeta; {
+	case uz < 1 || z.n < 2:
+		return 0
+	case uz < z.second || z.n < 3:
+		return 1
+	}
+	return min(int64(z.n)-1, int64(z.n*math.Pow(z.eta*u-z.eta+1, z.alpha)))
+}
+
+// DefaultSet is the first letter of key names. A load that needs a second set of keys uses another letter.
+const DefaultSet = 'k'
+
+// appendKey appends the name of key i in a set, padded with zeros to size bytes. The name is longer if i does
+// not fit.
+func appendKey(dst []byte, set byte, i int64, size int) []byte {
+	var digits [20]byte
+	text := strconv.AppendInt(digits[:0], i, 10)
+	dst = append(dst, set)
+	for n := 1 + len(text); n < size; n++ {
+		dst = append(dst, '0')
+	}
+	return append(dst, text...)
+}
+
+// checkKeySize returns an error if size is too small for the names of that many keys.
+func checkKeySize(keys int64, size int) error {
+	if least := len(appendKey(nil, DefaultSet, keys-1, 0)); size < least {
+		return fmt.Errorf("a key of %d bytes: %d keys need %d or more", size, keys, least)
+	}
+	return nil
+}

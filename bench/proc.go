@@ -1,0 +1,260 @@
+package bench
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"time"
+)
+
+// tick is the time unit of /proc/PID/stat, which is the same on every Linux system.
+const tick = 10 * time.Millisecond
+
+// cpuOf returns the user and system CPU time of a process, and that of its children that have exited.
+func cpuOf(pid int) (own, ended time.Duration, err error) {
+	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	if err != nil {
+		return 0, 0, err
+	}
+	return parseStat(b)
+}
+
+// CPUOf returns the total CPU time of the processes and their children. Children count because Redis rewrites
+// its files in one.
+func CPUOf(pids []int) (sum time.Duration, err error) {
+	for _, pid := range pids {
+		own, ended, errOf := cpuOf(pid)
+		sum, err = sum+own+ended, errors.Join(err, errOf)
+		for _, child := range childrenOf(pid) {
+			own, ended, _ := cpuOf(child) // the child may have just exited
+			sum += own + ended
+		}
+	}
+	return sum, err
+}
+
+// childrenOf returns the children of a process, or nil if the kernel does not list them.
+func childrenOf(pid int) (pids []int) {
+	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // one file per thread
+	for _, name := range lists {
+		b, _ := os.ReadFile(name) // the thread may have just exited
+		for field := range bytes.FieldsSeq(b) {
+			if child, err := strconv.Atoi(string(field)); err == nil {
+				pids = append(pids, child)
+			}
+		}
+	}
+	return pids
+}
+
+// parseStat reads fields 14 to 17 of /proc/PID/stat.
+func parseStat(b []byte) (own, ended time.Duration, err error) {
+	fields, err := statFields(b)
+	if err != nil {
+		return 0, 0, err
+	}
+	var ticks [4]time.Duration
+	for i := range ticks {
+		n, err := strconv.ParseInt(string(fields[11+i]), 10, 64)
+		if err != nil {
+			return 0, 0, fmt.Errorf("/proc/PID/stat: %w", err)
+		}
+		ticks[i] = time.Duration(n) * tick
+	}
+	return ticks[0] + ticks[1], ticks[2] + ticks[3], nil
+}
+
+// statFields returns the fields of /proc/PID/stat from the third on. The second is a name in parentheses,
+// which may contain any character.
+func statFields(b []byte) ([][]byte, error) {
+	end := bytes.LastIndexByte(b, ')')
+	fields := bytes.Fields(b[end+1:])
+	if end < 0 || len(fields) < 15 {
+		return nil, errors.New("/proc/PID/stat has too few fields")
+	}
+	return fields, nil
+}
+
+// busyCPU returns the CPU time used on the whole machine.
+func busyCPU() (time.Duration, error) {
+	b, err := os.ReadFile("/proc/stat")
+	if err != nil {
+		return 0, err
+	}
+	return parseBusy(b)
+}
+
+// parseBusy reads the first line of /proc/stat: user, nice, system, idle,
+// iowait, irq, softirq.
+func parseBusy(b []byte) (time.Duration, error) {
+	line, _, _ := bytes.Cut(b, []byte("\n"))
+	fields := bytes.Fields(line)
+	if len(fields) < 8 || string(fields[0]) != "cpu" {
+		return 0, errors.New("/proc/stat does not begin with the sum of all processors")
+	}
+	var sum int64
+	for _, i := range []int{1, 2, 3, 6, 7} {
+		n, err := strconv.ParseInt(string(fields[i]), 10, 64)
+		if err != nil {
+			return 0, fmt.Errorf("/proc/stat: %w", err)
+		}
+		sum += n
+	}
+	return time.Duration(sum) * tick, nil
+}
+
+// cpuMeter measures the CPU time of the servers and of this process.
+type cpuMeter struct {
+	pids  []int
+	spent cpuTimes
+	costs Costs
+	ok    bool // whether all CPU times could be read; costs are optional
+}
+
+type cpuTimes struct{ servers, self, all time.Duration }
+
+func (m *cpuMeter) begin(pids []int) {
+	m.pids = pids
+	now, err := m.look()
+	m.spent, m.ok = now, err == nil
+	m.costs, _ = costsOf(pids) // costs stay 0 if the kernel does not provide them
+}
+
+func (m *cpuMeter) finish() {
+	now, err := m.look()
+	m.spent = cpuTimes{now.servers - m.spent.servers, now.self - m.spent.self, now.all - m.spent.all}
+	m.ok = m.ok && err == nil
+	costs, _ := costsOf(m.pids)
+	m.costs = costs.since(m.costs)
+}
+
+func (m *cpuMeter) look() (now cpuTimes, err error) {
+	if len(m.pids) == 0 {
+		return now, errors.New("no servers of our own")
+	}
+	if now.self, _, err = cpuOf(os.Getpid()); err != nil {
+		return now, err
+	}
+	if now.all, err = busyCPU(); err != nil {
+		return now, err
+	}
+	now.servers, err = CPUOf(m.pids)
+	return now, err
+}
+
+// Costs holds the operating system's counters for all server processes together, without their children.
+type Costs struct {
+	Calls    float64 `json:"system_calls"` // read and write system calls only
+	Switches float64 `json:"context_switches"`
+	Written  float64 `json:"bytes_written"` // bytes written to sockets and files
+	ToDisk   float64 `json:"bytes_to_disk"`
+	Faults   float64 `json:"page_faults"`
+}
+
+func (c Costs) since(before Costs) Costs {
+	return Costs{
+		c.Calls - before.Calls, c.Switches - before.Switches, c.Written - before.Written, c.ToDisk - before.ToDisk, c.Faults - before.Faults,
+	}
+}
+
+// perRequest divides the costs by a number of requests.
+func (c Costs) each(requests float64) Costs {
+	return Costs{c.Calls / requests, c.Switches / requests, c.Written / requests, c.ToDisk / requests, c.Faults / requests}
+}
+
+// readCosts returns the counters of the processes since they started, or an error if the kernel does not
+// provide them.
+func costsOf(pids []int) (Costs, error) {
+	var reads, writes, written, toDisk, switches, forced, faults int64
+	for _, pid := range pids {
+		io, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
+		stat, errStat := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		if err := errors.Join(err, errStat); err != nil {
+			return Costs{}, err
+		}
+		err = readFields(io, map[string]*int64{"syscr": &reads, "syscw": &writes, "wchar": &written, "write_bytes": &toDisk})
+		if err != nil {
+			return Costs{}, err
+		}
+		fields, err := statFields(stat)
+		if err != nil {
+			return Costs{}, err
+		}
+		minor, err := strconv.ParseInt(string(fields[7]), 10, 64)
+		if err != nil {
+			return Costs{}, err
+		}
+		faults += minor
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
+		for _, name := range threads {
+			status, _ := os.ReadFile(name) // the thread may have just exited
+			_ = readFields(status, map[string]*int64{"voluntary_ctxt_switches": &switches, "nonvoluntary_ctxt_switches": &forced})
+		}
+	}
+	return Costs{float64(reads + writes), float64(switches + forced), float64(written), float64(toDisk), float64(faults)}, nil
+}
+
+// readFields parses lines such as "RssAnon: 1234 kB", and adds each number to the variable that fields has
+// for its name. It fails if a field is missing.
+func readFields(b []byte, fields map[string]*int64) error {
+	found := 0
+	for line := range bytes.Lines(b) {
+		name, value, _ := bytes.Cut(line, []byte(":"))
+		into := fields[string(name)]
+		if into == nil {
+			continue
+		}
+		n, err := strconv.ParseInt(string(bytes.TrimSpace(bytes.TrimSuffix(bytes.TrimSpace(value), []byte("kB")))), 10, 64)
+		if err != nil {
+			return fmt.Errorf("/proc/PID: %w", err)
+		}
+		*into += n
+		found++
+	}
+	if found != len(fields) {
+		return fmt.Errorf("/proc/PID has %d of the %d fields that are needed", found, len(fields))
+	}
+	return nil
+}
+
+// Resident is the resident memory of a process, in bytes.
+type Resident struct {
+	Anon int64 `json:"anonymous"` // anonymous memory, such as the heap
+	File int64 `json:"file"`      // file-backed pages, which the kernel can reclaim
+	Peak int64 `json:"peak"`      // highest total so far
+}
+
+// ResidentOf reads the resident memory of a process from /proc/PID/status.
+func ResidentOf(pid int) (Resident, error) {
+	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		return Resident{}, err
+	}
+	return parseStatus(b)
+}
+
+// parseStatus reads lines such as "RssAnon:    1234 kB".
+func parseStatus(b []byte) (r Resident, err error) {
+	fields := map[string]*int64{"RssAnon": &r.Anon, "RssFile": &r.File, "VmHWM": &r.Peak}
+	if err := readFields(b, fields); err != nil {
+		return Resident{}, err
+	}
+	return Resident{Anon: r.Anon << 10, File: r.File << 10, Peak: r.Peak << 10}, nil
+}
+
+// Slope returns the bytes per additional key, from a least-squares line through the points. It returns 0 for
+// fewer than two distinct points.
+func Slope(keys, resident []float64) float64 {
+	n := float64(len(keys))
+	var x, y, xx, xy float64
+	for i, k := range keys {
+		x, y, xx, xy = x+k, y+resident[i], xx+k*k, xy+k*resident[i]
+	}
+	if d := n*xx - x*x; d != 0 {
+		return (n*xy - x*y) / d
+	}
+	return 0
+}

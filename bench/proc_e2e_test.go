@@ -1,0 +1,44 @@
+//go:build e2e
+
+package bench
+
+import (
+	"errors"
+	"os/exec"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+// The CPU time of a child counts for its parent, both while the child runs and after it has exited.
+func TestCPUOfChildren(t *testing.T) {
+	if lists, _ := filepath.Glob("/proc/self/task/*/children"); len(lists) == 0 {
+		t.Skip("the kernel does not list children")
+	}
+	const work = 5 * tick
+	parent := exec.CommandContext(t.Context(), "sh", "-c", "(while :; do :; done) & read line; kill $!; wait; read line; exit 0")
+	orders, err := parent.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := parent.Start(); err != nil {
+		t.Fatal(err)
+	}
+	pid := parent.Process.Pid
+	var running, own, ended time.Duration
+	for running < work && err == nil {
+		running, err = CPUOf([]int{pid})
+	}
+	if _, errWrite := orders.Write([]byte("end it\n")); err != nil || errWrite != nil {
+		t.Fatal(err, errWrite)
+	}
+	for ended == 0 && err == nil {
+		own, ended, err = cpuOf(pid)
+	}
+	if err != nil || own >= work || ended < running-own {
+		t.Errorf("%v while the child ran, then %v of its parent and %v of its own: %v", running, own, ended, err)
+	}
+	if err := errors.Join(orders.Close(), parent.Wait()); err != nil {
+		t.Error(err)
+	}
+}

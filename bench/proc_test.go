@@ -1,0 +1,127 @@
+package bench
+
+import (
+	"os"
+	"runtime"
+	"testing"
+	"time"
+)
+
+func TestParseStat(t *testing.T) {
+	const line = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 9 0 1 2 3"
+	if own, ended, err := parseStat([]byte(line)); err != nil || own != 3*time.Second || ended != 150*time.Millisecond {
+		t.Errorf("got %v, %v, %v", own, ended, err)
+	}
+	for _, bad := range []string{"", "42 (a) S", "42 (a) S 1 42 42 0 -1 4194304 100 0 0 0 x 50 7 8"} {
+		if own, _, err := parseStat([]byte(bad)); err == nil {
+			t.Errorf("%q: %v", bad, own)
+		}
+	}
+}
+
+func TestParseBusy(t *testing.T) {
+	const text = "cpu  100 20 30 9999 888 40 10 0 0 0\ncpu0 1 2 3 4 5 6 7\n"
+	if got, err := parseBusy([]byte(text)); err != nil || got != 2*time.Second {
+		t.Errorf("got %v, %v", got, err)
+	}
+	for _, bad := range []string{"", "cpu 1 2 3", "intr 1 2 3 4 5 6 7 8", "cpu a b c d e f g"} {
+		if got, err := parseBusy([]byte(bad)); err == nil {
+			t.Errorf("%q: %v", bad, got)
+		}
+	}
+}
+
+func FuzzParseStat(f *testing.F) {
+	f.Add([]byte("42 (a) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8"))
+	f.Fuzz(func(_ *testing.T, b []byte) {
+		_, _, _ = parseStat(b)
+		_, _ = parseBusy(b)
+	})
+}
+
+func TestCPUMeter(t *testing.T) {
+	if _, err := os.Stat("/proc/self/stat"); err != nil {
+		t.Skip("there is no /proc")
+	}
+	const work = 5 * tick
+	var m cpuMeter
+	m.begin([]int{os.Getpid()})
+	for until := m.spent.servers + work; ; {
+		if used, _, err := cpuOf(os.Getpid()); err != nil || used >= until {
+			break
+		}
+	}
+	m.finish()
+	// The machine-wide total is a different clock, read at a different time, so it is only checked for being
+	// positive.
+	if !m.ok || m.spent.servers < work || m.spent.self < work || m.spent.all <= 0 {
+		t.Errorf("%+v", m)
+	}
+	m.begin([]int{os.Getpid(), 1 << 30})
+	if m.finish(); m.ok {
+		t.Error("a process that is not there was measured")
+	}
+}
+
+func TestCosts(t *testing.T) {
+	pids := []int{os.Getpid()}
+	before, err := costsOf(pids)
+	if err != nil {
+		t.Skip("the kernel does not say: ", err)
+	}
+	f, err := os.Create(t.TempDir() + "/file")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const writes, size = 100, 1000
+	for range writes {
+		if _, err := f.Write(make([]byte, size)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := f.Close(); err != nil {
+		t.Fatal(err)
+	}
+	after, err := costsOf(pids)
+	// The bounds are loose, because reading the counters and the test's own output add calls and bytes.
+	each := after.since(before).each(writes)
+	if err != nil || each.Calls < 1 || each.Calls > 10 || each.Written < size || each.Written > 2*size || each.Faults < 0 {
+		t.Errorf("%+v, %v", each, err)
+	}
+	if _, err := costsOf([]int{-1}); err == nil {
+		t.Error("a process that is none has costs")
+	}
+}
+
+func TestParseStatus(t *testing.T) {
+	r, err := parseStatus([]byte("Name:\ta b\nVmHWM:\t    3000 kB\nRssAnon:\t    1000 kB\nRssFile:\t      24 kB\nThreads:\t3\n"))
+	if err != nil || r != (Resident{Anon: 1000 << 10, File: 24 << 10, Peak: 3000 << 10}) {
+		t.Errorf("%+v, %v", r, err)
+	}
+	for _, text := range []string{"", "RssAnon: 1 kB\n", "VmHWM: 1 kB\nRssAnon: x kB\nRssFile: 1 kB\n"} {
+		if _, err := parseStatus([]byte(text)); err == nil {
+			t.Errorf("%q was read", text)
+		}
+	}
+}
+
+func TestResidentOf(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("it needs /proc")
+	}
+	if r, err := ResidentOf(os.Getpid()); err != nil || r.Anon == 0 || r.Peak < r.Anon {
+		t.Errorf("%+v, %v", r, err)
+	}
+	if _, err := ResidentOf(-1); err == nil {
+		t.Error("a process that is none has memory")
+	}
+}
+
+func TestSlope(t *testing.T) {
+	if got := Slope([]float64{0, 10, 20, 30}, []float64{5, 26, 44, 65}); !near(got, 2) {
+		t.Errorf("%v", got)
+	}
+	if Slope(nil, nil) != 0 || Slope([]float64{1, 1}, []float64{2, 3}) != 0 {
+		t.Error("a line through too few points")
+	}
+}
