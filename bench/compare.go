@@ -92,11 +92,11 @@ type Comparison struct {
 	WarmUp, Duration time.Duration // unmeasured and measured time for each row
 	Seed             uint64
 
-	Say     func(text string)                                       // reports progress
+	Log     func(text string)                                       // reports progress
 	Preload func(ctx context.Context, what string, p Preload) error // runs p and shows its progress
 	// Save is called after each round with the results so far, because a full comparison takes hours. An
 	// error ends the comparison.
-	Keep func(*Report) error
+	Save func(*Report) error
 }
 
 // Compare measures all systems in every round. A system that fails is skipped from then on while the others
@@ -114,11 +114,11 @@ func Compare(ctx context.Context, c Comparison) (*Report, error) {
 			m := measurement{Comparison: &c, system: s, round: round, cells: measured, tokens: tokens}
 			if err := m.run(ctx); err != nil {
 				failed[s.Name] = fmt.Errorf("round %d, %s: %w", round+1, s.Name, err)
-				c.Say(failed[s.Name].Error() + "; it is left out from now on")
+				c.Log(failed[s.Name].Error() + "; it is left out from now on")
 			}
 		}
-		report = c.report(measured)
-		if err := c.Keep(report); err != nil {
+		report = c.buildReport(measured)
+		if err := c.Save(report); err != nil {
 			return report, err
 		}
 		if ctx.Err() != nil {
@@ -152,11 +152,11 @@ func (m *measurement) run(ctx context.Context) error {
 			continue
 		}
 		if m.round == 0 {
-			if err := m.with(ctx, size, func(in Instance) error { return m.fill(ctx, in, size) }); err != nil {
+			if err := m.withInstance(ctx, size, func(in Instance) error { return m.fillStore(ctx, in, size) }); err != nil {
 				return err
 			}
 		}
-		if err := m.with(ctx, size, func(in Instance) error { return m.load(ctx, in, rows) }); err != nil {
+		if err := m.withInstance(ctx, size, func(in Instance) error { return m.runRows(ctx, in, rows) }); err != nil {
 			return err
 		}
 	}
@@ -166,7 +166,7 @@ func (m *measurement) run(ctx context.Context) error {
 // withInstance starts the system on the data set for a value size, calls do, and stops the system. Restarting
 // between the preload and the measurement removes the preload's side effects: etcd, for example, copies a
 // buffer for each read that is as large as its biggest batch of writes.
-func (m *measurement) with(ctx context.Context, size int, do func(Instance) error) (err error) {
+func (m *measurement) withInstance(ctx context.Context, size int, do func(Instance) error) (err error) {
 	in, err := m.system.Start(ctx, fmt.Sprintf("values-%d", size))
 	if err != nil {
 		return err
@@ -176,16 +176,16 @@ func (m *measurement) with(ctx context.Context, size int, do func(Instance) erro
 }
 
 // runRows measures every variant of an instance under the given rows.
-func (m *measurement) load(ctx context.Context, in Instance, rows []Row) error {
-	if err := m.settle(ctx, in, rows[0]); err != nil {
+func (m *measurement) runRows(ctx context.Context, in Instance, rows []Row) error {
+	if err := m.warmCaches(ctx, in, rows[0]); err != nil {
 		return fmt.Errorf("settle: %w", err)
 	}
 	for _, v := range m.system.Variants {
 		for _, row := range rows {
-			if v.WritesOnly && !row.Workload.writes() {
+			if v.WritesOnly && !row.Workload.hasUpdates() {
 				continue
 			}
-			if err := m.measure(ctx, in, v, row); err != nil {
+			if err := m.measureRow(ctx, in, v, row); err != nil {
 				return fmt.Errorf("%s, %s: %w", v.Name, row.Name, err)
 			}
 		}
@@ -194,7 +194,7 @@ func (m *measurement) load(ctx context.Context, in Instance, rows []Row) error {
 }
 
 // keyCount returns the number of keys in the data set with the given value size.
-func (m *measurement) keys(size int) int64 {
+func (m *measurement) keyCount(size int) int64 {
 	if size == largeValue {
 		return m.LargeKeys
 	}
@@ -202,16 +202,16 @@ func (m *measurement) keys(size int) int64 {
 }
 
 // tokensKey returns the key in m.tokens for the data set with the given value size.
-func (m *measurement) tokensOf(size int) string { return fmt.Sprintf("%s/%d", m.system.Name, size) }
+func (m *measurement) tokensKey(size int) string { return fmt.Sprintf("%s/%d", m.system.Name, size) }
 
 // fillStore writes all keys of the data set with the given value size.
-func (m *measurement) fill(ctx context.Context, in Instance, size int) error {
+func (m *measurement) fillStore(ctx context.Context, in Instance, size int) error {
 	if m.system.Tokens {
-		m.tokens[m.tokensOf(size)] = NewTokens(m.keys(size))
+		m.tokens[m.tokensKey(size)] = NewTokens(m.keyCount(size))
 	}
 	return m.Preload(ctx, fmt.Sprintf("preload %s, values of %d bytes", m.system.Name, size), Preload{
-		Keys: m.keys(size), Set: DefaultSet, KeySize: m.KeySize, ValueSize: size, Overwrites: m.Overwrites,
-		Connections: preloadConnections, Seed: m.Seed, Tokens: m.tokens[m.tokensOf(size)], Dial: in.Dial(m.system.Variants[0], true),
+		Keys: m.keyCount(size), Set: DefaultSet, KeySize: m.KeySize, ValueSize: size, Overwrites: m.Overwrites,
+		Connections: preloadConnections, Seed: m.Seed, Tokens: m.tokens[m.tokensKey(size)], Dial: in.Dial(m.system.Variants[0], true),
 	})
 }
 
@@ -219,27 +219,27 @@ const preloadConnections = 64
 
 // warmCaches puts a freshly started system under load until its caches are full. A real store runs for
 // months, and is restarted here only because the systems take turns.
-func (m *measurement) settle(ctx context.Context, in Instance, row Row) error {
+func (m *measurement) warmCaches(ctx context.Context, in Instance, row Row) error {
 	if m.Settle == 0 {
 		return nil
 	}
-	c := m.config(in, m.system.Variants[0], row)
+	c := m.loadConfig(in, m.system.Variants[0], row)
 	c.WarmUp, c.Duration = 0, m.Settle
 	_, err := Run(ctx, c)
 	return err
 }
 
 // loadConfig returns the load for one row on one variant.
-func (m *measurement) config(in Instance, v Variant, row Row) Config {
+func (m *measurement) loadConfig(in Instance, v Variant, row Row) Config {
 	return Config{
-		Workload: row.Workload, Keys: m.keys(row.ValueSize), Set: DefaultSet, KeySize: m.KeySize, ValueSize: row.ValueSize,
+		Workload: row.Workload, Keys: m.keyCount(row.ValueSize), Set: DefaultSet, KeySize: m.KeySize, ValueSize: row.ValueSize,
 		Connections: row.Connections, WarmUp: m.WarmUp, Duration: m.Duration, Seed: m.Seed + uint64(m.round),
-		Tokens: m.tokens[m.tokensOf(row.ValueSize)], Dial: in.Dial(v, false), PIDs: in.PIDs(),
+		Tokens: m.tokens[m.tokensKey(row.ValueSize)], Dial: in.Dial(v, false), PIDs: in.PIDs(),
 	}
 }
 
-func (m *measurement) measure(ctx context.Context, in Instance, v Variant, row Row) error {
-	r, err := Run(ctx, m.config(in, v, row))
+func (m *measurement) measureRow(ctx context.Context, in Instance, v Variant, row Row) error {
+	r, err := Run(ctx, m.loadConfig(in, v, row))
 	if err != nil {
 		return err
 	}
@@ -250,14 +250,14 @@ func (m *measurement) measure(ctx context.Context, in Instance, v Variant, row R
 	}
 	c.results = append(c.results, r)
 	c.histogram.Merge(r.histogram)
-	m.Say(fmt.Sprintf("round %d of %d: %-16s %-7s %8.0f a second, p99 %6.2f ms%s",
-		m.round+1, m.Rounds, v.Name, row.Name, r.Throughput, r.Latency.P99, complaints(r)))
+	m.Log(fmt.Sprintf("round %d of %d: %-16s %-7s %8.0f a second, p99 %6.2f ms%s",
+		m.round+1, m.Rounds, v.Name, row.Name, r.Throughput, r.Latency.P99, describeProblems(r)))
 	return nil
 }
 
 // describeProblems describes the failed requests and missing keys of a result. It returns "" if there are
 // none.
-func complaints(r Result) string {
+func describeProblems(r Result) string {
 	var text strings.Builder
 	for _, kind := range slices.Sorted(maps.Keys(r.Errors)) {
 		fmt.Fprintf(&text, "; %d failed: %s", r.Errors[kind], kind)

@@ -11,34 +11,34 @@ import (
 )
 
 // fakeSystem returns a system whose requests take the given time, or twice as long in the sync variant.
-func fakeSystem(name string, takes time.Duration, events *[]string) System {
+func fakeSystem(name string, latency time.Duration, events *[]string) System {
 	return System{
 		Name: name, Version: "1", Setting: "fake", Tokens: name == Starling,
 		Variants: []Variant{{Name: VariantName(name, false)}, {Name: VariantName(name, true), Sync: true, WritesOnly: true}},
 		Start: func(_ context.Context, store string) (Instance, error) {
 			*events = append(*events, "start "+name+" "+store)
-			return &fakeInstance{name, newFakeStore(takes), takes, events}, nil
+			return &fakeInstance{name, newFakeStore(latency), latency, events}, nil
 		},
 	}
 }
 
 type fakeInstance struct {
-	name   string
-	store  *fakeStore
-	takes  time.Duration
-	events *[]string
+	name    string
+	store   *fakeStore
+	latency time.Duration
+	events  *[]string
 }
 
 func (i *fakeInstance) Dial(v Variant, preload bool) Dial {
-	takes := i.takes
+	latency := i.latency
 	switch {
 	case preload:
-		takes = 0
+		latency = 0
 		*i.events = append(*i.events, "fill "+i.name)
 	case v.Sync:
-		takes *= 2
+		latency *= 2
 	}
-	i.store.takes = func() time.Duration { return takes }
+	i.store.latency = func() time.Duration { return latency }
 	return i.store.dial
 }
 
@@ -53,9 +53,9 @@ func testComparison(rows []Row, systems ...System) Comparison {
 	return Comparison{
 		Systems: systems, Rows: rows, Rounds: 2, Keys: 10, LargeKeys: 5, KeySize: 8,
 		Settle: 10 * time.Second, WarmUp: time.Second, Duration: time.Second,
-		Say:     func(string) {},
+		Log:     func(string) {},
 		Preload: func(ctx context.Context, _ string, p Preload) error { return p.Run(ctx) },
-		Keep:    func(*Report) error { return nil },
+		Save:    func(*Report) error { return nil },
 	}
 }
 
@@ -83,10 +83,10 @@ func TestCompare(t *testing.T) {
 			t.Errorf("done after %v: not every start had time to settle", took)
 		}
 		reads, writes := r.Rows[0].Cells, r.Rows[1].Cells
-		if !near(reads[0].Throughput, 4000) || !near(reads[1].OfSkeleton, 0.5) || !near(reads[0].StarlingOver, 0.5) || reads[0].Rounds != 2 {
+		if !isNear(reads[0].Throughput, 4000) || !isNear(reads[1].OfSkeleton, 0.5) || !isNear(reads[0].StarlingOver, 0.5) || reads[0].Rounds != 2 {
 			t.Errorf("reads: %+v", reads)
 		}
-		if writes[3].Variant != "starling sync" || !near(writes[3].Throughput, 1000) || !near(writes[3].OfSkeleton, 0.5) {
+		if writes[3].Variant != "starling sync" || !isNear(writes[3].Throughput, 1000) || !isNear(writes[3].OfSkeleton, 0.5) {
 			t.Errorf("writes: %+v", writes)
 		}
 	})
@@ -115,14 +115,14 @@ func TestCompareFails(t *testing.T) {
 }
 
 // The results are saved after each round, and an error from saving ends the comparison.
-func TestCompareKeeps(t *testing.T) {
+func TestCompareSavesEachRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string
 		c := testComparison(Rows(4)[:1], fakeSystem(Starling, time.Millisecond, &events))
 		c.Rounds = 3
 		var kept []int
 		full := errors.New("no room")
-		c.Keep = func(r *Report) error {
+		c.Save = func(r *Report) error {
 			kept = append(kept, r.Rows[0].Cells[0].Rounds)
 			if len(kept) == 2 {
 				return full

@@ -10,9 +10,9 @@ import (
 // After any error other than a [*StatusError], the caller closes and replaces the connection.
 type Conn interface {
 	// Get reads a key. A missing key is not an error.
-	Get(key []byte) (Answer, error)
+	Get(key []byte) (Reply, error)
 	// Put writes a key. The context token, which may be nil, identifies the versions that the write replaces.
-	Put(key, value, token []byte) (Answer, error)
+	Put(key, value, token []byte) (Reply, error)
 	// Close closes the connection. It returns an error if writes that Put had buffered are lost.
 	Close() error
 }
@@ -21,7 +21,7 @@ type Conn interface {
 type Dial func(ctx context.Context, i int) (Conn, error)
 
 // Reply is a system's response to a request.
-type Answer struct {
+type Reply struct {
 	Found    bool   // whether a read found a value
 	Siblings int    // number of concurrent values; a write must have seen all to replace them
 	Token    []byte // context token or nil; valid until the connection's next call
@@ -36,7 +36,7 @@ type StatusError struct {
 func (e *StatusError) Error() string { return "answered " + e.Status }
 
 // errorKind returns the category under which an error is counted.
-func kindOf(err error) string {
+func errorKind(err error) string {
 	if s, ok := errors.AsType[*StatusError](err); ok {
 		return s.Status
 	}
@@ -46,12 +46,12 @@ func kindOf(err error) string {
 	}](err); ok && timeout.Timeout() {
 		return "no answer in time"
 	}
-	return fmt.Sprintf("connection: %v", cause(err))
+	return fmt.Sprintf("connection: %v", rootCause(err))
 }
 
 // rootCause returns the innermost error, which omits details such as addresses that differ between
 // connections.
-func cause(err error) error {
+func rootCause(err error) error {
 	for {
 		inner := errors.Unwrap(err)
 		if inner == nil {

@@ -42,19 +42,19 @@ const (
 	statusSiblings = fasthttp.StatusMultipleChoices
 
 	clientBuffer = 16 << 10
-	maxAnswer    = 64 << 20
+	maxResponse  = 64 << 20
 )
 
 // Dial opens connection i. It is a [Dial] function.
 func (h *HTTP) Dial(ctx context.Context, i int) (Conn, error) {
-	c, err := h.open(ctx, i)
+	c, err := h.openConn(ctx, i)
 	if err != nil {
 		return nil, err
 	}
 	return c, nil
 }
 
-func (h *HTTP) open(ctx context.Context, i int) (*httpConn, error) {
+func (h *HTTP) openConn(ctx context.Context, i int) (*httpConn, error) {
 	endpoint := h.Endpoints[i%len(h.Endpoints)]
 	u, err := url.Parse(endpoint)
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" {
@@ -62,19 +62,19 @@ func (h *HTTP) open(ctx context.Context, i int) (*httpConn, error) {
 	}
 	nc, err := (&net.Dialer{Timeout: h.Timeout}).DialContext(ctx, "tcp", u.Host)
 	if err == nil && u.Scheme == "https" {
-		nc, err = h.secure(ctx, nc, u.Hostname())
+		nc, err = h.handshakeTLS(ctx, nc, u.Hostname())
 	}
 	if err != nil {
 		return nil, err
 	}
 	c := &httpConn{
 		HTTP: h, conn: nc, in: bufio.NewReaderSize(nc, clientBuffer),
-		path: " /kv/" + h.Bucket + "/", read: h.tail(u.Host, h.Query), write: h.tail(u.Host, h.Query, h.WriteQuery),
+		path: " /kv/" + h.Bucket + "/", readSuffix: h.requestSuffix(u.Host, h.Query), writeSuffix: h.requestSuffix(u.Host, h.Query, h.WriteQuery),
 	}
 	return c, nil
 }
 
-func (h *HTTP) secure(ctx context.Context, nc net.Conn, host string) (net.Conn, error) {
+func (h *HTTP) handshakeTLS(ctx context.Context, nc net.Conn, host string) (net.Conn, error) {
 	secured := tls.Client(nc, &tls.Config{RootCAs: h.Roots, ServerName: host})
 	ctx, cancel := context.WithTimeout(ctx, h.Timeout)
 	defer cancel()
@@ -86,7 +86,7 @@ func (h *HTTP) secure(ctx context.Context, nc net.Conn, host string) (net.Conn, 
 
 // requestSuffix returns the constant part of a request after the key: the query, the protocol version and the
 // fixed headers.
-func (h *HTTP) tail(host string, queries ...url.Values) string {
+func (h *HTTP) requestSuffix(host string, queries ...url.Values) string {
 	var parts []string
 	for _, q := range queries {
 		if len(q) > 0 {
@@ -109,31 +109,31 @@ func (h *HTTP) tail(host string, queries ...url.Values) string {
 type httpConn struct {
 	*HTTP
 
-	conn              net.Conn
-	in                *bufio.Reader
-	out               []byte
-	path, read, write string
-	answer            fasthttp.Response
-	deadline          time.Time
+	conn                          net.Conn
+	in                            *bufio.Reader
+	out                           []byte
+	path, readSuffix, writeSuffix string
+	response                      fasthttp.Response
+	deadline                      time.Time
 }
 
-func (c *httpConn) Get(key []byte) (Answer, error) {
-	c.begin("GET", key, c.read)
+func (c *httpConn) Get(key []byte) (Reply, error) {
+	c.startRequest("GET", key, c.readSuffix)
 	c.out = append(c.out, "\r\n"...)
-	status, err := c.exchange()
+	status, err := c.roundTrip()
 	switch {
 	case err != nil:
-		return Answer{}, err
+		return Reply{}, err
 	case status == fasthttp.StatusOK, status == statusSiblings, status == fasthttp.StatusNotFound:
-		return c.told(status != fasthttp.StatusNotFound), nil
+		return c.buildReply(status != fasthttp.StatusNotFound), nil
 	}
-	return Answer{}, c.refused(status)
+	return Reply{}, c.statusError(status)
 }
 
-func (c *httpConn) Put(key, value, token []byte) (Answer, error) {
-	c.begin("PUT", key, c.write)
+func (c *httpConn) Put(key, value, token []byte) (Reply, error) {
+	c.startRequest("PUT", key, c.writeSuffix)
 	if len(token) > 0 {
-		c.field(headerContext, token)
+		c.addHeader(headerContext, token)
 	}
 	if c.WriteID != nil {
 		c.out = append(append(append(c.out, headerWriteID+": "...), c.WriteID()...), "\r\n"...)
@@ -141,49 +141,49 @@ func (c *httpConn) Put(key, value, token []byte) (Answer, error) {
 	c.out = append(c.out, "Content-Length: "...)
 	c.out = strconv.AppendInt(c.out, int64(len(value)), 10)
 	c.out = append(append(c.out, "\r\n\r\n"...), value...)
-	status, err := c.exchange()
+	status, err := c.roundTrip()
 	switch {
 	case err != nil:
-		return Answer{}, err
+		return Reply{}, err
 	case status == fasthttp.StatusNoContent, status == fasthttp.StatusOK:
-		return c.told(true), nil
+		return c.buildReply(true), nil
 	}
-	return Answer{}, c.refused(status)
+	return Reply{}, c.statusError(status)
 }
 
 func (c *httpConn) Close() error { return c.conn.Close() }
 
-func (c *httpConn) begin(method string, key []byte, tail string) {
+func (c *httpConn) startRequest(method string, key []byte, tail string) {
 	c.out = append(append(c.out[:0], method...), c.path...)
 	c.out = append(append(c.out, key...), tail...)
 }
 
-func (c *httpConn) field(name string, value []byte) {
+func (c *httpConn) addHeader(name string, value []byte) {
 	c.out = append(append(c.out, name...), ": "...)
 	c.out = append(append(c.out, value...), "\r\n"...)
 }
 
 var errClosing = errors.New("the server closes the connection")
 
-func (c *httpConn) exchange() (status int, err error) {
-	if err := c.extend(); err != nil {
+func (c *httpConn) roundTrip() (status int, err error) {
+	if err := c.extendDeadline(); err != nil {
 		return 0, err
 	}
 	if _, err := c.conn.Write(c.out); err != nil {
 		return 0, err
 	}
-	if err := c.answer.ReadLimitBody(c.in, maxAnswer); err != nil {
+	if err := c.response.ReadLimitBody(c.in, maxResponse); err != nil {
 		return 0, err
 	}
-	if c.answer.ConnectionClose() {
-		return 0, fmt.Errorf("%w after status %d", errClosing, c.answer.StatusCode())
+	if c.response.ConnectionClose() {
+		return 0, fmt.Errorf("%w after status %d", errClosing, c.response.StatusCode())
 	}
-	return c.answer.StatusCode(), nil
+	return c.response.StatusCode(), nil
 }
 
 // extendDeadline moves the deadline forward only occasionally, because that resets a timer. A request thus
 // gets between one and two times its timeout.
-func (c *httpConn) extend() error {
+func (c *httpConn) extendDeadline() error {
 	now := time.Now()
 	if c.deadline.Sub(now) > c.Timeout {
 		return nil
@@ -192,29 +192,29 @@ func (c *httpConn) extend() error {
 	return c.conn.SetDeadline(c.deadline)
 }
 
-func (c *httpConn) told(found bool) Answer {
-	a := Answer{Found: found, Siblings: 1, Token: c.answer.Header.Peek(headerContext), Value: c.answer.Body()}
-	if s := c.answer.Header.Peek(headerSiblings); len(s) > 0 {
+func (c *httpConn) buildReply(found bool) Reply {
+	a := Reply{Found: found, Siblings: 1, Token: c.response.Header.Peek(headerContext), Value: c.response.Body()}
+	if s := c.response.Header.Peek(headerSiblings); len(s) > 0 {
 		a.Siblings, _ = strconv.Atoi(string(s)) // Starling always sends a number
 	}
 	return a
 }
 
 // statusError returns an error with the response's status and the error code in its body.
-func (c *httpConn) refused(status int) error {
+func (c *httpConn) statusError(status int) error {
 	text := strconv.Itoa(status)
-	if code := errorCode(c.answer.Body()); code != "" {
+	if code := errorCode(c.response.Body()); code != "" {
 		text += " " + code
 	}
 	return &StatusError{text}
 }
 
 func errorCode(body []byte) string {
-	var told struct {
+	var doc struct {
 		Code string `json:"code"`
 	}
-	_ = json.Unmarshal(body, &told) // not every server sends a JSON error
-	return told.Code
+	_ = json.Unmarshal(body, &doc) // not every server sends a JSON error
+	return doc.Code
 }
 
 // Routed is like [HTTP], but each connection reaches all nodes and picks the node for a request by its key.
@@ -243,9 +243,9 @@ type routedConn struct {
 	conns []Conn
 }
 
-func (c *routedConn) Get(key []byte) (Answer, error) { return c.conns[c.node(key)].Get(key) }
+func (c *routedConn) Get(key []byte) (Reply, error) { return c.conns[c.node(key)].Get(key) }
 
-func (c *routedConn) Put(key, value, token []byte) (Answer, error) {
+func (c *routedConn) Put(key, value, token []byte) (Reply, error) {
 	return c.conns[c.node(key)].Put(key, value, token)
 }
 
@@ -267,7 +267,7 @@ type Typed struct {
 
 // Dial opens connection i. It is a [Dial] function.
 func (t *Typed) Dial(ctx context.Context, i int) (Conn, error) {
-	conn, err := t.open(ctx, i)
+	conn, err := t.openConn(ctx, i)
 	if err != nil {
 		return nil, err
 	}
@@ -280,11 +280,11 @@ type typedConn struct {
 	request func(key []byte) (path, body string)
 }
 
-func (c *typedConn) Get(key []byte) (Answer, error) { return c.ask(key) }
+func (c *typedConn) Get(key []byte) (Reply, error) { return c.sendRequest(key) }
 
-func (c *typedConn) Put(key, _, _ []byte) (Answer, error) { return c.ask(key) }
+func (c *typedConn) Put(key, _, _ []byte) (Reply, error) { return c.sendRequest(key) }
 
-func (c *typedConn) ask(key []byte) (Answer, error) {
+func (c *typedConn) sendRequest(key []byte) (Reply, error) {
 	method := fasthttp.MethodPost
 	path, body := c.request(key)
 	if body == "" {
@@ -292,9 +292,9 @@ func (c *typedConn) ask(key []byte) (Answer, error) {
 	}
 	c.out = fmt.Appendf(c.out[:0], "%s %s HTTP/1.1\r\nHost: %s\r\n", method, path, c.conn.RemoteAddr())
 	c.out = fmt.Appendf(c.out, "Content-Length: %d\r\n\r\n%s", len(body), body)
-	status, err := c.exchange()
+	status, err := c.roundTrip()
 	if err == nil && status != fasthttp.StatusOK {
-		err = c.refused(status)
+		err = c.statusError(status)
 	}
-	return Answer{Found: true, Siblings: 1}, err
+	return Reply{Found: true, Siblings: 1}, err
 }

@@ -15,13 +15,13 @@ import (
 
 // roundTrip runs one request against a test server with the given response, and returns the request that the
 // server saw.
-func speak(
-	t *testing.T, h *HTTP, status int, header map[string]string, body string, do func(Conn) (Answer, error),
-) (asked string, a Answer, err error) {
+func roundTrip(
+	t *testing.T, h *HTTP, status int, header map[string]string, body string, do func(Conn) (Reply, error),
+) (requested string, a Reply, err error) {
 	t.Helper()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		value, _ := io.ReadAll(r.Body)
-		asked = strings.Join([]string{
+		requested = strings.Join([]string{
 			r.Method, r.RequestURI, r.Header.Get(headerContext), r.Header.Get(headerWriteID), string(value),
 		}, "|")
 		for name, v := range header {
@@ -39,47 +39,47 @@ func speak(
 	defer c.Close()
 	a, err = do(c)
 	a.Token = append([]byte(nil), a.Token...)
-	return asked, a, err
+	return requested, a, err
 }
 
 func TestHTTP(t *testing.T) {
-	get := func(c Conn) (Answer, error) { return c.Get([]byte("k1")) }
-	put := func(c Conn) (Answer, error) { return c.Put([]byte("k1"), []byte("value"), []byte("tok")) }
+	get := func(c Conn) (Reply, error) { return c.Get([]byte("k1")) }
+	put := func(c Conn) (Reply, error) { return c.Put([]byte("k1"), []byte("value"), []byte("tok")) }
 	query := HTTP{Query: url.Values{"r": {"2"}}, WriteQuery: url.Values{"sync": {"true"}}, WriteID: func() string { return "id" }}
 	for name, tt := range map[string]struct {
-		h      HTTP
-		do     func(Conn) (Answer, error)
-		status int
-		header map[string]string
-		body   string
-		asked  string
-		want   Answer
-		err    string
+		h         HTTP
+		do        func(Conn) (Reply, error)
+		status    int
+		header    map[string]string
+		body      string
+		requested string
+		want      Reply
+		err       string
 	}{
 		"get": {
 			do: get, status: 200, header: map[string]string{headerContext: "tok2"}, body: "value",
-			asked: "GET|/kv/b/k1|||", want: Answer{Found: true, Siblings: 1, Token: []byte("tok2")},
+			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 1, Token: []byte("tok2")},
 		},
-		"get of nothing":   {do: get, status: 404, asked: "GET|/kv/b/k1|||", want: Answer{Siblings: 1}},
-		"get with a query": {h: query, do: get, status: 200, asked: "GET|/kv/b/k1?r=2|||", want: Answer{Found: true, Siblings: 1}},
+		"get of nothing":   {do: get, status: 404, requested: "GET|/kv/b/k1|||", want: Reply{Siblings: 1}},
+		"get with a query": {h: query, do: get, status: 200, requested: "GET|/kv/b/k1?r=2|||", want: Reply{Found: true, Siblings: 1}},
 		"get of siblings": {
 			do: get, status: 300, header: map[string]string{headerSiblings: "3"},
-			asked: "GET|/kv/b/k1|||", want: Answer{Found: true, Siblings: 3},
+			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 3},
 		},
-		"put": {do: put, status: 204, asked: "PUT|/kv/b/k1|tok||value", want: Answer{Found: true, Siblings: 1}},
+		"put": {do: put, status: 204, requested: "PUT|/kv/b/k1|tok||value", want: Reply{Found: true, Siblings: 1}},
 		"put with all there": {
 			h: query, do: put, status: 204,
-			asked: "PUT|/kv/b/k1?r=2&sync=true|tok|id|value", want: Answer{Found: true, Siblings: 1},
+			requested: "PUT|/kv/b/k1?r=2&sync=true|tok|id|value", want: Reply{Found: true, Siblings: 1},
 		},
 		"refused": {
 			do: put, status: 503, body: `{"code":"overloaded"}`,
-			asked: "PUT|/kv/b/k1|tok||value", err: "answered 503 overloaded",
+			requested: "PUT|/kv/b/k1|tok||value", err: "answered 503 overloaded",
 		},
-		"refused by others": {do: get, status: 500, body: `oops`, asked: "GET|/kv/b/k1|||", err: "answered 500"},
+		"refused by others": {do: get, status: 500, body: `oops`, requested: "GET|/kv/b/k1|||", err: "answered 500"},
 	} {
-		asked, got, err := speak(t, &tt.h, tt.status, tt.header, tt.body, tt.do)
-		if asked != tt.asked {
-			t.Errorf("%s: asked %q, want %q", name, asked, tt.asked)
+		requested, got, err := roundTrip(t, &tt.h, tt.status, tt.header, tt.body, tt.do)
+		if requested != tt.requested {
+			t.Errorf("%s: asked %q, want %q", name, requested, tt.requested)
 		}
 		if tt.err != "" {
 			if _, ok := errors.AsType[*StatusError](err); !ok || err.Error() != tt.err {
@@ -93,9 +93,9 @@ func TestHTTP(t *testing.T) {
 	}
 }
 
-func TestHTTPEndsWithItsServer(t *testing.T) {
+func TestHTTPConnectionErrors(t *testing.T) {
 	h := &HTTP{}
-	_, _, err := speak(t, h, 200, map[string]string{"Connection": "close"}, "", func(c Conn) (Answer, error) { return c.Get([]byte("k")) })
+	_, _, err := roundTrip(t, h, 200, map[string]string{"Connection": "close"}, "", func(c Conn) (Reply, error) { return c.Get([]byte("k")) })
 	if !errors.Is(err, errClosing) {
 		t.Errorf("an answer that closes: %v", err)
 	}
@@ -109,17 +109,17 @@ func TestHTTPEndsWithItsServer(t *testing.T) {
 }
 
 func TestRouted(t *testing.T) {
-	var asked [2]atomic.Int64
+	var requested [2]atomic.Int64
 	r := &Routed{
 		HTTP: HTTP{Bucket: "b", Timeout: 5 * time.Second},
 		Node: func(key []byte) int { return int(key[len(key)-1]-'0') % 2 },
 	}
-	for i := range asked {
+	for i := range requested {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 			if place := int(q.URL.Path[len(q.URL.Path)-1]-'0') % 2; place != i {
 				t.Errorf("node %d was asked for %s", i, q.URL.Path)
 			}
-			asked[i].Add(1)
+			requested[i].Add(1)
 			if q.Method == http.MethodPut {
 				w.WriteHeader(http.StatusNoContent)
 			}
@@ -138,8 +138,8 @@ func TestRouted(t *testing.T) {
 			t.Errorf("%s: %v, %v", key, putErr, err)
 		}
 	}
-	if err := conn.Close(); err != nil || asked[0].Load() != 4 || asked[1].Load() != 4 {
-		t.Errorf("%v; %d and %d requests", err, asked[0].Load(), asked[1].Load())
+	if err := conn.Close(); err != nil || requested[0].Load() != 4 || requested[1].Load() != 4 {
+		t.Errorf("%v; %d and %d requests", err, requested[0].Load(), requested[1].Load())
 	}
 	r.Endpoints[1] = "http://127.0.0.1:1"
 	if _, err := r.Dial(t.Context(), 0); err == nil || !strings.Contains(err.Error(), "refused") {

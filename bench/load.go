@@ -27,7 +27,7 @@ type Config struct {
 	// MaxSendDelay, if set, drops a request of an open loop when its connection is still busy this long after
 	// the scheduled time. Dropped requests are counted and cost almost nothing, so the rate may far exceed
 	// what can be sent. With zero, all requests are sent, however late.
-	Patience time.Duration
+	MaxSendDelay time.Duration
 	// Duration is the measured time. It is preceded by WarmUp, which is not measured.
 	WarmUp, Duration time.Duration
 	// Seed determines the sequence of keys and operations.
@@ -45,7 +45,7 @@ type Config struct {
 
 const (
 	// drainTimeout is how long an open loop may keep sending overdue requests after its end.
-	drain = 5 * time.Second
+	drainTimeout = 5 * time.Second
 	// redialPause is the delay before a lost connection is dialed again.
 	redialPause = 20 * time.Millisecond
 	valuePool   = 1 << 20 // size of the random buffer from which values are sliced
@@ -64,7 +64,7 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("a rate of %g requests a second: use 0 for a closed loop, or more", c.Rate)
 	case c.Duration <= 0:
 		return errors.New("the load needs a duration")
-	case c.Slice < 0 || c.Patience < 0:
+	case c.Slice < 0 || c.MaxSendDelay < 0:
 		return errors.New("the load's slice and patience cannot be negative")
 	}
 	return checkKeySize(c.Keys, c.KeySize)
@@ -76,26 +76,26 @@ func Run(ctx context.Context, c Config) (Result, error) {
 		return Result{}, err
 	}
 	l := newLoad(c)
-	conns, err := l.dial(ctx)
+	conns, err := l.dialAll(ctx)
 	if err != nil {
 		return Result{}, err
 	}
-	l.begin(time.Now())
-	deadline, cancel := context.WithDeadline(ctx, l.end.Add(drain))
+	l.startClock(time.Now())
+	deadline, cancel := context.WithDeadline(ctx, l.end.Add(drainTimeout))
 	defer cancel()
 	var workers, watch sync.WaitGroup
 	for i, conn := range conns {
-		workers.Go(func() { l.worker(i, conn).run(deadline) })
+		workers.Go(func() { l.newWorker(i, conn).run(deadline) })
 	}
 	watching, stop := context.WithCancel(ctx)
-	watch.Go(func() { l.observe(watching) })
+	watch.Go(func() { l.recordTimeline(watching) })
 	workers.Wait()
 	stop()
 	watch.Wait()
 	if ctx.Err() != nil {
 		return Result{}, context.Cause(ctx)
 	}
-	return l.result(), nil
+	return l.buildResult(), nil
 }
 
 // load is the state of a run in progress.
@@ -127,7 +127,7 @@ func randomBytes(seed uint64) []byte {
 	return b
 }
 
-func (l *load) dial(ctx context.Context) ([]Conn, error) {
+func (l *load) dialAll(ctx context.Context) ([]Conn, error) {
 	conns := make([]Conn, l.Connections)
 	for i := range conns {
 		var err error
@@ -141,7 +141,7 @@ func (l *load) dial(ctx context.Context) ([]Conn, error) {
 	return conns, nil
 }
 
-func (l *load) begin(now time.Time) {
+func (l *load) startClock(now time.Time) {
 	l.start, l.from = now, now.Add(l.WarmUp)
 	l.end = l.from.Add(l.Duration)
 	for range l.Connections {
@@ -151,31 +151,31 @@ func (l *load) begin(now time.Time) {
 
 // recordTimeline samples the workers' recorders once per interval, and reads the servers' CPU time at the
 // start and end of the measurement.
-func (l *load) observe(ctx context.Context) {
+func (l *load) recordTimeline(ctx context.Context) {
 	if !sleepUntil(ctx, l.from) {
 		return
 	}
-	l.cpu.begin(l.PIDs)
+	l.cpu.start(l.PIDs)
 	last := l.from
 	slice := cmp.Or(l.Slice, time.Second)
 	for next := l.from.Add(slice); ; next = next.Add(slice) {
 		if next.After(l.end) {
 			next = l.end
 		}
-		ended := !sleepUntil(ctx, next)
+		exited := !sleepUntil(ctx, next)
 		now := time.Now()
 		if length := now.Sub(last); length > 0 {
-			l.note(takeSecond(l.recorders, now.Sub(l.from), length))
+			l.addInterval(takeInterval(l.recorders, now.Sub(l.from), length))
 		}
 		last = now
-		if ended || !now.Before(l.end) {
-			l.cpu.finish()
+		if exited || !now.Before(l.end) {
+			l.cpu.stop()
 			return
 		}
 	}
 }
 
-func (l *load) note(s Second) {
+func (l *load) addInterval(s Second) {
 	l.timeline = append(l.timeline, s)
 	if l.Report != nil {
 		l.Report(s)
@@ -191,16 +191,16 @@ func sleepUntil(ctx context.Context, t time.Time) bool {
 type worker struct {
 	*load
 
-	id    int
-	conn  Conn // nil while disconnected
-	rng   *rand.Rand
-	rec   *recorder
-	key   []byte
-	token []byte
-	saw   Counts // events of the current request
+	id     int
+	conn   Conn // nil while disconnected
+	rng    *rand.Rand
+	rec    *recorder
+	key    []byte
+	token  []byte
+	events Counts // events of the current request
 }
 
-func (l *load) worker(i int, conn Conn) *worker {
+func (l *load) newWorker(i int, conn Conn) *worker {
 	return &worker{
 		load: l, id: i, conn: conn, rec: l.recorders[i],
 		rng: rand.New(rand.NewPCG(l.Seed, uint64(i))),
@@ -210,13 +210,13 @@ func (l *load) worker(i int, conn Conn) *worker {
 // run sends requests until the load ends, and then closes the connection. ctx expires some time after the
 // load's end.
 func (w *worker) run(ctx context.Context) {
-	defer w.hangUp()
+	defer w.disconnect()
 	if w.Rate > 0 {
 		w.runOpen(ctx)
 		return
 	}
 	for now := time.Now(); now.Before(w.end) && ctx.Err() == nil; {
-		now = w.request(ctx, now, now)
+		now = w.doRequest(ctx, now, now)
 	}
 }
 
@@ -224,20 +224,20 @@ func (w *worker) run(ctx context.Context) {
 // requests that are later than MaxSendDelay, if that is set.
 func (w *worker) runOpen(ctx context.Context) {
 	s := schedule{start: w.start, rate: w.Rate, connections: int64(w.Connections), index: int64(w.id)}
-	total := s.until(w.end)
+	total := s.countBefore(w.end)
 	for i := int64(0); i < total; i++ {
-		if w.Patience > 0 {
-			i += w.giveUp(s, i, min(total, s.until(time.Now().Add(-w.Patience))))
+		if w.MaxSendDelay > 0 {
+			i += w.giveUp(s, i, min(total, s.countBefore(time.Now().Add(-w.MaxSendDelay))))
 		}
 		if i == total {
 			return
 		}
-		due := s.due(i)
+		due := s.dueTime(i)
 		if !sleepUntil(ctx, due) {
-			w.rec.unsent(total - i)
+			w.rec.addUnsent(total - i)
 			return
 		}
-		w.request(ctx, due, time.Now())
+		w.doRequest(ctx, due, time.Now())
 	}
 }
 
@@ -247,22 +247,22 @@ func (w *worker) giveUp(s schedule, i, first int64) int64 {
 	if first <= i {
 		return 0
 	}
-	w.rec.givenUp(max(0, first-max(i, s.until(w.from))))
+	w.rec.addGivenUp(max(0, first-max(i, s.countBefore(w.from))))
 	return first - i
 }
 
 // doRequest performs and records one operation, and returns the time at which it completed.
-func (w *worker) request(ctx context.Context, due, sent time.Time) time.Time {
-	op := w.Workload.next(w.rng)
-	w.saw = Counts{}
-	err := w.connect(ctx)
+func (w *worker) doRequest(ctx context.Context, due, sent time.Time) time.Time {
+	op := w.Workload.nextOperation(w.rng)
+	w.events = Counts{}
+	err := w.ensureConnected(ctx)
 	if err == nil {
-		err = w.carryOut(op)
+		err = w.doOperation(op)
 	}
 	end := time.Now()
-	w.rec.done(op, due, sent, end, w.saw, err)
+	w.rec.recordRequest(op, due, sent, end, w.events, err)
 	if err != nil && !isStatus(err) {
-		w.hangUp()
+		w.disconnect()
 	}
 	return end
 }
@@ -273,7 +273,7 @@ func isStatus(err error) bool {
 }
 
 // ensureConnected dials again, after a short pause, if the connection was lost.
-func (w *worker) connect(ctx context.Context) (err error) {
+func (w *worker) ensureConnected(ctx context.Context) (err error) {
 	if w.conn != nil {
 		return nil
 	}
@@ -282,51 +282,51 @@ func (w *worker) connect(ctx context.Context) (err error) {
 	return err
 }
 
-func (w *worker) hangUp() {
+func (w *worker) disconnect() {
 	if w.conn != nil {
 		_ = w.conn.Close()
 		w.conn = nil
 	}
 }
 
-func (w *worker) carryOut(op Operation) error {
+func (w *worker) doOperation(op Operation) error {
 	if op == Insert {
-		return w.insert()
+		return w.insertKey()
 	}
-	key := w.chooser.next(w.rng, w.acknowledged())
+	key := w.chooser.next(w.rng, w.acknowledgedKeys())
 	w.key = appendKey(w.key[:0], w.Set, key, w.KeySize)
 	switch op {
 	case Modify:
-		if err := w.read(key); err != nil {
+		if err := w.readKey(key); err != nil {
 			return err
 		}
-		return w.write(key)
+		return w.writeKey(key)
 	case Update:
-		return w.write(key)
+		return w.writeKey(key)
 	case Read, Insert:
 	}
-	return w.read(key)
+	return w.readKey(key)
 }
 
 // acknowledgedKeys returns the number of keys, minus the newest ones whose inserts may still be in flight.
 // Each connection has at most one.
-func (w *worker) acknowledged() int64 {
+func (w *worker) acknowledgedKeys() int64 {
 	return max(w.Keys, w.size.Load()-int64(w.Connections))
 }
 
-func (w *worker) insert() error {
+func (w *worker) insertKey() error {
 	w.key = appendKey(w.key[:0], w.Set, w.size.Add(1)-1, w.KeySize)
-	_, err := w.conn.Put(w.key, w.value(), nil)
+	_, err := w.conn.Put(w.key, w.randomValue(), nil)
 	return err
 }
 
-func (w *worker) read(key int64) error {
+func (w *worker) readKey(key int64) error {
 	a, err := w.conn.Get(w.key)
 	if err != nil {
 		return err
 	}
 	if !a.Found {
-		w.saw.Missing++
+		w.events.Missing++
 	}
 	if w.Tokens != nil && a.Token != nil {
 		w.Tokens.put(key, a.Token, true) // the token of a read covers all siblings
@@ -336,33 +336,33 @@ func (w *worker) read(key int64) error {
 
 // writeKey writes the current key, with its context token if tokens are in use. It reads the key first if no
 // complete token is known.
-func (w *worker) write(key int64) error {
+func (w *worker) writeKey(key int64) error {
 	if w.Tokens == nil {
-		_, err := w.conn.Put(w.key, w.value(), nil)
+		_, err := w.conn.Put(w.key, w.randomValue(), nil)
 		return err
 	}
 	var ok bool
 	if w.token, ok = w.Tokens.get(w.token[:0], key); !ok {
-		w.saw.Resolving++
+		w.events.Resolving++
 		a, err := w.conn.Get(w.key)
 		if err != nil {
 			return err
 		}
 		w.token = append(w.token[:0], a.Token...)
 	}
-	a, err := w.conn.Put(w.key, w.value(), w.token)
+	a, err := w.conn.Put(w.key, w.randomValue(), w.token)
 	if err != nil {
 		return err
 	}
 	if a.Siblings > 1 {
-		w.saw.Conflicts++
+		w.events.Conflicts++
 	}
 	w.Tokens.put(key, a.Token, a.Siblings <= 1)
 	return nil
 }
 
 // randomValue returns a random slice of the value buffer.
-func (w *worker) value() []byte {
+func (w *worker) randomValue() []byte {
 	at := w.rng.IntN(len(w.values) - w.ValueSize)
 	return w.values[at : at+w.ValueSize]
 }
@@ -377,16 +377,16 @@ type schedule struct {
 }
 
 // dueTime returns the scheduled time of the connection's request i, counting from 0.
-func (s schedule) due(i int64) time.Time {
+func (s schedule) dueTime(i int64) time.Time {
 	nth := float64(i*s.connections + s.index)
 	return s.start.Add(time.Duration(nth / s.rate * float64(time.Second)))
 }
 
 // countBefore returns the number of the connection's requests that are scheduled before end.
-func (s schedule) until(end time.Time) int64 {
+func (s schedule) countBefore(end time.Time) int64 {
 	span := end.Sub(s.start).Seconds() * s.rate // number of requests over all connections
 	i := max(0, int64((span-float64(s.index))/float64(s.connections))-1)
-	for s.due(i).Before(end) { // corrects rounding, in a few steps at most
+	for s.dueTime(i).Before(end) { // corrects rounding, in a few steps at most
 		i++
 	}
 	return i

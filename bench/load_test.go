@@ -22,7 +22,7 @@ func TestMain(m *testing.M) {
 
 // fakeStore is an in-memory store whose requests take a fixed amount of synctest's virtual time.
 type fakeStore struct {
-	takes func() time.Duration
+	latency func() time.Duration
 
 	mu       sync.Mutex
 	writes   map[string]int // number of writes per key, which also serves as its token
@@ -33,8 +33,8 @@ type fakeStore struct {
 	blind    int // number of overwrites without the latest token
 }
 
-func newFakeStore(takes time.Duration) *fakeStore {
-	return &fakeStore{takes: func() time.Duration { return takes }, writes: map[string]int{}, siblings: 1}
+func newFakeStore(latency time.Duration) *fakeStore {
+	return &fakeStore{latency: func() time.Duration { return latency }, writes: map[string]int{}, siblings: 1}
 }
 
 func (s *fakeStore) dial(context.Context, int) (Conn, error) {
@@ -54,23 +54,23 @@ func (c *fakeConn) Close() error {
 	return nil
 }
 
-func (c *fakeConn) Get(key []byte) (Answer, error) {
-	time.Sleep(c.takes())
+func (c *fakeConn) Get(key []byte) (Reply, error) {
+	time.Sleep(c.latency())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n, ok := c.writes[string(key)]
-	return Answer{Found: ok, Siblings: 1, Token: []byte(strconv.Itoa(n))}, c.fail
+	return Reply{Found: ok, Siblings: 1, Token: []byte(strconv.Itoa(n))}, c.fail
 }
 
-func (c *fakeConn) Put(key, _, token []byte) (Answer, error) {
-	time.Sleep(c.takes())
+func (c *fakeConn) Put(key, _, token []byte) (Reply, error) {
+	time.Sleep(c.latency())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if seen, _ := strconv.Atoi(string(token)); seen < c.writes[string(key)] {
 		c.blind++
 	}
 	c.writes[string(key)]++
-	return Answer{Found: true, Siblings: c.siblings, Token: []byte(strconv.Itoa(c.writes[string(key)]))}, c.fail
+	return Reply{Found: true, Siblings: c.siblings, Token: []byte(strconv.Itoa(c.writes[string(key)]))}, c.fail
 }
 
 func testLoad(s *fakeStore, workload string) Config {
@@ -93,7 +93,7 @@ func mustRun(t *testing.T, c Config) Result {
 	return r
 }
 
-func near(got, want float64) bool { return got > want*0.98 && got < want*1.02 }
+func isNear(got, want float64) bool { return got > want*0.98 && got < want*1.02 }
 
 func TestClosedLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -102,10 +102,10 @@ func TestClosedLoop(t *testing.T) {
 		var seconds []Second
 		c.Report = func(s Second) { seconds = append(seconds, s) }
 		r := mustRun(t, c)
-		if !near(r.Throughput, 400) || !near(r.Latency.P50, 10) || !near(r.Latency.P999, 10) {
+		if !isNear(r.Throughput, 400) || !isNear(r.Latency.P50, 10) || !isNear(r.Latency.P999, 10) {
 			t.Errorf("4 connections, 10 ms a request: %+v", r)
 		}
-		if len(seconds) != 5 || len(r.Timeline) != 5 || !near(seconds[2].Rate(), 400) {
+		if len(seconds) != 5 || len(r.Timeline) != 5 || !isNear(seconds[2].Rate(), 400) {
 			t.Errorf("timeline %+v", seconds)
 		}
 		if s.open != 0 || s.dials != 4 {
@@ -122,7 +122,7 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(0)
 		from := time.Now().Add(3 * time.Second)
-		s.takes = func() time.Duration {
+		s.latency = func() time.Duration {
 			if stall := time.Until(from.Add(time.Second)); stall > 0 && stall <= time.Second {
 				return stall
 			}
@@ -135,7 +135,7 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 			t.Errorf("done %d, unsent %d, missing %d", r.Done, r.Unsent, r.Missing)
 		}
 		// A fifth of the requests waited, for times spread evenly between zero and one second.
-		if !near(r.Latency.P50, 1) || r.Latency.P90 < 450 || r.Latency.P90 > 550 || r.Latency.Max < 980 {
+		if !isNear(r.Latency.P50, 1) || r.Latency.P90 < 450 || r.Latency.P90 > 550 || r.Latency.Max < 980 {
 			t.Errorf("latencies %+v", r.Latency)
 		}
 		if r.Lag == nil || r.Lag.P50 > 0.01 || r.Lag.P99 < 800 {
@@ -148,7 +148,7 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 func TestOpenLoopGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
-		c.Rate, c.Patience, c.Slice = 1000, time.Millisecond, 100*time.Millisecond // the store can serve 40 per second
+		c.Rate, c.MaxSendDelay, c.Slice = 1000, time.Millisecond, 100*time.Millisecond // the store can serve 40 per second
 		r := mustRun(t, c)
 		if r.Done+r.GivenUp != 5000 || r.Unsent != 0 || r.Done < 190 || r.Done > 200 {
 			t.Errorf("done %d, given up %d, unsent %d", r.Done, r.GivenUp, r.Unsent)
@@ -159,7 +159,7 @@ func TestOpenLoopGivesUp(t *testing.T) {
 	})
 }
 
-func TestOpenLoopTellsWhatItCouldNotSend(t *testing.T) {
+func TestOpenLoopCountsUnsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
 		c.Rate, c.WarmUp = 1000, 0 // the store can serve 40 per second
@@ -191,7 +191,7 @@ func TestWritesCarryTokens(t *testing.T) {
 		if len(s.writes) != 100 || s.blind != 0 || r.Missing+r.Resolving+r.Conflicts != 0 {
 			t.Errorf("%d keys, %d blind writes, %+v", len(s.writes), s.blind, r.Counts)
 		}
-		if !near(r.ByKind["modify"].Latency.P50, 2) {
+		if !isNear(r.ByKind["modify"].Latency.P50, 2) {
 			t.Errorf("a read and a write of 1 ms each: %+v", r.ByKind["modify"])
 		}
 	})
@@ -205,7 +205,7 @@ func TestConflictsAreResolved(t *testing.T) {
 		c := testLoad(s, "writes")
 		c.Tokens, c.WarmUp = NewTokens(c.Keys), 0
 		r := mustRun(t, c)
-		if r.Conflicts != r.Done || r.Resolving != r.Done || !near(r.Latency.P50, 2) {
+		if r.Conflicts != r.Done || r.Resolving != r.Done || !isNear(r.Latency.P50, 2) {
 			t.Errorf("done %d, %+v, %+v", r.Done, r.Counts, r.Latency)
 		}
 	})
@@ -227,7 +227,7 @@ func TestInserts(t *testing.T) {
 }
 
 // A preload retries error responses for a limited time, and stops at any other error.
-func TestPreloadIsPatient(t *testing.T) {
+func TestPreloadRetries(t *testing.T) {
 	for _, tt := range []struct {
 		fail error
 		ends time.Duration // how long the store keeps failing
@@ -235,7 +235,7 @@ func TestPreloadIsPatient(t *testing.T) {
 		ok   bool
 	}{
 		{&StatusError{"503 overloaded"}, time.Second, time.Second, true},
-		{&StatusError{"503 overloaded"}, time.Hour, (refusals - 1) * afterRefusal, false},
+		{&StatusError{"503 overloaded"}, time.Hour, (maxRefusals - 1) * refusalPause, false},
 		{io.EOF, time.Hour, 0, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -249,7 +249,7 @@ func TestPreloadIsPatient(t *testing.T) {
 			begun := time.Now()
 			p := Preload{Keys: 10, Set: DefaultSet, KeySize: 8, ValueSize: 10, Connections: 2, Dial: s.dial}
 			err := p.Run(t.Context())
-			if took := time.Since(begun); (err == nil) != tt.ok || took < tt.took || took > tt.took+afterRefusal {
+			if took := time.Since(begun); (err == nil) != tt.ok || took < tt.took || took > tt.took+refusalPause {
 				t.Errorf("%v for %v: %v after %v", tt.fail, tt.ends, err, took)
 			}
 			time.Sleep(time.Hour)
@@ -292,7 +292,7 @@ func TestRunEndsWithItsContext(t *testing.T) {
 	})
 }
 
-func TestBadLoads(t *testing.T) {
+func TestInvalidConfigs(t *testing.T) {
 	for i, change := range []func(*Config){
 		func(c *Config) { c.Keys = 0 },
 		func(c *Config) { c.Connections = 0 },
@@ -326,15 +326,15 @@ func TestMedian(t *testing.T) {
 func TestCurve(t *testing.T) {
 	h := newHistogram()
 	for i := range 1000 {
-		observe(h, time.Duration(i+1)*time.Millisecond)
+		recordLatency(h, time.Duration(i+1)*time.Millisecond)
 	}
-	points := curve(h)
+	points := percentileCurve(h)
 	last := points[len(points)-1]
-	if last.Percentile != 99 || !near(last.Latency, 990) || !near(points[4].Latency, 500) {
+	if last.Percentile != 99 || !isNear(last.Latency, 990) || !isNear(points[4].Latency, 500) {
 		t.Errorf("%+v", points)
 	}
-	observe(h, 24*time.Hour)
-	if got := h.Max(); got < longest.Microseconds()*98/100 {
+	recordLatency(h, 24*time.Hour)
+	if got := h.Max(); got < maxLatency.Microseconds()*98/100 {
 		t.Errorf("what is out of bounds counts as %d", got)
 	}
 }
@@ -349,12 +349,12 @@ func TestSchedule(t *testing.T) {
 		var all []time.Time
 		for i := range connections {
 			s := schedule{start: start, rate: rate, connections: connections, index: i}
-			n := s.until(end)
+			n := s.countBefore(end)
 			for j := range n {
-				all = append(all, s.due(j))
+				all = append(all, s.dueTime(j))
 			}
-			if n > 0 && !s.due(n-1).Before(end) || s.due(n).Before(end) {
-				t.Fatalf("connection %d has %d requests before %v, not those due at %v and %v", i, n, end, s.due(n-1), s.due(n))
+			if n > 0 && !s.dueTime(n-1).Before(end) || s.dueTime(n).Before(end) {
+				t.Fatalf("connection %d has %d requests before %v, not those due at %v and %v", i, n, end, s.dueTime(n-1), s.dueTime(n))
 			}
 		}
 		slices.SortFunc(all, time.Time.Compare)

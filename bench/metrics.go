@@ -44,7 +44,7 @@ const (
 func Scrape(ctx context.Context, admins ...string) (Metrics, error) {
 	sum := Metrics{}
 	for _, admin := range admins {
-		if err := scrape(ctx, admin+"/metrics", sum); err != nil {
+		if err := scrapeInto(ctx, admin+"/metrics", sum); err != nil {
 			return nil, err
 		}
 	}
@@ -53,17 +53,17 @@ func Scrape(ctx context.Context, admins ...string) (Metrics, error) {
 
 // ScrapeLive forces a garbage collection in one process and then returns its metrics.
 func ScrapeLive(ctx context.Context, admin string) (Metrics, error) {
-	if err := fetch(ctx, admin+"/debug/pprof/heap?gc=1", func(io.Reader) error { return nil }); err != nil {
+	if err := fetchURL(ctx, admin+"/debug/pprof/heap?gc=1", func(io.Reader) error { return nil }); err != nil {
 		return nil, err
 	}
 	return Scrape(ctx, admin)
 }
 
-func scrape(ctx context.Context, url string, into Metrics) error {
-	return fetch(ctx, url, func(body io.Reader) error { return parseMetrics(body, into) })
+func scrapeInto(ctx context.Context, url string, into Metrics) error {
+	return fetchURL(ctx, url, func(body io.Reader) error { return parseMetrics(body, into) })
 }
 
-func fetch(ctx context.Context, url string, read func(body io.Reader) error) error {
+func fetchURL(ctx context.Context, url string, read func(body io.Reader) error) error {
 	ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)

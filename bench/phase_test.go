@@ -11,10 +11,10 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		if !near(p.PeerCalls, 2) || !near(p.Extra, 60/(float64(r.Done)*2.4)) { // the counters include the warm-up, which adds a fifth
+		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) { // the counters include the warm-up, which adds a fifth
 			t.Errorf("%+v", p)
 		}
-		if !near(p.Reads.P50, 10) || !near(p.Writes.P99, 10) || p.Throughput != r.Throughput {
+		if !isNear(p.Reads.P50, 10) || !isNear(p.Writes.P99, 10) || p.Throughput != r.Throughput {
 			t.Errorf("%+v", p)
 		}
 		if p := NewPhase("", &r, nil); p.PeerCalls != 0 || p.Extra != 0 {
@@ -23,7 +23,7 @@ func TestNewPhase(t *testing.T) {
 	})
 }
 
-func TestSettled(t *testing.T) {
+func TestRecoveryTime(t *testing.T) {
 	slice := func(p99 float64, failed, done int64) Second {
 		return Second{Done: done, Failed: failed, Latency: Latency{P99: p99}}
 	}
@@ -44,14 +44,14 @@ func TestSettled(t *testing.T) {
 		for i := range tt.all {
 			tt.all[i].At = float64(i + 1)
 		}
-		if at, ok := Recovered(tt.all, 2); at != tt.at || ok != tt.ok {
+		if at, ok := RecoveryTime(tt.all, 2); at != tt.at || ok != tt.ok {
 			t.Errorf("%s: %v, %v", tt.name, at, ok)
 		}
 	}
-	if b := Bound([]Second{good, bad, good}); b != 3 {
+	if b := WorstP99([]Second{good, bad, good}); b != 3 {
 		t.Errorf("a bound of %v", b)
 	}
-	if Over(3, 2) != 1.5 || Over(1, 0) != 0 {
+	if Ratio(3, 2) != 1.5 || Ratio(1, 0) != 0 {
 		t.Error("ratios")
 	}
 }

@@ -37,12 +37,12 @@ func (p *Preload) Total() int64 { return p.Keys * int64(p.Overwrites+1) }
 // Run writes all keys in scattered order, and then overwrites them as often as configured. It stops at the
 // first error.
 func (p *Preload) Run(ctx context.Context) error {
-	stride := coprime(p.Keys)
+	stride := coprimeStride(p.Keys)
 	values := randomBytes(p.Seed)
 	for range p.Overwrites + 1 {
 		workers, ctx := errgroup.WithContext(ctx)
 		for i := range p.Connections {
-			workers.Go(func() error { return p.share(ctx, i, stride, values) })
+			workers.Go(func() error { return p.writeShare(ctx, i, stride, values) })
 		}
 		if err := workers.Wait(); err != nil {
 			return fmt.Errorf("preload: %w", err)
@@ -52,7 +52,7 @@ func (p *Preload) Run(ctx context.Context) error {
 }
 
 // writeShare writes the keys that are assigned to connection i.
-func (p *Preload) share(ctx context.Context, i int, stride int64, values []byte) (err error) {
+func (p *Preload) writeShare(ctx context.Context, i int, stride int64, values []byte) (err error) {
 	conn, err := p.Dial(ctx, i)
 	if err != nil {
 		return err
@@ -66,11 +66,11 @@ func (p *Preload) share(ctx context.Context, i int, stride int64, values []byte)
 		}
 		index := nth * stride % p.Keys
 		key = appendKey(key[:0], p.Set, index, p.KeySize)
-		at := int(mix(uint64(index)) % uint64(len(values)-p.ValueSize))
+		at := int(splitMix(uint64(index)) % uint64(len(values)-p.ValueSize))
 		if p.Tokens != nil {
 			token, _ = p.Tokens.get(token[:0], index)
 		}
-		a, err := persist(ctx, func() (Answer, error) { return conn.Put(key, values[at:at+p.ValueSize], token) })
+		a, err := putWithRetries(ctx, func() (Reply, error) { return conn.Put(key, values[at:at+p.ValueSize], token) })
 		if err != nil {
 			return fmt.Errorf("write %s: %w", key, err)
 		}
@@ -91,18 +91,18 @@ func (p *Preload) share(ctx context.Context, i int, stride int64, values []byte)
 // A preload tries a write up to maxRefusals times, with a pause of refusalPause, because the store may still
 // be busy with earlier writes.
 const (
-	refusals     = 50
-	afterRefusal = 100 * time.Millisecond
+	maxRefusals  = 50
+	refusalPause = 100 * time.Millisecond
 )
 
 // putWithRetries repeats a write while the server responds with an error.
-func persist(ctx context.Context, put func() (Answer, error)) (Answer, error) {
+func putWithRetries(ctx context.Context, put func() (Reply, error)) (Reply, error) {
 	for tries := 1; ; tries++ {
 		a, err := put()
-		if _, refused := errors.AsType[*StatusError](err); !refused || tries == refusals {
+		if _, refused := errors.AsType[*StatusError](err); !refused || tries == maxRefusals {
 			return a, err
 		}
-		if err := deadline.Sleep(ctx, afterRefusal); err != nil {
+		if err := deadline.Sleep(ctx, refusalPause); err != nil {
 			return a, err
 		}
 	}
@@ -110,7 +110,7 @@ func persist(ctx context.Context, put func() (Answer, error)) (Answer, error) {
 
 // coprimeStride returns a large stride that is coprime to n, so that stepping by it visits each of n
 // positions exactly once.
-func coprime(n int64) int64 {
+func coprimeStride(n int64) int64 {
 	stride := max(1, n*6180/10000) // the golden ratio spreads the positions evenly
 	for gcd(stride, n) != 1 {
 		stride++

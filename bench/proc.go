@@ -14,7 +14,7 @@ import (
 const tick = 10 * time.Millisecond
 
 // cpuOf returns the user and system CPU time of a process, and that of its children that have exited.
-func cpuOf(pid int) (own, ended time.Duration, err error) {
+func cpuOf(pid int) (own, exited time.Duration, err error) {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
 		return 0, 0, err
@@ -26,11 +26,11 @@ func cpuOf(pid int) (own, ended time.Duration, err error) {
 // its files in one.
 func CPUOf(pids []int) (sum time.Duration, err error) {
 	for _, pid := range pids {
-		own, ended, errOf := cpuOf(pid)
-		sum, err = sum+own+ended, errors.Join(err, errOf)
+		own, exited, errOf := cpuOf(pid)
+		sum, err = sum+own+exited, errors.Join(err, errOf)
 		for _, child := range childrenOf(pid) {
-			own, ended, _ := cpuOf(child) // the child may have just exited
-			sum += own + ended
+			own, exited, _ := cpuOf(child) // the child may have just exited
+			sum += own + exited
 		}
 	}
 	return sum, err
@@ -51,7 +51,7 @@ func childrenOf(pid int) (pids []int) {
 }
 
 // parseStat reads fields 14 to 17 of /proc/PID/stat.
-func parseStat(b []byte) (own, ended time.Duration, err error) {
+func parseStat(b []byte) (own, exited time.Duration, err error) {
 	fields, err := statFields(b)
 	if err != nil {
 		return 0, 0, err
@@ -116,22 +116,22 @@ type cpuMeter struct {
 
 type cpuTimes struct{ servers, self, all time.Duration }
 
-func (m *cpuMeter) begin(pids []int) {
+func (m *cpuMeter) start(pids []int) {
 	m.pids = pids
-	now, err := m.look()
+	now, err := m.readTimes()
 	m.spent, m.ok = now, err == nil
-	m.costs, _ = costsOf(pids) // costs stay 0 if the kernel does not provide them
+	m.costs, _ = readCosts(pids) // costs stay 0 if the kernel does not provide them
 }
 
-func (m *cpuMeter) finish() {
-	now, err := m.look()
+func (m *cpuMeter) stop() {
+	now, err := m.readTimes()
 	m.spent = cpuTimes{now.servers - m.spent.servers, now.self - m.spent.self, now.all - m.spent.all}
 	m.ok = m.ok && err == nil
-	costs, _ := costsOf(m.pids)
-	m.costs = costs.since(m.costs)
+	costs, _ := readCosts(m.pids)
+	m.costs = costs.subtract(m.costs)
 }
 
-func (m *cpuMeter) look() (now cpuTimes, err error) {
+func (m *cpuMeter) readTimes() (now cpuTimes, err error) {
 	if len(m.pids) == 0 {
 		return now, errors.New("no servers of our own")
 	}
@@ -154,20 +154,20 @@ type Costs struct {
 	Faults   float64 `json:"page_faults"`
 }
 
-func (c Costs) since(before Costs) Costs {
+func (c Costs) subtract(before Costs) Costs {
 	return Costs{
 		c.Calls - before.Calls, c.Switches - before.Switches, c.Written - before.Written, c.ToDisk - before.ToDisk, c.Faults - before.Faults,
 	}
 }
 
 // perRequest divides the costs by a number of requests.
-func (c Costs) each(requests float64) Costs {
+func (c Costs) perRequest(requests float64) Costs {
 	return Costs{c.Calls / requests, c.Switches / requests, c.Written / requests, c.ToDisk / requests, c.Faults / requests}
 }
 
 // readCosts returns the counters of the processes since they started, or an error if the kernel does not
 // provide them.
-func costsOf(pids []int) (Costs, error) {
+func readCosts(pids []int) (Costs, error) {
 	var reads, writes, written, toDisk, switches, forced, faults int64
 	for _, pid := range pids {
 		io, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))

@@ -25,18 +25,18 @@ func TestCPUOfChildren(t *testing.T) {
 		t.Fatal(err)
 	}
 	pid := parent.Process.Pid
-	var running, own, ended time.Duration
+	var running, own, exited time.Duration
 	for running < work && err == nil {
 		running, err = CPUOf([]int{pid})
 	}
 	if _, errWrite := orders.Write([]byte("end it\n")); err != nil || errWrite != nil {
 		t.Fatal(err, errWrite)
 	}
-	for ended == 0 && err == nil {
-		own, ended, err = cpuOf(pid)
+	for exited == 0 && err == nil {
+		own, exited, err = cpuOf(pid)
 	}
-	if err != nil || own >= work || ended < running-own {
-		t.Errorf("%v while the child ran, then %v of its parent and %v of its own: %v", running, own, ended, err)
+	if err != nil || own >= work || exited < running-own {
+		t.Errorf("%v while the child ran, then %v of its parent and %v of its own: %v", running, own, exited, err)
 	}
 	if err := errors.Join(orders.Close(), parent.Wait()); err != nil {
 		t.Error(err)

@@ -9,8 +9,8 @@ import (
 
 func TestParseStat(t *testing.T) {
 	const line = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 9 0 1 2 3"
-	if own, ended, err := parseStat([]byte(line)); err != nil || own != 3*time.Second || ended != 150*time.Millisecond {
-		t.Errorf("got %v, %v, %v", own, ended, err)
+	if own, exited, err := parseStat([]byte(line)); err != nil || own != 3*time.Second || exited != 150*time.Millisecond {
+		t.Errorf("got %v, %v, %v", own, exited, err)
 	}
 	for _, bad := range []string{"", "42 (a) S", "42 (a) S 1 42 42 0 -1 4194304 100 0 0 0 x 50 7 8"} {
 		if own, _, err := parseStat([]byte(bad)); err == nil {
@@ -45,27 +45,27 @@ func TestCPUMeter(t *testing.T) {
 	}
 	const work = 5 * tick
 	var m cpuMeter
-	m.begin([]int{os.Getpid()})
+	m.start([]int{os.Getpid()})
 	for until := m.spent.servers + work; ; {
 		if used, _, err := cpuOf(os.Getpid()); err != nil || used >= until {
 			break
 		}
 	}
-	m.finish()
+	m.stop()
 	// The machine-wide total is a different clock, read at a different time, so it is only checked for being
 	// positive.
 	if !m.ok || m.spent.servers < work || m.spent.self < work || m.spent.all <= 0 {
 		t.Errorf("%+v", m)
 	}
-	m.begin([]int{os.Getpid(), 1 << 30})
-	if m.finish(); m.ok {
+	m.start([]int{os.Getpid(), 1 << 30})
+	if m.stop(); m.ok {
 		t.Error("a process that is not there was measured")
 	}
 }
 
 func TestCosts(t *testing.T) {
 	pids := []int{os.Getpid()}
-	before, err := costsOf(pids)
+	before, err := readCosts(pids)
 	if err != nil {
 		t.Skip("the kernel does not say: ", err)
 	}
@@ -82,13 +82,13 @@ func TestCosts(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	after, err := costsOf(pids)
+	after, err := readCosts(pids)
 	// The bounds are loose, because reading the counters and the test's own output add calls and bytes.
-	each := after.since(before).each(writes)
+	each := after.subtract(before).perRequest(writes)
 	if err != nil || each.Calls < 1 || each.Calls > 10 || each.Written < size || each.Written > 2*size || each.Faults < 0 {
 		t.Errorf("%+v, %v", each, err)
 	}
-	if _, err := costsOf([]int{-1}); err == nil {
+	if _, err := readCosts([]int{-1}); err == nil {
 		t.Error("a process that is none has costs")
 	}
 }
@@ -118,7 +118,7 @@ func TestResidentOf(t *testing.T) {
 }
 
 func TestSlope(t *testing.T) {
-	if got := Slope([]float64{0, 10, 20, 30}, []float64{5, 26, 44, 65}); !near(got, 2) {
+	if got := Slope([]float64{0, 10, 20, 30}, []float64{5, 26, 44, 65}); !isNear(got, 2) {
 		t.Errorf("%v", got)
 	}
 	if Slope(nil, nil) != 0 || Slope([]float64{1, 1}, []float64{2, 3}) != 0 {

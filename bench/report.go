@@ -44,7 +44,7 @@ type ReportConfig struct {
 	Seed       uint64  `json:"seed"`
 }
 
-func (c *Comparison) describe() ReportConfig {
+func (c *Comparison) reportConfig() ReportConfig {
 	return ReportConfig{
 		Machine: ThisMachine(""), Rounds: c.Rounds, Seconds: c.Duration.Seconds(), Settle: c.Settle.Seconds(), WarmUp: c.WarmUp.Seconds(),
 		Keys: c.Keys, LargeKeys: c.LargeKeys, KeySize: c.KeySize, Overwrites: c.Overwrites, Seed: c.Seed,
@@ -105,8 +105,8 @@ func VariantName(system string, sync bool) string {
 }
 
 // buildReport returns a report of the results so far.
-func (c *Comparison) report(measured map[string]*cell) *Report {
-	r := &Report{Config: c.describe()}
+func (c *Comparison) buildReport(measured map[string]*cell) *Report {
+	r := &Report{Config: c.reportConfig()}
 	for _, s := range c.Systems {
 		r.Systems = append(r.Systems, ReportSystem{s.Name, s.Version, s.Setting, s.Missing})
 	}
@@ -115,17 +115,17 @@ func (c *Comparison) report(measured map[string]*cell) *Report {
 		for _, s := range c.Systems {
 			for _, v := range s.Variants {
 				if m := measured[cellKey(v.Name, row.Name)]; m != nil {
-					out.Cells = append(out.Cells, m.report(v))
+					out.Cells = append(out.Cells, m.buildCell(v))
 				}
 			}
 		}
-		out.compare()
+		out.computeRatios()
 		r.Rows = append(r.Rows, out)
 	}
 	return r
 }
 
-func (c *cell) report(v Variant) ReportCell {
+func (c *cell) buildCell(v Variant) ReportCell {
 	of := func(get func(Result) float64) []float64 {
 		all := make([]float64, len(c.results))
 		for i, r := range c.results {
@@ -135,19 +135,19 @@ func (c *cell) report(v Variant) ReportCell {
 	}
 	rates := of(func(r Result) float64 { return r.Throughput })
 	out := ReportCell{
-		Variant: v.Name, Sync: v.Sync, Rounds: len(c.results), Curve: curve(c.histogram),
+		Variant: v.Name, Sync: v.Sync, Rounds: len(c.results), Curve: percentileCurve(c.histogram),
 		Throughput: Median(rates), Slowest: slices.Min(rates), Fastest: slices.Max(rates),
 		P50:     Median(of(func(r Result) float64 { return r.Latency.P50 })),
 		P99:     Median(of(func(r Result) float64 { return r.Latency.P99 })),
 		P999:    Median(of(func(r Result) float64 { return r.Latency.P999 })),
-		Per100k: Median(of(func(r Result) float64 { return r.cpu().Per100k })),
-		Others:  Median(of(func(r Result) float64 { return r.cpu().Others / r.Seconds })),
+		Per100k: Median(of(func(r Result) float64 { return r.cpuOrZero().Per100k })),
+		Others:  Median(of(func(r Result) float64 { return r.cpuOrZero().Others / r.Seconds })),
 		Costs: Costs{
-			Calls:    Median(of(func(r Result) float64 { return r.cpu().Costs.Calls })),
-			Switches: Median(of(func(r Result) float64 { return r.cpu().Costs.Switches })),
-			Written:  Median(of(func(r Result) float64 { return r.cpu().Costs.Written })),
-			ToDisk:   Median(of(func(r Result) float64 { return r.cpu().Costs.ToDisk })),
-			Faults:   Median(of(func(r Result) float64 { return r.cpu().Costs.Faults })),
+			Calls:    Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.Calls })),
+			Switches: Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.Switches })),
+			Written:  Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.Written })),
+			ToDisk:   Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.ToDisk })),
+			Faults:   Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.Faults })),
 		},
 	}
 	for _, r := range c.results {
@@ -157,7 +157,7 @@ func (c *cell) report(v Variant) ReportCell {
 	return out
 }
 
-func (r *Result) cpu() CPU {
+func (r *Result) cpuOrZero() CPU {
 	if r.CPU == nil {
 		return CPU{}
 	}
@@ -165,13 +165,13 @@ func (r *Result) cpu() CPU {
 }
 
 // computeRatios sets OfSkeleton and StarlingOver in each cell.
-func (r *ReportRow) compare() {
+func (r *ReportRow) computeRatios() {
 	throughput := map[string]float64{}
 	for _, c := range r.Cells {
 		throughput[c.Variant] = c.Throughput
 	}
 	of := func(system string, sync bool) float64 {
-		if !r.Workload.writes() {
+		if !r.Workload.hasUpdates() {
 			sync = false // read-only workloads run only on the async variant
 		}
 		return throughput[VariantName(system, sync)]

@@ -59,7 +59,7 @@ type CPU struct {
 }
 
 // buildResult merges the recorders. It must be called after all workers have finished.
-func (l *load) result() Result {
+func (l *load) buildResult() Result {
 	r := Result{
 		Workload: l.Workload, Keys: l.Keys, KeySize: l.KeySize, ValueSize: l.ValueSize, Connections: l.Connections,
 		Rate: l.Rate, WarmUp: l.WarmUp.Seconds(), Seconds: l.Duration.Seconds(), Seed: l.Seed, Tokens: l.Tokens != nil,
@@ -74,7 +74,7 @@ func (l *load) result() Result {
 		}
 		r.histogram.Merge(kinds[op])
 		if n := kinds[op].TotalCount(); n > 0 {
-			r.ByKind[Operation(op).String()] = ByKind{n, latencyOf(kinds[op]), curve(kinds[op])}
+			r.ByKind[Operation(op).String()] = ByKind{n, latencyOf(kinds[op]), percentileCurve(kinds[op])}
 		}
 	}
 	for _, rec := range l.recorders {
@@ -83,50 +83,50 @@ func (l *load) result() Result {
 	}
 	r.Done = r.histogram.TotalCount()
 	r.Throughput = float64(r.Done) / r.Seconds
-	r.Latency, r.Curve = latencyOf(r.histogram), curve(r.histogram)
+	r.Latency, r.Curve = latencyOf(r.histogram), percentileCurve(r.histogram)
 	if l.Rate > 0 {
 		of := latencyOf(lag)
 		r.Lag = &of
 	}
 	if l.cpu.ok {
-		r.CPU = l.cpu.of(r.Done)
+		r.CPU = l.cpu.buildResult(r.Done)
 	}
 	return r
 }
 
-func (m *cpuMeter) of(done int64) *CPU {
+func (m *cpuMeter) buildResult(done int64) *CPU {
 	s := m.spent
 	return &CPU{
 		Servers: s.servers.Seconds(), Client: s.self.Seconds(),
 		Others:  max(0, (s.all - s.servers - s.self).Seconds()), // can be negative, because the clocks are read at different times
-		Per100k: s.servers.Seconds() * 1e5 / max(1, float64(done)), Costs: m.costs.each(max(1, float64(done))),
+		Per100k: s.servers.Seconds() * 1e5 / max(1, float64(done)), Costs: m.costs.perRequest(max(1, float64(done))),
 	}
 }
 
 // Histograms record microseconds with a precision of 1%.
 const (
-	longest = 10 * time.Minute
-	digits  = 2
+	maxLatency      = 10 * time.Minute
+	histogramDigits = 2
 )
 
-func newHistogram() *hdr.Histogram { return hdr.New(1, longest.Microseconds(), digits) }
+func newHistogram() *hdr.Histogram { return hdr.New(1, maxLatency.Microseconds(), histogramDigits) }
 
 // recordLatency adds d to h, clamped to the histogram's range.
-func observe(h *hdr.Histogram, d time.Duration) {
-	us := min(max(d.Microseconds(), 1), longest.Microseconds())
+func recordLatency(h *hdr.Histogram, d time.Duration) {
+	us := min(max(d.Microseconds(), 1), maxLatency.Microseconds())
 	_ = h.RecordValue(us) // cannot fail for a value in range
 }
 
 // recorder collects the results of one connection. The worker adds to it, and the timeline goroutine reads
 // it.
 type recorder struct {
-	mu     sync.Mutex
-	from   time.Time // requests scheduled before this time are warm-up
-	total  [operations]*hdr.Histogram
-	lag    *hdr.Histogram // delay from the scheduled time to the send, in an open loop
-	second *hdr.Histogram // latencies in the current timeline interval
-	failed int64          // failures in the current timeline interval
-	counts Counts
+	mu       sync.Mutex
+	from     time.Time // requests scheduled before this time are warm-up
+	total    [operations]*hdr.Histogram
+	lag      *hdr.Histogram // delay from the scheduled time to the send, in an open loop
+	interval *hdr.Histogram // latencies in the current timeline interval
+	failed   int64          // failures in the current timeline interval
+	counts   Counts
 }
 
 // Counts holds the errors and other notable events of a run.
@@ -148,7 +148,7 @@ type Counts struct {
 
 func (c *Counts) add(o Counts) {
 	for kind, n := range o.Errors {
-		c.fail(kind, n)
+		c.addErrors(kind, n)
 	}
 	c.Missing += o.Missing
 	c.Conflicts += o.Conflicts
@@ -157,7 +157,7 @@ func (c *Counts) add(o Counts) {
 	c.GivenUp += o.GivenUp
 }
 
-func (c *Counts) fail(kind string, n int64) {
+func (c *Counts) addErrors(kind string, n int64) {
 	if c.Errors == nil {
 		c.Errors = map[string]int64{}
 	}
@@ -173,7 +173,7 @@ func (c *Counts) Failed() (n int64) {
 }
 
 func newRecorder(from time.Time) *recorder {
-	r := &recorder{from: from, lag: newHistogram(), second: newHistogram()}
+	r := &recorder{from: from, lag: newHistogram(), interval: newHistogram()}
 	for i := range r.total {
 		r.total[i] = newHistogram()
 	}
@@ -181,32 +181,32 @@ func newRecorder(from time.Time) *recorder {
 }
 
 // recordRequest records a finished request, given the times at which it was scheduled, sent and completed.
-func (r *recorder) done(op Operation, due, sent, end time.Time, saw Counts, err error) {
+func (r *recorder) recordRequest(op Operation, due, sent, end time.Time, events Counts, err error) {
 	if due.Before(r.from) {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.counts.add(saw)
+	r.counts.add(events)
 	if err != nil {
-		r.counts.fail(kindOf(err), 1)
+		r.counts.addErrors(errorKind(err), 1)
 		r.failed++
 		return
 	}
-	observe(r.total[op], end.Sub(due))
-	observe(r.second, end.Sub(due))
-	observe(r.lag, sent.Sub(due))
+	recordLatency(r.total[op], end.Sub(due))
+	recordLatency(r.interval, end.Sub(due))
+	recordLatency(r.lag, sent.Sub(due))
 }
 
 // addUnsent counts requests that were still unsent when the run ended.
-func (r *recorder) unsent(n int64) {
+func (r *recorder) addUnsent(n int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.counts.Unsent += n
 }
 
 // addGivenUp counts requests that were dropped for being late.
-func (r *recorder) givenUp(n int64) {
+func (r *recorder) addGivenUp(n int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.counts.GivenUp += n
@@ -226,13 +226,13 @@ type Second struct {
 func (s Second) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
 
 // takeInterval merges and resets the current interval of all recorders.
-func takeSecond(all []*recorder, at, length time.Duration) Second {
+func takeInterval(all []*recorder, at, length time.Duration) Second {
 	sum := newHistogram()
 	s := Second{At: at.Seconds(), Length: length.Seconds()}
 	for _, r := range all {
 		r.mu.Lock()
-		sum.Merge(r.second)
-		r.second.Reset()
+		sum.Merge(r.interval)
+		r.interval.Reset()
 		s.Failed += r.failed
 		r.failed = 0
 		r.mu.Unlock()
@@ -255,13 +255,13 @@ func latencyOf(h *hdr.Histogram) Latency {
 	if h.TotalCount() == 0 {
 		return Latency{}
 	}
-	at := func(p float64) float64 { return milliseconds(h.ValueAtQuantile(p)) }
+	at := func(p float64) float64 { return toMilliseconds(h.ValueAtQuantile(p)) }
 	return Latency{
-		Mean: h.Mean() / 1000, P50: at(50), P90: at(90), P99: at(99), P999: at(99.9), Max: milliseconds(h.Max()),
+		Mean: h.Mean() / 1000, P50: at(50), P90: at(90), P99: at(99), P999: at(99.9), Max: toMilliseconds(h.Max()),
 	}
 }
 
-func milliseconds(us int64) float64 { return float64(us) / 1000 }
+func toMilliseconds(us int64) float64 { return float64(us) / 1000 }
 
 // Point is a latency at a percentile.
 type Point struct {
@@ -271,11 +271,11 @@ type Point struct {
 
 // percentileCurve returns the latency at each percentile that has at least ten requests above it. Higher
 // percentiles would be noise.
-func curve(h *hdr.Histogram) []Point {
+func percentileCurve(h *hdr.Histogram) []Point {
 	var points []Point
 	for _, p := range percentiles {
 		if float64(h.TotalCount())*(100-p)/100 >= 10 {
-			points = append(points, Point{p, milliseconds(h.ValueAtQuantile(p))})
+			points = append(points, Point{p, toMilliseconds(h.ValueAtQuantile(p))})
 		}
 	}
 	return points

@@ -17,10 +17,10 @@ type Tokens struct {
 const (
 	// MaxToken is the longest token that is stored, in bytes. A key with a longer token is read before each
 	// write.
-	MaxToken   = 509
-	tokenSlot  = MaxToken + tokenHead
-	tokenHead  = 3
-	tokenKnown = 1
+	MaxToken        = 509
+	tokenSlot       = MaxToken + tokenHeaderSize
+	tokenHeaderSize = 3
+	tokenKnown      = 1
 )
 
 // NewTokens returns an empty table for the given number of keys. Each key that is used takes 512 bytes.
@@ -40,23 +40,23 @@ func (t *Tokens) get(dst []byte, key int64) (token []byte, ok bool) {
 		return dst, false
 	}
 	n := binary.LittleEndian.Uint16(slot[1:])
-	return append(dst, slot[tokenHead:tokenHead+n]...), true
+	return append(dst, slot[tokenHeaderSize:tokenHeaderSize+n]...), true
 }
 
 // put stores the token from a reply. complete says whether the token covers all siblings.
-func (t *Tokens) put(key int64, token []byte, whole bool) {
+func (t *Tokens) put(key int64, token []byte, complete bool) {
 	slot, unlock := t.lock(key)
 	if slot == nil {
 		return
 	}
 	defer unlock()
 	slot[0] = 0
-	if !whole || len(token) > MaxToken {
+	if !complete || len(token) > MaxToken {
 		return
 	}
 	slot[0] = tokenKnown
 	binary.LittleEndian.PutUint16(slot[1:], uint16(len(token)))
-	copy(slot[tokenHead:], token)
+	copy(slot[tokenHeaderSize:], token)
 }
 
 // lock locks and returns the slot of a key. It returns nil if the key is beyond the table.

@@ -71,8 +71,8 @@ func ParseWorkload(name string) (Workload, error) {
 	return workloads[i], nil
 }
 
-// next draws an operation.
-func (w *Workload) next(r *rand.Rand) Operation {
+// nextOperation draws an operation.
+func (w *Workload) nextOperation(r *rand.Rand) Operation {
 	u := r.Float64()
 	for op, share := range w.Shares {
 		if u < share {
@@ -84,7 +84,7 @@ func (w *Workload) next(r *rand.Rand) Operation {
 }
 
 // hasUpdates reports whether the workload changes existing keys.
-func (w *Workload) writes() bool { return w.Shares[Update]+w.Shares[Modify] > 0 }
+func (w *Workload) hasUpdates() bool { return w.Shares[Update]+w.Shares[Modify] > 0 }
 
 // Distribution determines how often each key is chosen.
 type Distribution string
@@ -130,14 +130,14 @@ func (c *chooser) next(r *rand.Rand, size int64) int64 {
 		return size - 1 - c.zipf.rank(r.Float64())
 	case Zipf:
 		// Hash the rank, so that popular keys are not adjacent.
-		return int64(mix(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
+		return int64(splitMix(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
 	case Uniform:
 	}
 	return r.Int64N(c.keys)
 }
 
 // splitMix is the finalizer of SplitMix64, a bijective hash function.
-func mix(x uint64) uint64 {
+func splitMix(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb

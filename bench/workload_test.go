@@ -30,13 +30,13 @@ func TestParseWorkload(t *testing.T) {
 	}
 }
 
-func TestOperationsComeInTheirShares(t *testing.T) {
+func TestOperationMix(t *testing.T) {
 	const draws = 100_000
 	for _, w := range workloads {
 		var counts [operations]float64
-		r := source(1)
+		r := newRand(1)
 		for range draws {
-			counts[w.next(r)]++
+			counts[w.nextOperation(r)]++
 		}
 		for op, share := range w.Shares {
 			if got := counts[op] / draws; math.Abs(got-share) > 0.01 {
@@ -46,15 +46,15 @@ func TestOperationsComeInTheirShares(t *testing.T) {
 	}
 }
 
-func source(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 0)) }
+func newRand(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 0)) }
 
 // Rank i is drawn in proportion to (i+1)^-theta. The method is approximate, and off by up to a sixth for the
 // ranks after the second.
-func TestZipfFollowsItsLaw(t *testing.T) {
+func TestZipfRankFrequencies(t *testing.T) {
 	const n, draws = 1000, 2_000_000
 	z := newZipf(n)
 	counts := make([]float64, n)
-	r := source(1)
+	r := newRand(1)
 	for range draws {
 		counts[z.rank(r.Float64())]++
 	}
@@ -86,10 +86,10 @@ func TestZeta(t *testing.T) {
 
 // The most popular key gets the same share of the requests whatever the number
 // of keys: 1/zeta(10^10), 3.8%. The next one gets 2^-theta of that, 1.9%.
-func TestZipfSharesAreThoseOfYCSB(t *testing.T) {
+func TestZipfMatchesYCSB(t *testing.T) {
 	const draws = 1_000_000
 	for _, keys := range []int64{10_000, 1_000_000} {
-		c, r := newChooser(Zipf, keys), source(1)
+		c, r := newChooser(Zipf, keys), newRand(1)
 		counts := make([]float64, keys)
 		for range draws {
 			counts[c.next(r, keys)]++
@@ -109,7 +109,7 @@ func TestChooserStaysInBounds(t *testing.T) {
 		size := keys + rapid.Int64Range(0, 50).Draw(t, "added")
 		dist := rapid.SampledFrom([]Distribution{Uniform, Zipf, Latest}).Draw(t, "distribution")
 		c := newChooser(dist, keys)
-		r := source(rapid.Uint64().Draw(t, "seed"))
+		r := newRand(rapid.Uint64().Draw(t, "seed"))
 		for range 100 {
 			key := c.next(r, size)
 			if key < 0 || key >= size || dist != Latest && key >= keys {
@@ -121,7 +121,7 @@ func TestChooserStaysInBounds(t *testing.T) {
 
 func TestLatestPrefersTheNewest(t *testing.T) {
 	c := newChooser(Latest, 1000)
-	r := source(1)
+	r := newRand(1)
 	newest := 0
 	for range 1000 {
 		if c.next(r, 1500) >= 1490 {
@@ -136,7 +136,7 @@ func TestLatestPrefersTheNewest(t *testing.T) {
 // Zipf scatters the popular keys over the key space.
 func TestZipfIsSpread(t *testing.T) {
 	c := newChooser(Zipf, 1000)
-	r := source(1)
+	r := newRand(1)
 	counts := make([]int, 1000)
 	for range 100_000 {
 		counts[c.next(r, 1000)]++
@@ -165,7 +165,7 @@ func TestKeyNames(t *testing.T) {
 func TestCoprimeVisitsAll(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.Int64Range(1, 2000).Draw(t, "n")
-		stride, seen := coprime(n), make(map[int64]bool)
+		stride, seen := coprimeStride(n), make(map[int64]bool)
 		for i := range n {
 			seen[i*stride%n] = true
 		}

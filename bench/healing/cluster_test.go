@@ -29,12 +29,12 @@ const (
 	partitions = 1024
 )
 
-var shared = secret.Set{[]byte("a secret for nodes of one process")}
+var clusterSecret = secret.Set{[]byte("a secret for nodes of one process")}
 
 // cluster is three node cores with a fixed layout.
 type cluster struct {
 	tb    testing.TB
-	home  string
+	dir   string
 	view  ring.View
 	nodes [nodes]*member
 }
@@ -45,12 +45,12 @@ type member struct {
 	ln  net.Listener
 	dir *datadir.Dir
 	// generation numbers the node's data directories. Incrementing it gives the node an empty one.
-	life int
+	generation int
 }
 
 func newCluster(tb testing.TB) *cluster {
 	tb.Helper()
-	c := &cluster{tb: tb, home: tb.TempDir()}
+	c := &cluster{tb: tb, dir: tb.TempDir()}
 	members := make([]ring.Member, nodes)
 	for i := range c.nodes {
 		ln, err := net.Listen("tcp", "127.0.0.1:0")
@@ -101,10 +101,10 @@ func (b *binder) Bind(to ring.ClusterID) error {
 }
 
 // allAlive is a [core.Discovery] that reports every member as alive and discovers no new nodes.
-type everybody struct{}
+type allAlive struct{}
 
-func (everybody) Alive(kv.NodeID) bool        { return true }
-func (everybody) Met(ring.View) []ring.Member { return nil }
+func (allAlive) Alive(kv.NodeID) bool        { return true }
+func (allAlive) Met(ring.View) []ring.Member { return nil }
 
 // start starts node i on its data directory, and returns how long it took until the cluster admitted it.
 func (c *cluster) start(i int) time.Duration {
@@ -112,7 +112,7 @@ func (c *cluster) start(i int) time.Duration {
 	m := c.nodes[i]
 	begun := time.Now()
 	var err error
-	m.dir, err = datadir.OpenDir(filepath.Join(c.home, fmt.Sprintf("%s-%d", name(i), m.life)), name(i), random)
+	m.dir, err = datadir.OpenDir(filepath.Join(c.dir, fmt.Sprintf("%s-%d", name(i), m.generation)), name(i), random)
 	c.check(err)
 	engine, err := badgerengine.Open(m.dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)
@@ -128,9 +128,9 @@ func (c *cluster) start(i int) time.Duration {
 		m.ln, err = net.Listen("tcp", l.Address)
 		c.check(err)
 	}
-	c.check(m.Connect(everybody{}, func(h transport.Handler) (transport.Transport, error) {
+	c.check(m.Connect(allAlive{}, func(h transport.Handler) (transport.Transport, error) {
 		m.tcp, err = transport.NewTCP(transport.Options{
-			Listener: m.ln, Handler: h, Secrets: func() secret.Set { return shared }, Rand: mathrand.Float64,
+			Listener: m.ln, Handler: h, Secrets: func() secret.Set { return clusterSecret }, Rand: mathrand.Float64,
 			Local: func() transport.Hello {
 				return transport.Hello{Cluster: ring.ClusterID{1}, Node: id(i), Name: name(i), Start: m.Store().Starts()}
 			},
@@ -141,7 +141,7 @@ func (c *cluster) start(i int) time.Duration {
 		})
 		return m.tcp, err
 	}))
-	for !m.TakesPart() && time.Since(begun) < time.Minute && c.up() {
+	for !m.TakesPart() && time.Since(begun) < time.Minute && c.allRunning() {
 		<-time.After(time.Millisecond)
 	}
 	return time.Since(begun)
@@ -149,7 +149,7 @@ func (c *cluster) start(i int) time.Duration {
 
 // allRunning reports whether all nodes are running. The first nodes cannot be admitted before the others are
 // up.
-func (c *cluster) up() bool {
+func (c *cluster) allRunning() bool {
 	for _, m := range c.nodes {
 		if m.Core == nil {
 			return false
@@ -169,15 +169,15 @@ func (c *cluster) stop(i int) {
 }
 
 // baselineRate returns how many records per second an otherwise idle, empty store accepts.
-func (c *cluster) plain(keys int) float64 {
+func (c *cluster) baselineRate(keys int) float64 {
 	c.tb.Helper()
-	dir, err := datadir.OpenDir(filepath.Join(c.home, "plain"), "plain", random)
+	dir, err := datadir.OpenDir(filepath.Join(c.dir, "plain"), "plain", random)
 	c.check(err)
 	engine, err := badgerengine.Open(dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)
 	s, err := storage.Open(engine, storage.Options{Random: random, Now: time.Now})
 	c.check(err)
-	rate := c.store(0, keys, firstSalt, []*storage.Store{s})
+	rate := c.storeRecords(0, keys, firstSalt, []*storage.Store{s})
 	c.check(s.Close())
 	c.check(dir.Close())
 	return rate
@@ -194,10 +194,10 @@ func (c *cluster) fill(from, to int, salt string, into ...int) float64 {
 	for i, n := range into {
 		stores[i] = c.nodes[n].Store()
 	}
-	return c.store(from, to, salt, stores)
+	return c.storeRecords(from, to, salt, stores)
 }
 
-func (c *cluster) store(from, to int, salt string, stores []*storage.Store) float64 {
+func (c *cluster) storeRecords(from, to int, salt string, stores []*storage.Store) float64 {
 	c.tb.Helper()
 	begun := time.Now()
 	layout := c.view.Active()[0]
@@ -247,7 +247,7 @@ func recordOf(k int, salt string, before kv.Record) kv.Record {
 }
 
 // bytesSent returns the total bytes that all nodes have sent.
-func (c *cluster) traffic() (bytes uint64) {
+func (c *cluster) bytesSent() (bytes uint64) {
 	for _, m := range c.nodes {
 		bytes += m.tcp.Stats().BytesOut
 	}

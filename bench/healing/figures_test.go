@@ -22,73 +22,73 @@ func TestFigures(t *testing.T) {
 	c.fill(0, *keys, firstSalt, 0, 1, 2)
 	plain := c.fill(0, *keys, firstSalt, 0) // store the same records again, to time merges that change nothing
 	t.Logf("merges that change nothing: %.0f records/s", plain)
-	c.exchange(t, "nothing differs")
-	c.exchange(t, "nothing differs, again")
+	c.runAntiEntropy(t, "nothing differs")
+	c.runAntiEntropy(t, "nothing differs, again")
 
 	const differ = 100
 	step := *keys / differ
 	for k := 0; k < *keys; k += step {
 		c.fill(k, k+1, "second", k/step%nodes)
 	}
-	if healed := c.exchange(t, "100 keys differ"); healed < differ {
-		t.Errorf("%d of %d keys were healed in one cycle", healed, differ)
+	if repaired := c.runAntiEntropy(t, "100 keys differ"); repaired < differ {
+		t.Errorf("%d of %d keys were healed in one cycle", repaired, differ)
 	}
-	c.exchange(t, "after that")
+	c.runAntiEntropy(t, "after that")
 
 	c.stop(0)
 	t.Logf("restart: takes part after %v", c.start(0).Round(time.Millisecond))
-	c.exchange(t, "after the restart")
+	c.runAntiEntropy(t, "after the restart")
 
-	c.empty(t)
+	c.measureRebuild(t)
 }
 
 // runAntiEntropy compares every partition between every pair of nodes once, and returns the number of keys
 // repaired.
-func (c *cluster) exchange(t *testing.T, what string) (healed uint64) {
+func (c *cluster) runAntiEntropy(t *testing.T, what string) (repaired uint64) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	before, cpu, begun := c.traffic(), used(), time.Now()
+	before, cpu, begun := c.bytesSent(), cpuTime(), time.Now()
 	for _, pair := range []struct{ at, with int }{{0, 1}, {0, 2}, {1, 2}} {
 		var last antientropy.Progress
 		err := c.nodes[pair.at].Repair(ctx, antientropy.Selection{Node: id(pair.with)}, func(p antientropy.Progress) { last = p })
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
-		healed += last.Healed
+		repaired += last.Healed
 	}
-	t.Logf("%s: %v of CPU, %d bytes sent, %d keys healed, %v", what, (used() - cpu).Round(time.Millisecond),
-		c.traffic()-before, healed, time.Since(begun).Round(time.Millisecond))
-	return healed
+	t.Logf("%s: %v of CPU, %d bytes sent, %d keys healed, %v", what, (cpuTime() - cpu).Round(time.Millisecond),
+		c.bytesSent()-before, repaired, time.Since(begun).Round(time.Millisecond))
+	return repaired
 }
 
 // measureRebuild restarts a node with an empty disk, waits until it has all records again, and compares that
 // rate with direct writes to a store on the same disk.
-func (c *cluster) empty(t *testing.T) {
+func (c *cluster) measureRebuild(t *testing.T) {
 	t.Helper()
 	c.stop(0)
-	c.nodes[0].life++
+	c.nodes[0].generation++
 	begun := time.Now()
 	c.start(0)
-	for !c.whole() {
+	for !c.isRebuilt() {
 		<-time.After(10 * time.Millisecond)
 	}
 	took := time.Since(begun)
 	streamed := float64(*keys) / took.Seconds()
-	if n := c.count(0); n != uint64(*keys) {
+	if n := c.countRecords(0); n != uint64(*keys) {
 		t.Errorf("the emptied node holds %d of %d records", n, *keys)
 	}
-	plain := c.plain(*keys)
+	plain := c.baselineRate(*keys)
 	t.Logf("emptied: %.0f records/s, plain stores %.0f/s, ratio %.2f", streamed, plain, streamed/plain)
 }
 
 // isRebuilt reports whether node 0 has detected its data loss and caught up on all partitions.
-func (c *cluster) whole() bool {
+func (c *cluster) isRebuilt() bool {
 	st := c.nodes[0].Standing().Stats()
 	return c.nodes[0].TakesPart() && st.Falls > 0 && st.Fallen == 0
 }
 
-func (c *cluster) count(i int) (n uint64) {
+func (c *cluster) countRecords(i int) (n uint64) {
 	for p := range uint16(partitions) {
 		for _, tree := range c.nodes[i].Store().Trees(p) {
 			n += tree.Count
@@ -98,7 +98,7 @@ func (c *cluster) count(i int) (n uint64) {
 }
 
 // cpuTime returns the CPU time of this process.
-func used() time.Duration {
+func cpuTime() time.Duration {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
 		panic(err) // cannot fail for RUSAGE_SELF

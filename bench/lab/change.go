@@ -67,36 +67,36 @@ type ChangeReport struct {
 // Measure runs the experiment.
 func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &ChangeReport{Machine: thisMachine()}
-	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
+	return c.runTrial(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
 		return []step{
-			t.preload,
-			c.join(t, &r.Join, "join", false),
-			until(c.Patience, "former owners still hold records", t.gone("starling_surplus_records")),
-			c.join(t, &r.Killed, "join, killed", true),
-		}, func() Table { return t.table(r.Machine, r.judge) }
+			t.preloadKeys,
+			c.joinStep(t, &r.Join, "join", false),
+			waitUntil(c.Patience, "former owners still hold records", t.metricIsZero("starling_surplus_records")),
+			c.joinStep(t, &r.Killed, "join, killed", true),
+		}, func() Table { return t.buildTable(r.Machine, r.checkGoals) }
 	})
 }
 
 // joinStep returns a step that adds a node under load, and measures until the join is complete.
-func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
+func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) step {
 	share := func(cfg *bench.Config) { cfg.Rate = part.Peak.Throughput * c.Share }
-	var newcomer devcluster.Status
+	var newNode devcluster.Status
 	complete := make(chan struct{})
-	return inTurn(
-		t.phase(&part.Peak, "peak", nil),
-		t.phase(&part.Before, "before", share),
+	return inSequence(
+		t.phaseStep(&part.Peak, "peak", nil),
+		t.phaseStep(&part.Before, "before", share),
 		func(ctx context.Context) error {
-			added, err := t.Cluster.order(ctx, devcluster.OpAdd, "")
+			added, err := t.Cluster.sendOp(ctx, devcluster.OpAdd, "")
 			if err == nil {
-				newcomer = added[0]
+				newNode = added[0]
 			}
 			return err
 		},
-		atOnce(
+		inParallel(
 			func(ctx context.Context) error { // measure phase after phase until the join is complete
 				for {
 					var load bench.Phase
-					if err := t.phase(&load, name, func(cfg *bench.Config) {
+					if err := t.phaseStep(&load, name, func(cfg *bench.Config) {
 						share(cfg)
 						cfg.WarmUp, cfg.PIDs = 0, nil
 					})(ctx); err != nil {
@@ -117,42 +117,42 @@ func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
 				defer close(complete)
 				begun := time.Now()
 				var plan rebalance.Plan
-				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.OrderJoin) + "&nodes=" + newcomer.Name
+				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.OrderJoin) + "&nodes=" + newNode.Name
 				err := t.Ask(ctx, http.MethodPost, target, &plan)
 				if err == nil && kill {
-					err = c.killWhileItCopies(t, newcomer)(ctx)
+					err = c.killWhileCopying(t, newNode)(ctx)
 				}
 				if err == nil {
-					err = c.follow(t, part)(ctx)
+					err = c.awaitChange(t, part)(ctx)
 				}
 				part.Seconds = time.Since(begun).Seconds()
 				return err
 			}),
 		func(ctx context.Context) (err error) {
 			if !kill { // a restart resets the node's count of fetched records
-				part.Moved, err = t.moved(ctx, newcomer)
+				part.Moved, err = t.movedRatio(ctx, newNode)
 			}
-			t.base.PIDs = append(t.base.PIDs, newcomer.PID) // count the new node's CPU time from now on
+			t.base.PIDs = append(t.base.PIDs, newNode.PID) // count the new node's CPU time from now on
 			return err
 		},
 	)
 }
 
 // killWhileCopying waits until the new node has fetched some records, and then kills and restarts it.
-func (c *Change) killWhileItCopies(t *trial, newcomer devcluster.Status) step {
-	return inTurn(
-		until(c.Patience, "the newcomer fetches nothing", func(ctx context.Context) (bool, error) {
-			n, err := fetched(ctx, newcomer)
+func (c *Change) killWhileCopying(t *trial, newNode devcluster.Status) step {
+	return inSequence(
+		waitUntil(c.Patience, "the newcomer fetches nothing", func(ctx context.Context) (bool, error) {
+			n, err := fetchedRecords(ctx, newNode)
 			return n > 0, err
 		}),
-		t.order(devcluster.OpKill, newcomer.Name),
-		t.order(devcluster.OpRestart, newcomer.Name))
+		t.opStep(devcluster.OpKill, newNode.Name),
+		t.opStep(devcluster.OpRestart, newNode.Name))
 }
 
 // awaitChange waits until rebalancing is complete, and records for how long two layouts were active.
-func (c *Change) follow(t *trial, part *ChangePart) step {
+func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 	last := time.Now()
-	return until(c.Patience, "the change is not complete", func(ctx context.Context) (bool, error) {
+	return waitUntil(c.Patience, "the change is not complete", func(ctx context.Context) (bool, error) {
 		var now schema.Cluster
 		if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
 			return err == nil, err
@@ -166,19 +166,19 @@ func (c *Change) follow(t *trial, part *ChangePart) step {
 }
 
 // fetchedRecords returns the number of records that a new node has requested from other nodes.
-func fetched(ctx context.Context, newcomer devcluster.Status) (float64, error) {
-	m, err := bench.Scrape(ctx, newcomer.Admin)
+func fetchedRecords(ctx context.Context, newNode devcluster.Status) (float64, error) {
+	m, err := bench.Scrape(ctx, newNode.Admin)
 	return m.Sum("starling_antientropy_streamed_records_total") + m.Sum("starling_antientropy_keys_healed_total"), err
 }
 
 // movedRatio returns the number of records that the first new node fetched, including those that other nodes
 // told it to fetch, divided by the number that it holds.
-func (t *trial) moved(ctx context.Context, newcomer devcluster.Status) (float64, error) {
-	own, err := fetched(ctx, newcomer)
+func (t *trial) movedRatio(ctx context.Context, newNode devcluster.Status) (float64, error) {
+	own, err := fetchedRecords(ctx, newNode)
 	if err != nil {
 		return 0, err
 	}
-	sources, err := bench.Scrape(ctx, t.watch...)
+	sources, err := bench.Scrape(ctx, t.adminURLs...)
 	if err != nil {
 		return 0, err
 	}
@@ -186,28 +186,28 @@ func (t *trial) moved(ctx context.Context, newcomer devcluster.Status) (float64,
 	if err != nil {
 		return 0, err
 	}
-	var all replicas
+	var all replicaSummary
 	if err := json.Unmarshal(report, &all); err != nil {
 		return 0, err
 	}
-	held := all.Nodes[newcomer.Name]
+	held := all.Nodes[newNode.Name]
 	if held == 0 {
 		return 0, errors.New("the newcomer holds nothing: use more --keys")
 	}
 	return (own + sources.Sum("starling_antientropy_fed_keys_total")) / float64(held), nil
 }
 
-func (r *ChangeReport) judge(t *Table) {
-	t.row("CHANGE", "TOOK", "BOTH LAYOUTS", "MOVED /LEAST", "P99 /BEFORE", "FAILED", "GOALS")
+func (r *ChangeReport) checkGoals(t *Table) {
+	t.addRow("CHANGE", "TOOK", "BOTH LAYOUTS", "MOVED /LEAST", "P99 /BEFORE", "FAILED", "GOALS")
 	for _, p := range []*ChangePart{&r.Join, &r.Killed} {
-		p.OverP99 = bench.Over(p.Load.Latency.P99, p.Before.Latency.P99)
+		p.OverP99 = bench.Ratio(p.Load.Latency.P99, p.Before.Latency.P99)
 		p.Met = p.OverP99 <= changeP99 && p.Both <= changeBoth && p.Moved <= changeMoved && p.Failed == 0
 		moved := "-"
 		if p.Moved > 0 {
-			moved = digits(p.Moved)
+			moved = formatFloat(p.Moved)
 		}
-		t.row(p.Load.Name, digits(p.Seconds)+" s", digits(p.Both)+" s", moved, digits(p.OverP99), comma(p.Failed), judged(p.Met))
+		t.addRow(p.Load.Name, formatFloat(p.Seconds)+" s", formatFloat(p.Both)+" s", moved, formatFloat(p.OverP99), formatCount(p.Failed), goalStatus(p.Met))
 	}
-	t.linef("goals: both layouts in force for %g s at most, %g times the least moved, p99 within %g times that before, nothing failed",
+	t.addLinef("goals: both layouts in force for %g s at most, %g times the least moved, p99 within %g times that before, nothing failed",
 		changeBoth, changeMoved, changeP99)
 }

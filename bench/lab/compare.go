@@ -74,26 +74,26 @@ func (c *Compare) Validate() error {
 
 // Measure runs the comparison.
 func (c *Compare) Measure(ctx context.Context, p *Program) (Outcome, error) {
-	return c.compare(ctx, p, func(dir, memory string) []bench.System { return p.systems(ctx, c.PortBase, dir, memory) })
+	return c.runComparison(ctx, p, func(dir, memory string) []bench.System { return p.allSystems(ctx, c.PortBase, dir, memory) })
 }
 
 // runComparison measures the given systems. It passes them a temporary directory on disk and one in memory.
-func (c *Compare) compare(ctx context.Context, p *Program, systems func(dir, memory string) []bench.System) (out Outcome, err error) {
+func (c *Compare) runComparison(ctx context.Context, p *Program, systems func(dir, memory string) []bench.System) (out Outcome, err error) {
 	dir, err := os.MkdirTemp(c.Dir, "starling-bench-")
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	memory, err := inMemory()
+	memory, err := makeMemoryDir()
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(memory)) }()
-	chosen, err := choose(systems(dir, memory), func(s bench.System) string { return s.Name }, c.Only, "--only")
+	chosen, err := selectByName(systems(dir, memory), func(s bench.System) string { return s.Name }, c.Only, "--only")
 	if err != nil {
 		return out, err
 	}
-	rows, err := choose(bench.Rows(c.Connections), func(r bench.Row) string { return r.Name }, c.Rows, "--rows")
+	rows, err := selectByName(bench.Rows(c.Connections), func(r bench.Row) string { return r.Name }, c.Rows, "--rows")
 	if err != nil {
 		return out, err
 	}
@@ -103,13 +103,13 @@ func (c *Compare) compare(ctx context.Context, p *Program, systems func(dir, mem
 	report, err := bench.Compare(ctx, bench.Comparison{
 		Systems: chosen, Rows: rows, Rounds: c.Rounds, Keys: c.Keys, LargeKeys: c.LargeKeys, KeySize: c.KeySize,
 		Overwrites: c.Overwrites, Settle: c.Settle, WarmUp: c.WarmUp, Duration: time.Duration(c.Seconds * float64(time.Second)), Seed: c.Seed,
-		Say: func(text string) { p.Sayf("%s", text) }, Preload: p.Fill, Keep: c.save,
+		Log: func(text string) { p.Sayf("%s", text) }, Preload: p.Fill, Save: c.saveReport,
 	})
-	return Outcome{report, tableOfComparison(report)}, err
+	return Outcome{report, comparisonTable(report)}, err
 }
 
 // makeMemoryDir creates a temporary directory in /dev/shm. It returns "" if there is no /dev/shm.
-func inMemory() (string, error) {
+func makeMemoryDir() (string, error) {
 	const shared = "/dev/shm"
 	if _, err := os.Stat(shared); err != nil {
 		return "", nil //nolint:nilerr // what needs it is skipped
@@ -118,30 +118,30 @@ func inMemory() (string, error) {
 }
 
 // selectByName returns the elements of all whose names are listed, or all of them if the list is empty.
-func choose[T any](all []T, name func(T) string, listed []string, flag string) ([]T, error) {
+func selectByName[T any](all []T, name func(T) string, listed []string, flag string) ([]T, error) {
 	names := make([]string, len(all))
 	for i, one := range all {
 		names[i] = name(one)
 	}
 	for _, l := range listed {
 		if !slices.Contains(names, l) {
-			return nil, usage("%s %q: use some of %s", flag, l, strings.Join(names, ", "))
+			return nil, usageErrorf("%s %q: use some of %s", flag, l, strings.Join(names, ", "))
 		}
 	}
 	return slices.DeleteFunc(all, func(one T) bool { return len(listed) > 0 && !slices.Contains(listed, name(one)) }), nil
 }
 
 // saveReport writes the report to the files that --json and --svg name.
-func (c *Compare) save(r *bench.Report) error {
+func (c *Compare) saveReport(r *bench.Report) error {
 	err := writeJSON(c.JSON, r)
 	if c.SVG == "" {
 		return err
 	}
-	svg, drawn := picture.Comparison(r)
-	if drawn == nil {
-		drawn = WriteFile(c.SVG, svg)
+	svg, drawErr := picture.Comparison(r)
+	if drawErr == nil {
+		drawErr = WriteFile(c.SVG, svg)
 	}
-	return errors.Join(err, drawn)
+	return errors.Join(err, drawErr)
 }
 
 func writeJSON(path string, report any) error {
@@ -164,33 +164,33 @@ func describeSystem(name, version, setting, missing string) string {
 	return fmt.Sprintf("%s: %s; version %s", name, setting, version)
 }
 
-func tableOfComparison(r *bench.Report) (t Table) {
+func comparisonTable(r *bench.Report) (t Table) {
 	c := r.Config
-	t.linef("%d rounds of %gs, medians, %gs after a start; %s keys of %d bytes, each overwritten %d times "+
+	t.addLinef("%d rounds of %gs, medians, %gs after a start; %s keys of %d bytes, each overwritten %d times "+
 		"(%s with 1 KiB values); %d cores, Linux %s, %s",
-		c.Rounds, c.Seconds, c.Settle, comma(c.Keys), c.KeySize, c.Overwrites, comma(c.LargeKeys), c.Cores, c.Kernel, c.Go)
+		c.Rounds, c.Seconds, c.Settle, formatCount(c.Keys), c.KeySize, c.Overwrites, formatCount(c.LargeKeys), c.Cores, c.Kernel, c.Go)
 	for _, s := range r.Systems {
-		t.linef("%s", describeSystem(s.Name, s.Version, s.Setting, s.Missing))
+		t.addLinef("%s", describeSystem(s.Name, s.Version, s.Setting, s.Missing))
 	}
-	t.linef("CPU is seconds of all servers for 100,000 requests; OTHERS is cores that other processes used meanwhile;")
-	t.linef("FAILED are requests, and reads that found nothing.")
-	t.row("ROW", "SYSTEM", "PER SECOND", "FROM", "TO", "P50 ms", "P99", "P99.9", "CPU", "/SKELETON", "STARLING/IT", "OTHERS", "FAILED")
+	t.addLinef("CPU is seconds of all servers for 100,000 requests; OTHERS is cores that other processes used meanwhile;")
+	t.addLinef("FAILED are requests, and reads that found nothing.")
+	t.addRow("ROW", "SYSTEM", "PER SECOND", "FROM", "TO", "P50 ms", "P99", "P99.9", "CPU", "/SKELETON", "STARLING/IT", "OTHERS", "FAILED")
 	known := func(v float64) string {
 		if v == 0 {
 			return "-"
 		}
-		return digits(v)
+		return formatFloat(v)
 	}
-	loud := false
+	noisy := false
 	for _, row := range r.Rows {
 		for _, c := range row.Cells {
-			t.row(row.Name, c.Variant, comma(c.Throughput), comma(c.Slowest), comma(c.Fastest), known(c.P50), known(c.P99), known(c.P999),
+			t.addRow(row.Name, c.Variant, formatCount(c.Throughput), formatCount(c.Slowest), formatCount(c.Fastest), known(c.P50), known(c.P99), known(c.P999),
 				known(c.Per100k), known(c.OfSkeleton), known(c.StarlingOver), known(c.Others), c.Failed+c.Missing)
-			loud = loud || c.Others > noisy
+			noisy = noisy || c.Others > noiseThreshold
 		}
 	}
-	if loud {
-		t.warnOfNoise()
+	if noisy {
+		t.addNoiseWarning()
 	}
 	return t
 }
@@ -200,18 +200,18 @@ const peerPorts = 500
 
 // allSystems returns every system of the comparison in the order of measurement, on ports above base. memory
 // is a directory on an in-memory file system, or empty if there is none.
-func (p *Program) systems(ctx context.Context, base int, dir, memory string) []bench.System {
-	at := func(name string) peers.Place {
-		return peers.Place{Dir: filepath.Join(dir, name), Port: base + peerPorts}
+func (p *Program) allSystems(ctx context.Context, base int, dir, memory string) []bench.System {
+	at := func(name string) peers.Location {
+		return peers.Location{Dir: filepath.Join(dir, name), Port: base + peerPorts}
 	}
 	one, three := devcluster.Plan{Nodes: 1, PortBase: base}, devcluster.Plan{Nodes: 3, PortBase: base}
-	echo := p.system(bench.Echo, dir, one, echoNode, "one process, HTTP, no storage: the limit of the HTTP library")
+	echo := p.builtinSystem(bench.Echo, dir, one, echoNode, "one process, HTTP, no storage: the limit of the HTTP library")
 	echo.Variants = []bench.Variant{{Name: bench.Echo}}
 	return []bench.System{
 		echo,
-		p.system(bench.Skeleton, dir, three, skeletonNode(three),
+		p.builtinSystem(bench.Skeleton, dir, three, skeletonNode(three),
 			"3 processes, HTTP, frames, badger with one write per replica and put and no read, w=2, r=2, last write wins"),
-		p.system(bench.Starling, dir, three, p.Serve(three, new(Setup).settings()),
+		p.builtinSystem(bench.Starling, dir, three, p.Serve(three, new(Setup).nodeSettings()),
 			"3 nodes, n=3, w=2, r=2, writes with tokens; everything as starling serve has it by default"),
 		peers.Etcd(ctx, at("etcd"), false, ""),
 		peers.Etcd(ctx, at("etcd-no-fsync"), true, memory),
@@ -223,13 +223,13 @@ func (p *Program) systems(ctx context.Context, base int, dir, memory string) []b
 }
 
 // exitWithParent is the flag that makes a server exit with the process that started it.
-const leash = "--exit-with-stdin"
+const exitWithParent = "--exit-with-stdin"
 
 // skeletonNode returns the command lines for the nodes of the skeleton, the minimal reference store.
 func skeletonNode(plan devcluster.Plan) Args {
 	return func(h devcluster.Home, n devcluster.Node) []string {
 		args := []string{
-			"bench", bench.Skeleton, leash, "--name=" + n.Name, "--dir=" + h.Data(n.Name),
+			"bench", bench.Skeleton, exitWithParent, "--name=" + n.Name, "--dir=" + h.Data(n.Name),
 			"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer,
 		}
 		for _, other := range plan.Layout() {
@@ -243,13 +243,13 @@ func skeletonNode(plan devcluster.Plan) Args {
 
 // echoNode returns the command line of the echo server.
 func echoNode(_ devcluster.Home, n devcluster.Node) []string {
-	return []string{"bench", bench.Echo, leash, "--listen=" + n.Listen, "--admin=" + n.Admin}
+	return []string{"bench", bench.Echo, exitWithParent, "--listen=" + n.Listen, "--admin=" + n.Admin}
 }
 
 // builtinSystem returns a system that this binary runs, with a sync and an async variant.
-func (p *Program) system(name, dir string, plan devcluster.Plan, args Args, setting string) bench.System {
+func (p *Program) builtinSystem(name, dir string, plan devcluster.Plan, args Args, setting string) bench.System {
 	return bench.System{
-		Name: name, Version: revision(), Setting: setting, Tokens: name == bench.Starling,
+		Name: name, Version: buildRevision(), Setting: setting, Tokens: name == bench.Starling,
 		Variants: []bench.Variant{
 			{Name: bench.VariantName(name, false)},
 			{Name: bench.VariantName(name, true), Sync: true, WritesOnly: true},
@@ -318,10 +318,10 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if len(c.Rows) == 0 {
 		c.Rows = []string{"mix"}
 	}
-	return c.compare(ctx, p, func(dir, _ string) []bench.System {
+	return c.runComparison(ctx, p, func(dir, _ string) []bench.System {
 		three := devcluster.Plan{Nodes: 3, PortBase: c.PortBase}
-		settings := new(Setup).settings()
-		secured := p.system(bench.Starling, dir, three, p.Serve(three, settings), "3 nodes, n=3, w=2, r=2, TLS everywhere")
+		settings := new(Setup).nodeSettings()
+		secured := p.builtinSystem(bench.Starling, dir, three, p.Serve(three, settings), "3 nodes, n=3, w=2, r=2, TLS everywhere")
 		start := secured.Start
 		secured.Start = func(ctx context.Context, store string) (bench.Instance, error) {
 			i, err := start(ctx, store)
@@ -331,18 +331,18 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 			}
 			return i, err
 		}
-		unprotected := new(Setup).settings()
+		unprotected := new(Setup).nodeSettings()
 		unprotected["plain-peers"] = yes
-		plain := p.system("without TLS", dir, three, p.Serve(three, unprotected), "the same, without")
+		plain := p.builtinSystem("without TLS", dir, three, p.Serve(three, unprotected), "the same, without")
 		plain.Tokens = true
 		return []bench.System{plain, secured}
 	})
 }
 
-func thisMachine() bench.Machine { return bench.ThisMachine(revision()) }
+func thisMachine() bench.Machine { return bench.ThisMachine(buildRevision()) }
 
 // buildRevision returns the commit from which this binary was built, or else its module version.
-func revision() string {
+func buildRevision() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
 		return ""

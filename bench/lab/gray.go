@@ -92,17 +92,17 @@ type GrayFault struct {
 func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error) {
 	plan := devcluster.Plan{Nodes: 3, PortBase: c.PortBase}
 	peer := plan.Node(3).Peer
-	front, err := proxy.Listen(ctx, at(grayHost, peer), peer, c.Seed)
+	front, err := proxy.Listen(ctx, withHost(grayHost, peer), peer, c.Seed)
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, front.Close()) }()
 	r := &GrayReport{Machine: thisMachine(), Share: c.Share, Faults: make([]GrayFault, len(c.Faults))}
-	return c.on(ctx, p, 3, c.args(p, plan), r, func(t *trial) ([]step, func() Table) {
-		t.avoid(victim)
-		steps := []step{t.preload}
+	return c.runTrial(ctx, p, 3, c.nodeArgs(p, plan), r, func(t *trial) ([]step, func() Table) {
+		t.excludeNode(faultyNode)
+		steps := []step{t.preloadKeys}
 		if c.Rate == 0 {
-			steps = append(steps, t.phase(&r.Peak, "peak", nil))
+			steps = append(steps, t.phaseStep(&r.Peak, "peak", nil))
 		}
 		load := func(cfg *bench.Config) {
 			cfg.Rate, cfg.Slice = c.Rate, graySlice
@@ -114,45 +114,45 @@ func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error)
 			load(cfg)
 			cfg.WarmUp, cfg.Duration = 0, c.Onset
 		}
-		steps = append(steps, t.phase(&r.Healthy, "healthy", load))
+		steps = append(steps, t.phaseStep(&r.Healthy, "healthy", load))
 		for i, name := range c.Faults {
 			f := &r.Faults[i]
 			f.Fault = name
-			begin, end := c.fault(name, front, t)
-			faulty := inTurn(begin, t.phase(&f.Onset, name+": onset", onset), t.phase(&f.During, name, load))
+			begin, end := c.faultSteps(name, front, t)
+			faulty := inSequence(begin, t.phaseStep(&f.Onset, name+": onset", onset), t.phaseStep(&f.During, name, load))
 			steps = append(steps,
 				// always end the fault: a stopped process cannot exit
 				func(ctx context.Context) error { return errors.Join(faulty(ctx), end(ctx)) },
-				t.phase(&f.Return, name+": return", onset),
-				t.phase(&f.After, name+": after", load))
+				t.phaseStep(&f.Return, name+": return", onset),
+				t.phaseStep(&f.After, name+": after", load))
 		}
-		return steps, func() Table { return t.table(r.Machine, r.judge) }
+		return steps, func() Table { return t.buildTable(r.Machine, r.checkGoals) }
 	})
 }
 
 // nodeArgs makes the faulty node advertise the proxy's address. It turns off encryption between nodes,
 // because the proxy must parse their frames.
-func (c *Gray) args(p *Program, plan devcluster.Plan) Args {
-	settings := c.settings()
+func (c *Gray) nodeArgs(p *Program, plan devcluster.Plan) Args {
+	settings := c.nodeSettings()
 	settings["plain-peers"] = yes
 	serve := p.Serve(plan, settings)
 	return func(h devcluster.Home, n devcluster.Node) []string {
-		if n.Name != victim {
+		if n.Name != faultyNode {
 			return serve(h, n)
 		}
-		n.Gossip = at(grayHost, n.Gossip)
+		n.Gossip = withHost(grayHost, n.Gossip)
 		return append(serve(h, n), "--advertise-host="+grayHost)
 	}
 }
 
 // withHost returns address with its host replaced.
-func at(host, address string) string {
+func withHost(host, address string) string {
 	_, port, _ := net.SplitHostPort(address) // addresses from a plan are well-formed
 	return net.JoinHostPort(host, port)
 }
 
 // faultSteps returns the steps that begin and end the named fault.
-func (c *Gray) fault(name string, front *proxy.Proxy, t *trial) (begin, end step) {
+func (c *Gray) faultSteps(name string, front *proxy.Proxy, t *trial) (begin, end step) {
 	set := func(f proxy.Fault) step {
 		return func(context.Context) error {
 			front.Set(f)
@@ -169,28 +169,28 @@ func (c *Gray) fault(name string, front *proxy.Proxy, t *trial) (begin, end step
 	}
 }
 
-func (r *GrayReport) judge(t *Table) {
+func (r *GrayReport) checkGoals(t *Table) {
 	// Compare with the median of all healthy phases. A stall in a single baseline would make any fault look
 	// harmless.
 	healthy := Series{Rounds: []bench.Phase{r.Healthy}}
 	for i := range r.Faults {
 		healthy.Rounds = append(healthy.Rounds, r.Faults[i].After)
 	}
-	t.row("FAULT", "DETECTED", "WORST p99 ms", "READS p99 /HEALTHY", "p99.9", "WRITES p99", "p99.9", "EXTRA", "RECOVERED", "GOALS")
+	t.addRow("FAULT", "DETECTED", "WORST p99 ms", "READS p99 /HEALTHY", "p99.9", "WRITES p99", "p99.9", "EXTRA", "RECOVERED", "GOALS")
 	for i := range r.Faults {
 		f := &r.Faults[i]
-		f.Detected, f.Recovered = recovered(&f.Onset, &r.Healthy), recovered(&f.Return, &r.Healthy)
-		f.judge(healthy)
-		t.row(f.Fault, f.Detected, digits(f.Detected.WorstMS), digits(f.ReadsP99), digits(f.ReadsP999),
-			digits(f.WritesP99), digits(f.WritesP999), digits(100*f.During.Extra)+"%", f.Recovered, judged(f.Met))
+		f.Detected, f.Recovered = findRecovery(&f.Onset, &r.Healthy), findRecovery(&f.Return, &r.Healthy)
+		f.checkGoals(healthy)
+		t.addRow(f.Fault, f.Detected, formatFloat(f.Detected.WorstMS), formatFloat(f.ReadsP99), formatFloat(f.ReadsP999),
+			formatFloat(f.WritesP99), formatFloat(f.WritesP999), formatFloat(100*f.During.Extra)+"%", f.Recovered, goalStatus(f.Met))
 	}
-	t.linef("goals: p99 within %g times and p99.9 within %g times of healthy after detection, extra calls within %g%%, nothing failed",
+	t.addLinef("goals: p99 within %g times and p99.9 within %g times of healthy after detection, extra calls within %g%%, nothing failed",
 		grayP99, grayP999, 100*grayExtra)
 }
 
-func (f *GrayFault) judge(healthy Series) {
+func (f *GrayFault) checkGoals(healthy Series) {
 	over := func(of func(p *bench.Phase) float64) float64 {
-		return bench.Over(of(&f.During), healthy.median(func(_ int, p *bench.Phase) float64 { return of(p) }))
+		return bench.Ratio(of(&f.During), healthy.medianOf(func(_ int, p *bench.Phase) float64 { return of(p) }))
 	}
 	f.ReadsP99 = over(func(p *bench.Phase) float64 { return p.Reads.P99 })
 	f.ReadsP999 = over(func(p *bench.Phase) float64 { return p.Reads.P999 })

@@ -17,7 +17,7 @@ import (
 // Growth is the command that measures how the cost of a request grows with the number of keys or nodes.
 type Growth struct {
 	Setup
-	InRounds
+	RoundsFlag
 
 	Of        []string      `default:"keys,nodes" enum:"keys,nodes" help:"What grows: keys, nodes."`
 	KeyCounts []int64       `default:"10000,1000000" placeholder:"KEYS" help:"Numbers of keys on three nodes."`
@@ -64,8 +64,8 @@ type GrowthRow struct {
 	Calls  float64 `json:"peer_calls_per_request"`
 	Idle   float64 `json:"idle_cores"`
 
-	at   *trial
-	dial bench.Dial
+	trial *trial
+	dial  bench.Dial
 }
 
 const ofRouted = "nodes, routed"
@@ -74,36 +74,36 @@ const ofRouted = "nodes, routed"
 func (c *Growth) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &GrowthReport{Machine: thisMachine()}
 	for _, of := range c.Of {
-		rows, err := c.grow(ctx, p, of)
+		rows, err := c.measureDimension(ctx, p, of)
 		if err != nil {
 			return Outcome{}, err
 		}
 		r.Rows = append(r.Rows, rows...)
 	}
-	return c.outcome(r, c.table(r))
+	return c.saveOutcome(r, c.buildTable(r))
 }
 
 // clusterSize is the number of nodes and keys of a cluster.
-type size struct {
+type clusterSize struct {
 	nodes int
 	keys  int64
 }
 
-func (c *Growth) sizes(of string) (all []size) {
+func (c *Growth) clusterSizes(of string) (all []clusterSize) {
 	if of == "keys" {
 		for _, keys := range c.KeyCounts {
-			all = append(all, size{3, keys})
+			all = append(all, clusterSize{3, keys})
 		}
 		return all
 	}
 	for _, nodes := range c.Clusters {
-		all = append(all, size{nodes, c.Keys})
+		all = append(all, clusterSize{nodes, c.Keys})
 	}
 	return all
 }
 
 // measureDimension starts a cluster of each size, and measures them in turn while all are running.
-func (c *Growth) grow(ctx context.Context, p *Program, of string) (rows []GrowthRow, err error) {
+func (c *Growth) measureDimension(ctx context.Context, p *Program, of string) (rows []GrowthRow, err error) {
 	var clusters []*trial
 	defer func() {
 		for _, t := range clusters {
@@ -111,59 +111,59 @@ func (c *Growth) grow(ctx context.Context, p *Program, of string) (rows []Growth
 		}
 	}()
 	setup := c.Setup
-	for _, s := range c.sizes(of) {
+	for _, s := range c.clusterSizes(of) {
 		here := setup
 		here.Keys = s.keys
-		t, err := here.start(ctx, p, s.nodes, nil)
+		t, err := here.startTrial(ctx, p, s.nodes, nil)
 		if err != nil {
 			return nil, err
 		}
 		clusters = append(clusters, t)
 		setup.PortBase += s.nodes
-		row := GrowthRow{Of: of, Nodes: s.nodes, Keys: s.keys, at: t, dial: t.base.Dial}
+		row := GrowthRow{Of: of, Nodes: s.nodes, Keys: s.keys, trial: t, dial: t.base.Dial}
 		rows = append(rows, row)
 		if of == "nodes" {
 			row.Of = ofRouted
-			if row.dial, err = t.routed(ctx); err != nil {
+			if row.dial, err = t.routedDial(ctx); err != nil {
 				return nil, err
 			}
 			rows = append(rows, row)
 		}
-		if err := t.preload(ctx); err != nil {
+		if err := t.preloadKeys(ctx); err != nil {
 			return nil, err
 		}
 	}
-	steps := []step{func(ctx context.Context) error { return c.idle(ctx, rows) }}
+	steps := []step{func(ctx context.Context) error { return c.measureIdle(ctx, rows) }}
 	for range c.Rounds {
 		for i := range rows {
-			steps = append(steps, func(ctx context.Context) error { return rows[i].measure(ctx, clusters) })
+			steps = append(steps, func(ctx context.Context) error { return rows[i].measureRound(ctx, clusters) })
 		}
 	}
-	return rows, inTurn(steps...)(ctx)
+	return rows, inSequence(steps...)(ctx)
 }
 
 // measureIdle measures how many cores each cluster uses without requests.
-func (c *Growth) idle(ctx context.Context, rows []GrowthRow) error {
+func (c *Growth) measureIdle(ctx context.Context, rows []GrowthRow) error {
 	var begun time.Time
 	used := make([]time.Duration, len(rows))
-	look := func(context.Context) (err error) { // the first call only sets the baseline
+	sample := func(context.Context) (err error) { // the first call only sets the baseline
 		for i := range rows {
-			now, errOf := bench.CPUOf(rows[i].at.PIDs())
+			now, errOf := bench.CPUOf(rows[i].trial.PIDs())
 			rows[i].Idle, used[i] = (now-used[i]).Seconds()/time.Since(begun).Seconds(), now
 			err = errors.Join(err, errOf)
 		}
 		begun = time.Now()
 		return err
 	}
-	return inTurn(look, rest(c.Idle), look)(ctx)
+	return inSequence(sample, sleepStep(c.Idle), sample)(ctx)
 }
 
 // measureRound loads one cluster while the others are idle. The CPU time of the idle clusters is not counted
 // as noise from other processes.
-func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
+func (r *GrowthRow) measureRound(ctx context.Context, clusters []*trial) error {
 	var resting []int
 	for _, t := range clusters {
-		if t != r.at {
+		if t != r.trial {
 			resting = append(resting, t.PIDs()...)
 		}
 	}
@@ -171,8 +171,8 @@ func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
 	if err != nil {
 		return err
 	}
-	name := fmt.Sprintf("%s: %d nodes, %s keys", r.Of, r.Nodes, comma(r.Keys))
-	if err := r.add(ctx, r.at, name, func(c *bench.Config) { c.Dial = r.dial }); err != nil {
+	name := fmt.Sprintf("%s: %d nodes, %s keys", r.Of, r.Nodes, formatCount(r.Keys))
+	if err := r.addRound(ctx, r.trial, name, func(c *bench.Config) { c.Dial = r.dial }); err != nil {
 		return err
 	}
 	after, err := bench.CPUOf(resting)
@@ -183,7 +183,7 @@ func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
 }
 
 // routedDial returns a dial function whose connections send each request to the first replica of its key.
-func (t *trial) routed(ctx context.Context) (bench.Dial, error) {
+func (t *trial) routedDial(ctx context.Context) (bench.Dial, error) {
 	var c schema.Cluster
 	if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {
 		return nil, err
@@ -208,22 +208,22 @@ func (t *trial) routed(ctx context.Context) (bench.Dial, error) {
 	return r.Dial, nil
 }
 
-func (c *Growth) table(r *GrowthReport) (all Table) {
-	c.describe(&all, r.Machine, "nodes")
-	all.linef("medians of %d rounds", c.Rounds)
-	all.row("OF", "NODES", "KEYS", "CPU s/100k", "/FIRST", "PER SECOND", "p99 ms", "CALLS", "IDLE cores", "FAILED")
+func (c *Growth) buildTable(r *GrowthReport) (all Table) {
+	c.addHeading(&all, r.Machine, "nodes")
+	all.addLinef("medians of %d rounds", c.Rounds)
+	all.addRow("OF", "NODES", "KEYS", "CPU s/100k", "/FIRST", "PER SECOND", "p99 ms", "CALLS", "IDLE cores", "FAILED")
 	var phases []bench.Phase
 	for i := range r.Rows {
 		row := &r.Rows[i]
-		row.sumUp()
+		row.computeMedians()
 		first := slices.IndexFunc(r.Rows, func(o GrowthRow) bool { return o.Of == row.Of })
-		row.Growth = row.over(&r.Rows[first].Series)
-		row.Calls = row.median(func(_ int, p *bench.Phase) float64 { return p.PeerCalls })
-		all.row(row.Of, row.Nodes, comma(row.Keys), digits(row.CPU), digits(row.Growth), comma(row.Throughput),
-			digits(row.P99), digits(row.Calls), digits(row.Idle), row.failed())
+		row.Growth = row.cpuRatio(&r.Rows[first].Series)
+		row.Calls = row.medianOf(func(_ int, p *bench.Phase) float64 { return p.PeerCalls })
+		all.addRow(row.Of, row.Nodes, formatCount(row.Keys), formatFloat(row.CPU), formatFloat(row.Growth), formatCount(row.Throughput),
+			formatFloat(row.P99), formatFloat(row.Calls), formatFloat(row.Idle), row.countFailures())
 		phases = append(phases, row.Rounds...)
 	}
-	all.linef("goals: keys within %g times the first row; nodes within %g times where clients route", growthKeys, growthNodes)
-	warnIfLoud(&all, phases)
+	all.addLinef("goals: keys within %g times the first row; nodes within %g times where clients route", growthKeys, growthNodes)
+	warnIfNoisy(&all, phases)
 	return all
 }

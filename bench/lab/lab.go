@@ -44,14 +44,14 @@ type Outcome struct {
 // Table is a list of rows of cells. A line of text is a row with one cell.
 type Table [][]any
 
-func (t *Table) row(cells ...any) { *t = append(*t, cells) }
+func (t *Table) addRow(cells ...any) { *t = append(*t, cells) }
 
-func (t *Table) linef(format string, args ...any) { t.row(fmt.Sprintf(format, args...)) }
+func (t *Table) addLinef(format string, args ...any) { t.addRow(fmt.Sprintf(format, args...)) }
 
 // UsageError is an error in the flags.
 type UsageError struct{ error }
 
-func usage(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
+func usageErrorf(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
 
 // Args returns the command line of a node.
 type Args func(devcluster.Home, devcluster.Node) []string
@@ -73,7 +73,7 @@ const (
 // when the cluster stops.
 func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, args Args) (*Cluster, error) {
 	if err := plan.Validate(); err != nil {
-		return nil, usage("%w", err)
+		return nil, usageErrorf("%w", err)
 	}
 	if err := devcluster.CheckPorts(ctx, plan.Layout()); err != nil {
 		return nil, err
@@ -110,7 +110,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	})
 	select {
 	case <-ready:
-		c.Nodes, err = c.order(ctx, devcluster.OpStatus, "")
+		c.Nodes, err = c.sendOp(ctx, devcluster.OpStatus, "")
 	case err = <-ended:
 		ended <- nil
 		err = errors.Join(err, ctx.Err())
@@ -143,7 +143,7 @@ func (c *Cluster) Endpoints() []string {
 }
 
 // sendOp sends a command to the supervisor of the nodes, and waits until it is done.
-func (c *Cluster) order(ctx context.Context, op devcluster.Op, node string) ([]devcluster.Status, error) {
+func (c *Cluster) sendOp(ctx context.Context, op devcluster.Op, node string) ([]devcluster.Status, error) {
 	return devcluster.Ask(ctx, c.socket, op, node)
 }
 

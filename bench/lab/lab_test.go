@@ -10,7 +10,7 @@ import (
 )
 
 // formatTable returns a table as text, with cells separated by "|".
-func text(t Table) string {
+func formatTable(t Table) string {
 	var b strings.Builder
 	for _, row := range t {
 		for i, cell := range row {
@@ -40,7 +40,7 @@ func TestComparisonTable(t *testing.T) {
 		}}}},
 	}
 	golden, err := os.ReadFile("testdata/comparison.txt")
-	if got := text(tableOfComparison(report)); err != nil || got != string(golden) {
+	if got := formatTable(comparisonTable(report)); err != nil || got != string(golden) {
 		t.Errorf("%v\n%s", err, got)
 	}
 }
@@ -53,20 +53,20 @@ func TestGrayTable(t *testing.T) {
 	standstill.Reads.P99 = 300
 	parts := []bench.Phase{standstill, healthy, healthy}
 	f := GrayFault{Fault: "slow", Detected: Recovery{Seconds: 0.25, OK: true}, During: phase}
-	f.judge(Series{Rounds: parts})
+	f.checkGoals(Series{Rounds: parts})
 	if !f.Met || f.ReadsP99 != 1.5 || f.WritesP99 != 1 {
 		t.Errorf("%+v", f)
 	}
 	f.During.Extra = 0.06
-	if f.judge(Series{Rounds: parts}); f.Met {
+	if f.checkGoals(Series{Rounds: parts}); f.Met {
 		t.Error("too many extra calls were let pass")
 	}
 	phase.Extra = 0.06
 	r := &GrayReport{Healthy: healthy, Faults: []GrayFault{{Fault: "slow", During: phase, After: healthy}}}
 	r.Faults[0].Onset.Timeline = []bench.Second{{At: 0.25, Latency: bench.Latency{P99: 9}}, {At: 0.5, Done: 1}}
 	var table Table
-	r.judge(&table)
-	out := text(table)
+	r.checkGoals(&table)
+	out := formatTable(table)
 	for _, want := range []string{"slow", "0.25 s", "not in 0.00 s", "1.50", "missed"} {
 		if !strings.Contains(out, want) {
 			t.Errorf("no %q in\n%s", want, out)

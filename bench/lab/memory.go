@@ -43,7 +43,7 @@ const (
 	memoryBytes = 500_000_000
 )
 
-const memoryLook = 200 * time.Millisecond
+const memoryPollInterval = 200 * time.Millisecond
 
 // MemoryReport is the JSON report of [Memory].
 type MemoryReport struct {
@@ -77,79 +77,79 @@ type memoryTrial struct {
 	report *MemoryReport
 
 	mu   sync.Mutex // guards most and report.Looks
-	most int64      // highest anonymous memory since the last sample
+	peak int64      // highest anonymous memory since the last sample
 }
 
 // Measure runs the experiment.
 func (c *Memory) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &MemoryReport{Machine: thisMachine(), Keys: c.Keys, KeySize: c.KeySize, ValueSize: c.ValueSize}
-	return c.on(ctx, p, 1, nil, r, func(t *trial) ([]step, func() Table) {
+	return c.runTrial(ctx, p, 1, nil, r, func(t *trial) ([]step, func() Table) {
 		t.base.Tokens = nil // 10,000,000 context tokens would take too much memory in the load generator
 		m := &memoryTrial{trial: t, report: r}
-		look := func(what string, keys int64) step {
-			return func(ctx context.Context) error { return m.look(ctx, what, keys) }
+		sample := func(what string, keys int64) step {
+			return func(ctx context.Context) error { return m.takeSample(ctx, what, keys) }
 		}
 		var reads bench.Phase
-		measured := inTurn(
-			look("empty", 0),
-			m.fill,
-			look("loaded", c.Keys),
-			rest(c.Settle),
-			look("after a rest", c.Keys),
+		measured := inSequence(
+			sample("empty", 0),
+			m.fillAndSample,
+			sample("loaded", c.Keys),
+			sleepStep(c.Settle),
+			sample("after a rest", c.Keys),
 			// the name is a built-in one
-			t.phase(&reads, "reads", func(cfg *bench.Config) { cfg.Workload, _ = bench.ParseWorkload("reads") }),
-			look("after reads", c.Keys),
+			t.phaseStep(&reads, "reads", func(cfg *bench.Config) { cfg.Workload, _ = bench.ParseWorkload("reads") }),
+			sample("after reads", c.Keys),
 		)
 		watched := func(ctx context.Context) error {
 			watching, stop := context.WithCancel(ctx)
 			var watch sync.WaitGroup
-			watch.Go(func() { m.watch(watching) })
+			watch.Go(func() { m.trackPeak(watching) })
 			defer watch.Wait()
 			defer stop()
 			return measured(ctx)
 		}
-		return []step{watched}, func() Table { return c.table(r) }
+		return []step{watched}, func() Table { return c.buildTable(r) }
 	})
 }
 
 // fillAndSample writes the keys, and samples the memory after each tenth of them.
-func (m *memoryTrial) fill(ctx context.Context) error {
-	var done, looked int64
-	var looks []error
+func (m *memoryTrial) fillAndSample(ctx context.Context) error {
+	var done, sampled int64
+	var errs []error
 	fill := m.Preload(m.link, nil)
 	part := max(1, m.Keys/10)
 	fill.Report = func(more int) {
 		m.mu.Lock()
 		done += int64(more)
-		now, due := done, done >= (looked+1)*part && looked < 9
+		now, due := done, done >= (sampled+1)*part && sampled < 9
 		if due {
-			looked++
+			sampled++
 		}
 		m.mu.Unlock()
 		if due {
-			err := m.look(ctx, "loading", min(now, m.Keys))
+			err := m.takeSample(ctx, "loading", min(now, m.Keys))
 			m.mu.Lock()
-			looks = append(looks, err)
+			errs = append(errs, err)
 			m.mu.Unlock()
 		}
 	}
 	err := m.Fill(ctx, "preload", fill)
-	return errors.Join(append(looks, err)...)
+	return errors.Join(append(errs, err)...)
 }
 
 // trackPeak polls the node's anonymous memory and keeps the maximum, until ctx is done.
-func (m *memoryTrial) watch(ctx context.Context) {
-	for rest(memoryLook)(ctx) == nil {
+func (m *memoryTrial) trackPeak(ctx context.Context) {
+	for sleepStep(memoryPollInterval)(ctx) == nil {
 		if now, err := bench.ResidentOf(m.Nodes[0].PID); err == nil {
 			m.mu.Lock()
-			m.most = max(m.most, now.Anon)
+			m.peak = max(m.peak, now.Anon)
 			m.mu.Unlock()
 		}
 	}
 }
 
 // takeSample adds the node's current memory to the report.
-func (m *memoryTrial) look(ctx context.Context, what string, keys int64) error {
+func (m *memoryTrial) takeSample(ctx context.Context, what string, keys int64) error {
 	now, err := bench.ResidentOf(m.Nodes[0].PID)
 	if err != nil {
 		return err
@@ -160,32 +160,32 @@ func (m *memoryTrial) look(ctx context.Context, what string, keys int64) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.report.Looks = append(m.report.Looks, MemoryLine{what, keys, now, max(m.most, now.Anon), counters.Sum("go_memstats_heap_alloc_bytes")})
-	m.most = 0
-	m.Sayf("%s: %s keys: %s of its own", what, comma(keys), humanize.Bytes(uint64(now.Anon)))
+	m.report.Looks = append(m.report.Looks, MemoryLine{what, keys, now, max(m.peak, now.Anon), counters.Sum("go_memstats_heap_alloc_bytes")})
+	m.peak = 0
+	m.Sayf("%s: %s keys: %s of its own", what, formatCount(keys), humanize.Bytes(uint64(now.Anon)))
 	return nil
 }
 
-func (c *Memory) table(r *MemoryReport) (all Table) {
+func (c *Memory) buildTable(r *MemoryReport) (all Table) {
 	var keys, live []float64
 	size := func(n int64) string { return humanize.Bytes(uint64(n)) }
-	c.describe(&all, r.Machine, "1 node")
-	all.row("PART", "KEYS", "OWN (RssAnon)", "MOST", "LIVE HEAP", "FILES")
+	c.addHeading(&all, r.Machine, "1 node")
+	all.addRow("PART", "KEYS", "OWN (RssAnon)", "MOST", "LIVE HEAP", "FILES")
 	for _, l := range r.Looks {
 		if l.Keys >= r.Keys/5 {
 			keys, live = append(keys, float64(l.Keys)), append(live, l.Live)
 		}
-		all.row(l.What, comma(l.Keys), size(l.Resident.Anon), size(l.Most), size(int64(l.Live)), size(l.Resident.File))
+		all.addRow(l.What, formatCount(l.Keys), size(l.Resident.Anon), size(l.Most), size(int64(l.Live)), size(l.Resident.File))
 	}
 	most := slices.MaxFunc(r.Looks, func(a, b MemoryLine) int { return int(a.Most - b.Most) }).Most
 	r.PerKey = bench.Slope(keys, live)
 	r.Extrapolated = live[len(live)-1] + max(0, r.PerKey)*float64(max(0, memoryKeys-r.Keys))
 	r.Met = r.Keys >= memoryKeys && most < memoryBytes
-	all.linef("each key more adds %.1f bytes to the live heap, by a line through the looks after the first fifth", r.PerKey)
+	all.addLinef("each key more adds %.1f bytes to the live heap, by a line through the looks after the first fifth", r.PerKey)
 	if r.Keys >= memoryKeys {
-		all.linef("goal of less than %s for %s keys: %s", size(memoryBytes), comma(memoryKeys), judged(r.Met))
+		all.addLinef("goal of less than %s for %s keys: %s", size(memoryBytes), formatCount(memoryKeys), goalStatus(r.Met))
 	} else {
-		all.linef("EXTRAPOLATED to %s keys, not measured: a live heap of %s", comma(memoryKeys), size(int64(r.Extrapolated)))
+		all.addLinef("EXTRAPOLATED to %s keys, not measured: a live heap of %s", formatCount(memoryKeys), size(int64(r.Extrapolated)))
 	}
 	return all
 }

@@ -68,40 +68,40 @@ type OverloadReport struct {
 // Measure runs the experiment.
 func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &OverloadReport{Machine: thisMachine()}
-	return c.on(ctx, p, c.Nodes, nil, r, func(t *trial) ([]step, func() Table) {
+	return c.runTrial(ctx, p, c.Nodes, nil, r, func(t *trial) ([]step, func() Table) {
 		half := func(cfg *bench.Config) { cfg.Rate, cfg.Slice = r.Peak.Throughput/2, overloadSlice }
 		return []step{
-			t.preload,
-			t.phase(&r.Peak, "peak", nil),
-			t.phase(&r.Normal, "normal", half),
-			t.phase(&r.Overload, "overload", func(cfg *bench.Config) {
-				cfg.Rate, cfg.Connections, cfg.Patience = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
+			t.preloadKeys,
+			t.phaseStep(&r.Peak, "peak", nil),
+			t.phaseStep(&r.Normal, "normal", half),
+			t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
+				cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
 			}),
-			t.phase(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
+			t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
 				half(cfg)
 				cfg.WarmUp, cfg.Duration = 0, c.Aftermath
 			}),
-		}, func() Table { return t.table(r.Machine, func(t *Table) { c.judge(r, t) }) }
+		}, func() Table { return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, t) }) }
 	})
 }
 
-func (c *Overload) judge(r *OverloadReport, t *Table) {
+func (c *Overload) checkGoals(r *OverloadReport, t *Table) {
 	o := r.Overload
 	r.Offered = o.Rate
 	r.Sent = o.Throughput + float64(o.Counts.Failed())/o.Seconds
-	r.Goodput = bench.Over(o.Throughput, r.Peak.Throughput)
-	r.OverPeak = bench.Over(o.Latency.P99, r.Peak.Latency.P99)
-	r.OverHalf = bench.Over(o.Latency.P99, r.Normal.Latency.P99)
-	r.Recovered = recovered(&r.Aftermath, &r.Normal)
+	r.Goodput = bench.Ratio(o.Throughput, r.Peak.Throughput)
+	r.OverPeak = bench.Ratio(o.Latency.P99, r.Peak.Latency.P99)
+	r.OverHalf = bench.Ratio(o.Latency.P99, r.Normal.Latency.P99)
+	r.Recovered = findRecovery(&r.Aftermath, &r.Normal)
 	r.Met = r.Goodput >= overloadGoodput && r.OverHalf <= overloadP99 && r.Recovered.OK && r.Recovered.Seconds <= overloadReturn
-	t.row("OFFERED", "SENT", "ACCEPTED", "GOODPUT /PEAK", "P99 OF ACCEPTED ms", "/NORMAL", "/PEAK", "RECOVERED", "GOALS")
-	t.row(comma(r.Offered), comma(r.Sent), comma(o.Throughput), digits(r.Goodput), digits(o.Latency.P99),
-		digits(r.OverHalf), digits(r.OverPeak), r.Recovered, judged(r.Met))
+	t.addRow("OFFERED", "SENT", "ACCEPTED", "GOODPUT /PEAK", "P99 OF ACCEPTED ms", "/NORMAL", "/PEAK", "RECOVERED", "GOALS")
+	t.addRow(formatCount(r.Offered), formatCount(r.Sent), formatCount(o.Throughput), formatFloat(r.Goodput), formatFloat(o.Latency.P99),
+		formatFloat(r.OverHalf), formatFloat(r.OverPeak), r.Recovered, goalStatus(r.Met))
 	for _, kind := range slices.Sorted(maps.Keys(o.Counts.Errors)) {
-		t.linef("overload: %s a second answered: %s", comma(float64(o.Counts.Errors[kind])/o.Seconds), kind)
+		t.addLinef("overload: %s a second answered: %s", formatCount(float64(o.Counts.Errors[kind])/o.Seconds), kind)
 	}
-	t.linef("overload: %s a second given up unsent, since all %s connections waited for answers",
-		comma(float64(o.Counts.GivenUp)/o.Seconds), comma(c.FloodConnections))
-	t.linef("goals: goodput of %g of the peak, p99 of accepted within %g times normal, recovered within %g s",
+	t.addLinef("overload: %s a second given up unsent, since all %s connections waited for answers",
+		formatCount(float64(o.Counts.GivenUp)/o.Seconds), formatCount(c.FloodConnections))
+	t.addLinef("goals: goodput of %g of the peak, p99 of accepted within %g times normal, recovered within %g s",
 		overloadGoodput, overloadP99, overloadReturn)
 }

@@ -40,8 +40,8 @@ const (
 )
 
 const (
-	victim    = "n3" // the node that suffers the fault
-	returnSet = 'm'  // first letter of the keys that the node misses
+	faultyNode = "n3" // the node that suffers the fault
+	returnSet  = 'm'  // first letter of the keys that the node misses
 )
 
 // ReturnReport is the JSON report of [Return].
@@ -61,7 +61,7 @@ type ReturnReport struct {
 }
 
 // replicaSummary holds the fields that the experiments need from starling status --replicas.
-type replicas struct {
+type replicaSummary struct {
 	Keys      int            `json:"keys"`
 	Divergent int            `json:"divergent"`
 	Missing   int            `json:"missing"`
@@ -71,8 +71,8 @@ type replicas struct {
 // Measure runs the experiment.
 func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &ReturnReport{Machine: thisMachine(), Missed: c.Missed}
-	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
-		t.avoid(victim)
+	return c.runTrial(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
+		t.excludeNode(faultyNode)
 		half := func(cfg *bench.Config) { cfg.Rate = r.Peak.Throughput * c.Share }
 		back := func(cfg *bench.Config) {
 			half(cfg)
@@ -81,50 +81,50 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		missed := c.Preload(t.link, nil)
 		missed.Keys, missed.Set, missed.Overwrites = c.Missed, returnSet, 0
 		var begun time.Time
-		var all replicas
+		var all replicaSummary
 		return []step{
-			t.preload,
-			t.phase(&r.Peak, "peak", nil),
-			t.phase(&r.Healthy, "healthy", half),
-			t.order(devcluster.OpKill, victim),
-			func(ctx context.Context) error { return t.Fill(ctx, "missed by "+victim, missed) },
+			t.preloadKeys,
+			t.phaseStep(&r.Peak, "peak", nil),
+			t.phaseStep(&r.Healthy, "healthy", half),
+			t.opStep(devcluster.OpKill, faultyNode),
+			func(ctx context.Context) error { return t.Fill(ctx, "missed by "+faultyNode, missed) },
 			func(context.Context) error { begun = time.Now(); return nil },
-			atOnce(
-				t.phase(&r.Return, "return", func(cfg *bench.Config) {
+			inParallel(
+				t.phaseStep(&r.Return, "return", func(cfg *bench.Config) {
 					back(cfg)
 					cfg.WarmUp, cfg.Duration = 0, c.Meanwhile
 				}),
-				inTurn(
-					t.order(devcluster.OpRestart, victim),
+				inSequence(
+					t.opStep(devcluster.OpRestart, faultyNode),
 					func(context.Context) error { r.Ready = time.Since(begun).Seconds(); return nil },
-					until(c.Patience, victim+" is still owed keys", t.gone("starling_hints_owed")),
+					waitUntil(c.Patience, faultyNode+" is still owed keys", t.metricIsZero("starling_hints_owed")),
 					func(context.Context) error { r.Converged = time.Since(begun).Seconds(); return nil },
 				)),
-			t.phase(&r.After, "after", back),
+			t.phaseStep(&r.After, "after", back),
 			func(ctx context.Context) (err error) {
 				if r.Replicas, err = t.Replicas(ctx, t.Nodes[0].Client); err != nil {
 					return err
 				}
 				return json.Unmarshal(r.Replicas, &all)
 			},
-		}, func() Table { return t.table(r.Machine, func(t *Table) { r.judge(all, t) }) }
+		}, func() Table { return t.buildTable(r.Machine, func(t *Table) { r.checkGoals(all, t) }) }
 	})
 }
 
 // metricIsZero returns a condition that holds when the named metric is 0 on all watched nodes.
-func (t *trial) gone(counter string) func(context.Context) (bool, error) {
+func (t *trial) metricIsZero(counter string) func(context.Context) (bool, error) {
 	return func(ctx context.Context) (bool, error) {
-		m, err := bench.Scrape(ctx, t.watch...)
+		m, err := bench.Scrape(ctx, t.adminURLs...)
 		return m.Sum(counter) == 0, err
 	}
 }
 
-func (r *ReturnReport) judge(all replicas, t *Table) {
-	r.OverP99 = bench.Over(r.Return.Latency.P99, r.Healthy.Latency.P99)
+func (r *ReturnReport) checkGoals(all replicaSummary, t *Table) {
+	r.OverP99 = bench.Ratio(r.Return.Latency.P99, r.Healthy.Latency.P99)
 	r.Met = all.Divergent+all.Missing == 0 && r.Converged <= returnSeconds && r.OverP99 <= returnP99 && r.Return.Counts.Failed() == 0
-	t.row("MISSED", "READY", "CONVERGED", "P99 /HEALTHY", "KEYS", "DIVERGENT", "MISSING", "GOALS")
-	t.row(comma(r.Missed), digits(r.Ready)+" s", digits(r.Converged)+" s", digits(r.OverP99), comma(all.Keys), all.Divergent, all.Missing,
-		judged(r.Met))
-	t.linef("goals: converged within %g s, p99 within %g times healthy meanwhile, nothing failed, all replicas equal",
+	t.addRow("MISSED", "READY", "CONVERGED", "P99 /HEALTHY", "KEYS", "DIVERGENT", "MISSING", "GOALS")
+	t.addRow(formatCount(r.Missed), formatFloat(r.Ready)+" s", formatFloat(r.Converged)+" s", formatFloat(r.OverP99), formatCount(all.Keys), all.Divergent, all.Missing,
+		goalStatus(r.Met))
+	t.addLinef("goals: converged within %g s, p99 within %g times healthy meanwhile, nothing failed, all replicas equal",
 		returnSeconds, returnP99)
 }

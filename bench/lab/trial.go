@@ -59,7 +59,7 @@ func (l *Load) Config(length time.Duration) (bench.Config, error) {
 		err = c.Validate()
 	}
 	if err != nil {
-		return c, usage("%w", err)
+		return c, usageErrorf("%w", err)
 	}
 	c.Tokens = bench.NewTokens(l.Keys)
 	return c, nil
@@ -97,7 +97,7 @@ type Site struct {
 }
 
 // nodeSettings returns the settings for the nodes. By default they log only warnings and errors.
-func (s *Setup) settings() map[string]string {
+func (s *Setup) nodeSettings() map[string]string {
 	set := map[string]string{"log-level": "warn"}
 	maps.Copy(set, s.Set)
 	return set
@@ -109,16 +109,16 @@ type trial struct {
 	*Program
 	*Cluster
 
-	base   bench.Config
-	link   bench.HTTP
-	watch  []string // admin URLs of the nodes whose metrics are read
-	dir    string
-	phases []bench.Phase
+	base      bench.Config
+	link      bench.HTTP
+	adminURLs []string // admin URLs of the nodes whose metrics are read
+	dir       string
+	phases    []bench.Phase
 }
 
 // startTrial starts a cluster. If args is nil, the command lines come from the flags. The caller must close
 // the trial.
-func (s *Setup) start(ctx context.Context, p *Program, nodes int, args Args) (t *trial, err error) {
+func (s *Setup) startTrial(ctx context.Context, p *Program, nodes int, args Args) (t *trial, err error) {
 	t = &trial{Setup: s, Program: p}
 	if t.base, err = s.Config(s.Duration); err != nil {
 		return nil, err
@@ -128,24 +128,24 @@ func (s *Setup) start(ctx context.Context, p *Program, nodes int, args Args) (t 
 	}
 	plan := devcluster.Plan{Nodes: nodes, PortBase: s.PortBase}
 	if args == nil {
-		args = p.Serve(plan, s.settings())
+		args = p.Serve(plan, s.nodeSettings())
 	}
 	if t.Cluster, err = p.Start(ctx, plan, t.dir, args); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(t.dir))
 	}
 	t.base.PIDs = t.PIDs()
-	t.avoid("")
+	t.excludeNode("")
 	return t, nil
 }
 
 func (t *trial) close() error { return errors.Join(t.Stop(), os.RemoveAll(t.dir)) }
 
 // excludeNode directs clients to all nodes except the named one, and stops reading that node's metrics.
-func (t *trial) avoid(node string) {
-	t.link, t.watch = bench.HTTP{Bucket: Bucket, Timeout: Timeout}, nil
+func (t *trial) excludeNode(node string) {
+	t.link, t.adminURLs = bench.HTTP{Bucket: Bucket, Timeout: Timeout}, nil
 	for _, n := range t.Nodes {
 		if n.Name != node {
-			t.link.Endpoints, t.watch = append(t.link.Endpoints, n.Client), append(t.watch, n.Admin)
+			t.link.Endpoints, t.adminURLs = append(t.link.Endpoints, n.Client), append(t.adminURLs, n.Admin)
 		}
 	}
 	t.base.Dial = t.link.Dial
@@ -153,23 +153,23 @@ func (t *trial) avoid(node string) {
 
 // runTrial starts a cluster, runs the steps that fill in the report, and stops the cluster. The function
 // steps returns those steps, and a function that builds the final table.
-func (s *Setup) on(
+func (s *Setup) runTrial(
 	ctx context.Context, p *Program, nodes int, args Args, report any, steps func(*trial) ([]step, func() Table),
 ) (out Outcome, err error) {
-	t, err := s.start(ctx, p, nodes, args)
+	t, err := s.startTrial(ctx, p, nodes, args)
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
 	all, table := steps(t)
-	if err := inTurn(all...)(ctx); err != nil {
+	if err := inSequence(all...)(ctx); err != nil {
 		return out, err
 	}
-	return s.outcome(report, table())
+	return s.saveOutcome(report, table())
 }
 
 // saveOutcome writes the report to the --json file, if any, and returns it with the table.
-func (s *Setup) outcome(report any, table Table) (Outcome, error) {
+func (s *Setup) saveOutcome(report any, table Table) (Outcome, error) {
 	return Outcome{report, table}, writeJSON(s.JSON, report)
 }
 
@@ -177,7 +177,7 @@ func (s *Setup) outcome(report any, table Table) (Outcome, error) {
 type step func(context.Context) error
 
 // inSequence returns a step that runs steps in order and stops at the first error.
-func inTurn(steps ...step) step {
+func inSequence(steps ...step) step {
 	return func(ctx context.Context) error {
 		for _, s := range steps {
 			if err := s(ctx); err != nil {
@@ -189,7 +189,7 @@ func inTurn(steps ...step) step {
 }
 
 // inParallel returns a step that runs steps concurrently.
-func atOnce(steps ...step) step {
+func inParallel(steps ...step) step {
 	return func(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
 		for _, s := range steps {
@@ -200,53 +200,53 @@ func atOnce(steps ...step) step {
 }
 
 // sleepStep returns a step that waits for d.
-func rest(d time.Duration) step {
+func sleepStep(d time.Duration) step {
 	return func(ctx context.Context) error { return deadline.Sleep(ctx, d) }
 }
 
 // pollInterval is the pause between two checks of waitUntil.
-const lookEvery = 100 * time.Millisecond
+const pollInterval = 100 * time.Millisecond
 
 // waitUntil returns a step that polls check until it returns true. After the timeout, it fails with an error
 // that begins with problem.
-func until(most time.Duration, matter string, look func(context.Context) (bool, error)) step {
+func waitUntil(timeout time.Duration, problem string, check func(context.Context) (bool, error)) step {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, most)
+		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		for {
-			done, err := look(ctx)
+			done, err := check(ctx)
 			if done || err != nil {
 				return err
 			}
-			if err := rest(lookEvery)(ctx); err != nil {
-				return fmt.Errorf("%s: %w", matter, err)
+			if err := sleepStep(pollInterval)(ctx); err != nil {
+				return fmt.Errorf("%s: %w", problem, err)
 			}
 		}
 	}
 }
 
-// preload writes all keys.
-func (t *trial) preload(ctx context.Context) error {
+// preloadKeys writes all keys.
+func (t *trial) preloadKeys(ctx context.Context) error {
 	return t.Fill(ctx, "preload", t.Preload(t.link, t.base.Tokens))
 }
 
 // opStep returns a step that sends a command for one node to the supervisor.
-func (t *trial) order(op devcluster.Op, node string) step {
+func (t *trial) opStep(op devcluster.Op, node string) step {
 	return func(ctx context.Context) error {
-		_, err := t.Cluster.order(ctx, op, node)
+		_, err := t.Cluster.sendOp(ctx, op, node)
 		return err
 	}
 }
 
 // phaseStep returns a step that runs the trial's load and stores the result in into. change, if not nil,
 // adjusts the load first.
-func (t *trial) phase(into *bench.Phase, name string, change func(*bench.Config)) step {
+func (t *trial) phaseStep(into *bench.Phase, name string, change func(*bench.Config)) step {
 	return func(ctx context.Context) error {
 		c := t.base
 		if change != nil {
 			change(&c)
 		}
-		before, err := bench.Scrape(ctx, t.watch...)
+		before, err := bench.Scrape(ctx, t.adminURLs...)
 		if err != nil {
 			return err
 		}
@@ -254,14 +254,14 @@ func (t *trial) phase(into *bench.Phase, name string, change func(*bench.Config)
 		if err != nil {
 			return err
 		}
-		after, err := bench.Scrape(ctx, t.watch...)
+		after, err := bench.Scrape(ctx, t.adminURLs...)
 		if err != nil {
 			return err
 		}
 		*into = bench.NewPhase(name, &result, after.Since(before))
 		t.phases = append(t.phases, *into)
 		t.Sayf("%s: %s a second, p50 %.2f ms, p99 %.2f ms, p99.9 %.2f ms", name,
-			comma(into.Throughput), into.Latency.P50, into.Latency.P99, into.Latency.P999)
+			formatCount(into.Throughput), into.Latency.P50, into.Latency.P99, into.Latency.P999)
 		return nil
 	}
 }
@@ -275,76 +275,76 @@ type Recovery struct {
 
 // findRecovery returns the time from which the p99 of p stayed at or below that of the worst interval of the
 // healthy phase.
-func recovered(p, healthy *bench.Phase) Recovery {
-	at, ok := bench.Recovered(p.Timeline, bench.Bound(healthy.Timeline))
-	return Recovery{at, ok, bench.Bound(p.Timeline)}
+func findRecovery(p, healthy *bench.Phase) Recovery {
+	at, ok := bench.RecoveryTime(p.Timeline, bench.WorstP99(healthy.Timeline))
+	return Recovery{at, ok, bench.WorstP99(p.Timeline)}
 }
 
 // String returns the recovery time, or says that the phase ended first.
 func (r Recovery) String() string {
 	if !r.OK {
-		return "not in " + digits(r.Seconds) + " s"
+		return "not in " + formatFloat(r.Seconds) + " s"
 	}
-	return digits(r.Seconds) + " s"
+	return formatFloat(r.Seconds) + " s"
 }
 
 // addHeading adds a line that describes the machine and the load.
-func (s *Setup) describe(t *Table, m bench.Machine, nodes string) {
-	t.linef("%s and the load generator on %d cores, Linux %s, %s, version %s; workload %s, %s keys of %d bytes overwritten %d times, "+
+func (s *Setup) addHeading(t *Table, m bench.Machine, nodes string) {
+	t.addLinef("%s and the load generator on %d cores, Linux %s, %s, version %s; workload %s, %s keys of %d bytes overwritten %d times, "+
 		"values of %d bytes, %d connections", nodes, m.Cores, m.Kernel, m.Go, m.Version, s.Workload,
 		humanize.Comma(s.Keys), s.KeySize, s.Overwrites, s.ValueSize, s.Connections)
 }
 
 // buildTable returns a table of the phases, followed by the rows that addResults adds.
-func (t *trial) table(m bench.Machine, found func(*Table)) (all Table) {
-	t.describe(&all, m, fmt.Sprintf("%d nodes", len(t.Nodes)))
-	all.linef("CALLS are those of other nodes for a request, EXTRA those of them that were made because another was late, or to see")
-	all.linef("whether a slow node has recovered")
-	all.row("PART", "PER SECOND", "READS p50 ms", "p99", "p99.9", "WRITES p50", "p99", "p99.9", "CALLS", "EXTRA", "FAILED",
+func (t *trial) buildTable(m bench.Machine, addResults func(*Table)) (all Table) {
+	t.addHeading(&all, m, fmt.Sprintf("%d nodes", len(t.Nodes)))
+	all.addLinef("CALLS are those of other nodes for a request, EXTRA those of them that were made because another was late, or to see")
+	all.addLinef("whether a slow node has recovered")
+	all.addRow("PART", "PER SECOND", "READS p50 ms", "p99", "p99.9", "WRITES p50", "p99", "p99.9", "CALLS", "EXTRA", "FAILED",
 		"CORES: NODES", "LOAD", "OTHERS")
 	for _, p := range t.phases {
 		nodes, load, others := "-", "-", "-"
 		if p.CPU != nil {
-			nodes, load, others = digits(p.CPU.Servers/p.Seconds), digits(p.CPU.Client/p.Seconds), digits(p.CPU.Others/p.Seconds)
+			nodes, load, others = formatFloat(p.CPU.Servers/p.Seconds), formatFloat(p.CPU.Client/p.Seconds), formatFloat(p.CPU.Others/p.Seconds)
 		}
-		all.row(p.Name, comma(p.Throughput), digits(p.Reads.P50), digits(p.Reads.P99), digits(p.Reads.P999),
-			digits(p.Writes.P50), digits(p.Writes.P99), digits(p.Writes.P999), digits(p.PeerCalls),
+		all.addRow(p.Name, formatCount(p.Throughput), formatFloat(p.Reads.P50), formatFloat(p.Reads.P99), formatFloat(p.Reads.P999),
+			formatFloat(p.Writes.P50), formatFloat(p.Writes.P99), formatFloat(p.Writes.P999), formatFloat(p.PeerCalls),
 			fmt.Sprintf("%.1f%%", 100*p.Extra), p.Counts.Failed()+p.Counts.Unsent+p.Counts.Missing, nodes, load, others)
 	}
-	all.linef("")
-	found(&all)
-	warnIfLoud(&all, t.phases)
+	all.addLinef("")
+	addResults(&all)
+	warnIfNoisy(&all, t.phases)
 	return all
 }
 
 // noiseThreshold is the fraction of a core that other processes may use before results are flagged as
 // unreliable.
-const noisy = 0.1
+const noiseThreshold = 0.1
 
-func warnIfLoud(t *Table, phases []bench.Phase) {
+func warnIfNoisy(t *Table, phases []bench.Phase) {
 	for _, p := range phases {
-		if p.CPU != nil && p.CPU.Others/p.Seconds > noisy {
-			t.warnOfNoise()
+		if p.CPU != nil && p.CPU.Others/p.Seconds > noiseThreshold {
+			t.addNoiseWarning()
 			return
 		}
 	}
 }
 
-func (t *Table) warnOfNoise() {
-	t.linef("NOISY: other processes used the cores meanwhile: these figures are no measurement. Repeat it on a quiet machine.")
+func (t *Table) addNoiseWarning() {
+	t.addLinef("NOISY: other processes used the cores meanwhile: these figures are no measurement. Repeat it on a quiet machine.")
 }
 
 // goalStatus returns "met" or "missed".
-func judged(met bool) string {
+func goalStatus(met bool) string {
 	if met {
 		return "met"
 	}
 	return "missed"
 }
 
-func digits(v float64) string { return strconv.FormatFloat(v, 'f', 2, 64) }
+func formatFloat(v float64) string { return strconv.FormatFloat(v, 'f', 2, 64) }
 
-func comma[N int | int64 | uint64 | float64](n N) string { return humanize.Comma(int64(n)) }
+func formatCount[N int | int64 | uint64 | float64](n N) string { return humanize.Comma(int64(n)) }
 
 // Series holds the rounds of one repeated measurement, and their medians.
 type Series struct {
@@ -355,15 +355,15 @@ type Series struct {
 }
 
 // addRound measures one more round.
-func (s *Series) add(ctx context.Context, t *trial, name string, change func(*bench.Config)) error {
+func (s *Series) addRound(ctx context.Context, t *trial, name string, change func(*bench.Config)) error {
 	var p bench.Phase
-	err := t.phase(&p, fmt.Sprintf("%s, round %d", name, len(s.Rounds)+1), change)(ctx)
+	err := t.phaseStep(&p, fmt.Sprintf("%s, round %d", name, len(s.Rounds)+1), change)(ctx)
 	s.Rounds = append(s.Rounds, p)
 	return err
 }
 
 // medianOf returns the median over all rounds of the value that figure extracts.
-func (s *Series) median(figure func(i int, p *bench.Phase) float64) float64 {
+func (s *Series) medianOf(figure func(i int, p *bench.Phase) float64) float64 {
 	values := make([]float64, len(s.Rounds))
 	for i := range s.Rounds {
 		values[i] = figure(i, &s.Rounds[i])
@@ -371,18 +371,18 @@ func (s *Series) median(figure func(i int, p *bench.Phase) float64) float64 {
 	return bench.Median(values)
 }
 
-func (s *Series) sumUp() {
-	s.CPU = s.median(func(_ int, p *bench.Phase) float64 { return cpuOf(p) })
-	s.Throughput = s.median(func(_ int, p *bench.Phase) float64 { return p.Throughput })
-	s.P99 = s.median(func(_ int, p *bench.Phase) float64 { return p.Latency.P99 })
+func (s *Series) computeMedians() {
+	s.CPU = s.medianOf(func(_ int, p *bench.Phase) float64 { return cpuOf(p) })
+	s.Throughput = s.medianOf(func(_ int, p *bench.Phase) float64 { return p.Throughput })
+	s.P99 = s.medianOf(func(_ int, p *bench.Phase) float64 { return p.Latency.P99 })
 }
 
 // cpuRatio returns the median ratio of the CPU time of s to that of o, compared round by round.
-func (s *Series) over(o *Series) float64 {
-	return s.median(func(i int, p *bench.Phase) float64 { return bench.Over(cpuOf(p), cpuOf(&o.Rounds[i])) })
+func (s *Series) cpuRatio(o *Series) float64 {
+	return s.medianOf(func(i int, p *bench.Phase) float64 { return bench.Ratio(cpuOf(p), cpuOf(&o.Rounds[i])) })
 }
 
-func (s *Series) failed() (n int64) {
+func (s *Series) countFailures() (n int64) {
 	for _, p := range s.Rounds {
 		n += p.Counts.Failed() + p.Counts.Missing
 	}
@@ -397,14 +397,14 @@ func cpuOf(p *bench.Phase) float64 {
 }
 
 // RoundsFlag is the --rounds flag of the experiments that compare series.
-type InRounds struct {
+type RoundsFlag struct {
 	Rounds int `default:"5" help:"How often each row is measured, in turn."`
 }
 
 // Validate checks the flag after it is parsed.
-func (r *InRounds) Validate() error {
+func (r *RoundsFlag) Validate() error {
 	if r.Rounds < 1 {
-		return usage("--rounds must be more than 0")
+		return usageErrorf("--rounds must be more than 0")
 	}
 	return nil
 }

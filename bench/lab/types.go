@@ -13,7 +13,7 @@ import (
 // Types is the command that measures requests on counters, sets, hashes and sorted sets.
 type Types struct {
 	Setup
-	InRounds
+	RoundsFlag
 }
 
 // Help returns the command's detailed help.
@@ -81,23 +81,23 @@ func typesRows() []TypesRow {
 // Measure runs the experiment.
 func (c *Types) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &TypesReport{Machine: thisMachine(), Rows: typesRows()}
-	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
-		steps := append(make([]step, 0, 2+len(r.Rows)*c.Rounds), t.preload, t.fillTypes(r.Rows))
+	return c.runTrial(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
+		steps := append(make([]step, 0, 2+len(r.Rows)*c.Rounds), t.preloadKeys, t.fillTypes(r.Rows))
 		for range c.Rounds {
 			for i := range r.Rows {
-				steps = append(steps, func(ctx context.Context) error { return r.Rows[i].measure(ctx, t) })
+				steps = append(steps, func(ctx context.Context) error { return r.Rows[i].measureRound(ctx, t) })
 			}
 		}
-		return steps, func() Table { return c.table(r, t) }
+		return steps, func() Table { return c.buildTable(r, t) }
 	})
 }
 
-func (r *TypesRow) measure(ctx context.Context, t *trial) error {
+func (r *TypesRow) measureRound(ctx context.Context, t *trial) error {
 	workload := "writes"
 	if r.reads {
 		workload = "reads"
 	}
-	return r.add(ctx, t, r.Name, func(c *bench.Config) {
+	return r.addRound(ctx, t, r.Name, func(c *bench.Config) {
 		c.Dial, c.Tokens = t.dialRow(r), nil
 		c.Workload, _ = bench.ParseWorkload(workload) // the name is a built-in one
 	})
@@ -129,13 +129,13 @@ func (t *trial) fillTypes(rows []TypesRow) step {
 		fields[i] = fmt.Sprintf(`"field %d":%q`, i, strings.Repeat("x", 100))
 	}
 	body := `{"set":{` + strings.Join(fields, ",") + `}}`
-	return inTurn(append(steps,
-		t.once(&TypesRow{}, "kib", 1<<10),
-		t.once(&TypesRow{request: func(string) (string, string) { return "/hash/bench/ten", body }}, "", 0))...)
+	return inSequence(append(steps,
+		t.writeOnce(&TypesRow{}, "kib", 1<<10),
+		t.writeOnce(&TypesRow{request: func(string) (string, string) { return "/hash/bench/ten", body }}, "", 0))...)
 }
 
 // writeOnce returns a step that sends a single write request of a row.
-func (t *trial) once(r *TypesRow, key string, size int) step {
+func (t *trial) writeOnce(r *TypesRow, key string, size int) step {
 	return func(ctx context.Context) error {
 		conn, err := t.dialRow(r)(ctx, 0)
 		if err != nil {
@@ -146,23 +146,23 @@ func (t *trial) once(r *TypesRow, key string, size int) step {
 	}
 }
 
-func (c *Types) table(r *TypesReport, t *trial) (all Table) {
-	c.describe(&all, r.Machine, "3 nodes")
-	all.linef("medians of %d rounds", c.Rounds)
-	all.row("REQUEST", "CPU s/100k", "OVER", "THAT OF", "GOAL", "PER SECOND", "p99 ms", "FAILED")
+func (c *Types) buildTable(r *TypesReport, t *trial) (all Table) {
+	c.addHeading(&all, r.Machine, "3 nodes")
+	all.addLinef("medians of %d rounds", c.Rounds)
+	all.addRow("REQUEST", "CPU s/100k", "OVER", "THAT OF", "GOAL", "PER SECOND", "p99 ms", "FAILED")
 	for i := range r.Rows {
 		row := &r.Rows[i]
-		row.sumUp()
+		row.computeMedians()
 		over, goal := "", ""
 		if at := slices.IndexFunc(r.Rows, func(o TypesRow) bool { return o.Name == row.Than }); at >= 0 {
-			row.Over = row.over(&r.Rows[at].Series)
-			over = digits(row.Over)
+			row.Over = row.cpuRatio(&r.Rows[at].Series)
+			over = formatFloat(row.Over)
 		}
 		if row.Goal != 0 {
-			goal = fmt.Sprintf("%g, %s", row.Goal, judged(row.Over <= row.Goal))
+			goal = fmt.Sprintf("%g, %s", row.Goal, goalStatus(row.Over <= row.Goal))
 		}
-		all.row(row.Name, digits(row.CPU), over, row.Than, goal, comma(row.Throughput), digits(row.P99), row.failed())
+		all.addRow(row.Name, formatFloat(row.CPU), over, row.Than, goal, formatCount(row.Throughput), formatFloat(row.P99), row.countFailures())
 	}
-	warnIfLoud(&all, t.phases)
+	warnIfNoisy(&all, t.phases)
 	return all
 }

@@ -66,59 +66,61 @@ type WhatIfReport struct {
 // Measure runs the experiment.
 func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if c.Keys < 1 || c.Connections < 1 || c.Pause < 0 || c.Duration <= 0 {
-		return Outcome{}, usage("--keys, --connections and --duration must be more than 0, and --pause not less")
+		return Outcome{}, usageErrorf("--keys, --connections and --duration must be more than 0, and --pause not less")
 	}
 	r := &WhatIfReport{Machine: thisMachine(), Rows: []WhatIfRow{{W: 1, R: 1}, {W: 2, R: 1}, {W: 2, R: 2}}}
 	load := Load{Workload: "mix", Connections: c.Connections, Keys: int64(c.Keys), KeySize: 16}
 	s := Setup{Load: load, Duration: c.Duration, Site: c.Site}
-	return s.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
+	return s.runTrial(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
 		steps := append(make([]step, 0, 1+len(r.Rows)), func(ctx context.Context) error {
-			_, err := c.load(ctx, t.link, c.WarmUp)
+			_, err := c.runClients(ctx, t.link, c.WarmUp)
 			return err
 		})
 		for i := range r.Rows {
-			steps = append(steps, func(ctx context.Context) error { return c.measure(ctx, t, &r.Rows[i]) })
+			steps = append(steps, func(ctx context.Context) error { return c.measureRow(ctx, t, &r.Rows[i]) })
 		}
-		return steps, func() Table { return c.table(r) }
+		return steps, func() Table { return c.buildTable(r) }
 	})
 }
 
 // runClients runs all writers and readers for the given time.
-func (c *WhatIf) load(ctx context.Context, link bench.HTTP, length time.Duration) (*countingLoad, error) {
+func (c *WhatIf) runClients(ctx context.Context, link bench.HTTP, length time.Duration) (*countingLoad, error) {
 	l := &countingLoad{link: link, acked: make([]atomic.Uint64, c.Keys), pause: c.Pause, end: time.Now().Add(length)}
 	clients := make([]step, 0, c.Keys+c.Connections)
 	for i := range c.Keys {
-		clients = append(clients, l.client(i, l.write))
+		clients = append(clients, l.clientStep(i, l.runWriter))
 	}
 	for i := range c.Connections {
-		clients = append(clients, l.client(i, l.read))
+		clients = append(clients, l.clientStep(i, l.runReader))
 	}
-	return l, atOnce(clients...)(ctx)
+	return l, inParallel(clients...)(ctx)
 }
 
 // measureRow loads a bucket of its own with the row's w and r, and then fetches the estimate for that bucket.
-func (c *WhatIf) measure(ctx context.Context, t *trial, row *WhatIfRow) error {
+func (c *WhatIf) measureRow(ctx context.Context, t *trial, row *WhatIfRow) error {
 	link := t.link
 	link.Bucket = fmt.Sprintf("w%d-r%d", row.W, row.R)
 	link.Query = url.Values{"w": {strconv.Itoa(row.W)}, "r": {strconv.Itoa(row.R)}}
-	l, err := c.load(ctx, link, c.Duration)
+	l, err := c.runClients(ctx, link, c.Duration)
 	if err != nil {
 		return err
 	}
 	row.Reads, row.Writes, row.Missed, row.MissedByAnswer = l.reads.Load(), l.writes.Load(), l.missed.Load(), l.missedByAnswer.Load()
 	var got schema.WhatIf
-	if err := t.Ask(ctx, http.MethodGet, t.watch[0]+"/whatif/"+l.link.Bucket, &got); err != nil {
+	if err := t.Ask(ctx, http.MethodGet, t.adminURLs[0]+"/whatif/"+l.link.Bucket, &got); err != nil {
 		return err
 	}
 	if i := slices.IndexFunc(got.ByR, func(o whatif.Option) bool { return o.Now && o.Missed != nil }); i >= 0 {
 		row.Estimate = got.ByR[i]
-		row.Met = row.Estimate.Missed.High >= row.share(row.Missed) && row.Estimate.Missed.Low <= row.share(row.MissedByAnswer)
+		row.Met = row.Estimate.Missed.High >= row.fractionOfReads(row.Missed) && row.Estimate.Missed.Low <= row.fractionOfReads(row.MissedByAnswer)
 	}
-	t.Sayf("w=%d r=%d: %s reads, %s writes", row.W, row.R, comma(row.Reads), comma(row.Writes))
+	t.Sayf("w=%d r=%d: %s reads, %s writes", row.W, row.R, formatCount(row.Reads), formatCount(row.Writes))
 	return nil
 }
 
-func (r *WhatIfRow) share(reads uint64) float64 { return float64(reads) / float64(max(1, r.Reads)) }
+func (r *WhatIfRow) fractionOfReads(reads uint64) float64 {
+	return float64(reads) / float64(max(1, r.Reads))
+}
 
 // countingLoad writes rising numbers to each key, and counts the reads that return an outdated one.
 type countingLoad struct {
@@ -130,7 +132,7 @@ type countingLoad struct {
 	reads, writes, missed, missedByAnswer atomic.Uint64
 }
 
-func (l *countingLoad) client(i int, run func(ctx context.Context, conn bench.Conn, i int) error) step {
+func (l *countingLoad) clientStep(i int, run func(ctx context.Context, conn bench.Conn, i int) error) step {
 	return func(ctx context.Context) error {
 		conn, err := l.link.Dial(ctx, i)
 		if err != nil {
@@ -140,7 +142,7 @@ func (l *countingLoad) client(i int, run func(ctx context.Context, conn bench.Co
 	}
 }
 
-func (l *countingLoad) write(ctx context.Context, conn bench.Conn, key int) error {
+func (l *countingLoad) runWriter(ctx context.Context, conn bench.Conn, key int) error {
 	var token []byte
 	for n := uint64(1); time.Now().Before(l.end); n++ {
 		got, err := conn.Put([]byte(strconv.Itoa(key)), strconv.AppendUint(nil, n, 10), token)
@@ -150,14 +152,14 @@ func (l *countingLoad) write(ctx context.Context, conn bench.Conn, key int) erro
 		l.acked[key].Store(n)
 		l.writes.Add(1)
 		token = append(token[:0], got.Token...)
-		if err := rest(l.pause)(ctx); err != nil {
+		if err := sleepStep(l.pause)(ctx); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (l *countingLoad) read(ctx context.Context, conn bench.Conn, i int) error {
+func (l *countingLoad) runReader(ctx context.Context, conn bench.Conn, i int) error {
 	random := rand.New(rand.NewPCG(1, uint64(i)))
 	for time.Now().Before(l.end) && ctx.Err() == nil {
 		key := random.IntN(len(l.acked))
@@ -182,24 +184,24 @@ func (l *countingLoad) read(ctx context.Context, conn bench.Conn, i int) error {
 	return ctx.Err()
 }
 
-func (c *WhatIf) table(r *WhatIfReport) (all Table) {
-	all.linef("3 nodes and the load generator on %d cores, version %s; %d keys, each written again %v after its last write, "+
+func (c *WhatIf) buildTable(r *WhatIfReport) (all Table) {
+	all.addLinef("3 nodes and the load generator on %d cores, version %s; %d keys, each written again %v after its last write, "+
 		"%d connections that read, %v a row", r.Cores, r.Version, c.Keys, c.Pause, c.Connections, c.Duration)
-	all.linef("reads that missed a write which was acknowledged before the read was SENT, or before it was ANSWERED; the estimate " +
+	all.addLinef("reads that missed a write which was acknowledged before the read was SENT, or before it was ANSWERED; the estimate " +
 		"belongs between")
-	all.row("", "READS", "WRITES", "CLIENTS: SENT", "ANSWERED", "SURVEYED", "WHATIF", "ITS RANGE", "10 MS AWAY", "GOAL")
-	percent := func(share float64) string { return digits(100*share) + "%" }
+	all.addRow("", "READS", "WRITES", "CLIENTS: SENT", "ANSWERED", "SURVEYED", "WHATIF", "ITS RANGE", "10 MS AWAY", "GOAL")
+	percent := func(share float64) string { return formatFloat(100*share) + "%" }
 	for _, row := range r.Rows {
 		estimate := []any{0, "-", "-", "-"}
 		if e := row.Estimate; e.Missed != nil {
 			estimate = []any{
-				comma(e.Samples), percent(e.Missed.Ratio), digits(100*e.Missed.Low) + " to " + percent(e.Missed.High), percent(e.MissedAway.Ratio),
+				formatCount(e.Samples), percent(e.Missed.Ratio), formatFloat(100*e.Missed.Low) + " to " + percent(e.Missed.High), percent(e.MissedAway.Ratio),
 			}
 		}
-		all.row(slices.Concat([]any{
-			fmt.Sprintf("w=%d r=%d", row.W, row.R), comma(row.Reads), comma(row.Writes),
-			percent(row.share(row.Missed)), percent(row.share(row.MissedByAnswer)),
-		}, estimate, []any{judged(row.Met)})...)
+		all.addRow(slices.Concat([]any{
+			fmt.Sprintf("w=%d r=%d", row.W, row.R), formatCount(row.Reads), formatCount(row.Writes),
+			percent(row.fractionOfReads(row.Missed)), percent(row.fractionOfReads(row.MissedByAnswer)),
+		}, estimate, []any{goalStatus(row.Met)})...)
 	}
 	return all
 }

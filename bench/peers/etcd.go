@@ -22,8 +22,8 @@ const etcdQuota int64 = 8 << 30
 // Etcd returns a three-node etcd cluster with linearizable reads, in which a majority syncs every write. If
 // unsafe is set, etcd runs with --unsafe-no-fsync instead. A version without that flag then keeps its data in
 // memory, which names a directory on an in-memory file system.
-func Etcd(ctx context.Context, at Place, unsafe bool, memory string) bench.System {
-	program, version, missing := find(ctx, "etcd", "--version", "etcd Version", "etcd-server")
+func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.System {
+	program, version, missing := findProgram(ctx, "etcd", "--version", "etcd Version", "etcd-server")
 	name, setting := "etcd", "3 nodes, linearizable reads, every write synced by a majority"
 	var flags []string
 	if unsafe && missing == "" {
@@ -42,8 +42,8 @@ func Etcd(ctx context.Context, at Place, unsafe bool, memory string) bench.Syste
 		Name: name, Version: version, Setting: setting, Missing: missing,
 		Variants: []bench.Variant{{Name: name, Sync: !unsafe}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
-			at := at.store(store)
-			c, err := launch(nodes, func(i int) (*process, error) { return startEtcd(ctx, program, at, i, flags) })
+			at := at.forStore(store)
+			c, err := startCluster(nodes, func(i int) (*process, error) { return startEtcd(ctx, program, at, i, flags) })
 			if err != nil {
 				return nil, err
 			}
@@ -51,12 +51,12 @@ func Etcd(ctx context.Context, at Place, unsafe bool, memory string) bench.Syste
 			c.fill = func(_ context.Context, i int) (bench.Conn, error) {
 				return &etcdBatch{etcdConn: dialEtcd(at.address(i % nodes))}, nil
 			}
-			return c.await(ctx, func(ctx context.Context) error { return etcdReady(ctx, at) })
+			return c.awaitReady(ctx, func(ctx context.Context) error { return etcdReady(ctx, at) })
 		},
 	}
 }
 
-func startEtcd(ctx context.Context, program string, at Place, i int, flags []string) (*process, error) {
+func startEtcd(ctx context.Context, program string, at Location, i int, flags []string) (*process, error) {
 	name := fmt.Sprintf("e%d", i+1)
 	all := make([]string, 0, nodes)
 	for j := range nodes {
@@ -70,11 +70,11 @@ func startEtcd(ctx context.Context, program string, at Place, i int, flags []str
 		"--initial-cluster=" + strings.Join(all, ","), "--initial-cluster-token=bench", "--initial-cluster-state=new",
 		fmt.Sprintf("--quota-backend-bytes=%d", etcdQuota),
 	}, flags...)
-	return start(ctx, at.Dir, name, program, args...)
+	return startProcess(ctx, at.Dir, name, program, args...)
 }
 
 // etcdReady returns nil if every node reports that it is healthy.
-func etcdReady(ctx context.Context, at Place) error {
+func etcdReady(ctx context.Context, at Location) error {
 	for i := range nodes {
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+at.address(i)+"/health", http.NoBody)
 		if err != nil {
@@ -97,7 +97,7 @@ type etcdConn struct {
 	transport *http.Transport
 	base      string
 	message   []byte
-	answer    bytes.Buffer
+	response  bytes.Buffer
 }
 
 func dialEtcd(addr string) *etcdConn {
@@ -120,20 +120,20 @@ const (
 	typeBytes  = 2
 )
 
-func (c *etcdConn) Get(key []byte) (bench.Answer, error) {
+func (c *etcdConn) Get(key []byte) (bench.Reply, error) {
 	c.message = appendField(c.message[:0], fieldKey, key)
-	answer, err := c.call("Range")
+	response, err := c.callMethod("Range")
 	if err != nil {
-		return bench.Answer{}, err
+		return bench.Reply{}, err
 	}
-	found, err := hasField(answer, fieldPairs)
-	return bench.Answer{Found: found}, err
+	found, err := hasField(response, fieldPairs)
+	return bench.Reply{Found: found}, err
 }
 
-func (c *etcdConn) Put(key, value, _ []byte) (bench.Answer, error) {
+func (c *etcdConn) Put(key, value, _ []byte) (bench.Reply, error) {
 	c.message = appendField(appendField(c.message[:0], fieldKey, key), fieldValue, value)
-	_, err := c.call("Put")
-	return bench.Answer{Found: true}, err
+	_, err := c.callMethod("Put")
+	return bench.Reply{Found: true}, err
 }
 
 // etcdBatch groups the writes of a preload into transactions, because etcd accepts only about 5,000 single
@@ -149,26 +149,26 @@ type etcdBatch struct {
 const (
 	fieldSuccess = 2
 	fieldPut     = 2
-	mostPuts     = 100 // etcd allows 128 operations per transaction
+	maxBatchPuts = 100 // etcd allows 128 operations per transaction
 )
 
 // Put buffers a write, after flushing the batch if it is full. If Put returns an error, it has not buffered
 // the write.
-func (b *etcdBatch) Put(key, value, _ []byte) (bench.Answer, error) {
-	if b.count == mostPuts {
+func (b *etcdBatch) Put(key, value, _ []byte) (bench.Reply, error) {
+	if b.count == maxBatchPuts {
 		if err := b.flush(); err != nil {
-			return bench.Answer{}, err
+			return bench.Reply{}, err
 		}
 	}
 	put := appendField(appendField(nil, fieldKey, key), fieldValue, value)
 	b.operations = appendField(b.operations, fieldSuccess, appendField(nil, fieldPut, put))
 	b.count++
-	return bench.Answer{Found: true}, nil
+	return bench.Reply{Found: true}, nil
 }
 
 func (b *etcdBatch) flush() error {
 	b.message = append(b.message[:0], b.operations...)
-	if _, err := b.call("Txn"); err != nil {
+	if _, err := b.callMethod("Txn"); err != nil {
 		return err
 	}
 	b.operations, b.count = b.operations[:0], 0
@@ -178,13 +178,13 @@ func (b *etcdBatch) flush() error {
 // Close flushes the remaining writes and closes the connection.
 func (b *etcdBatch) Close() error { return errors.Join(b.flush(), b.etcdConn.Close()) }
 
-const grpcHead = 5 // a compression flag and a four-byte length
+const grpcHeaderSize = 5 // a compression flag and a four-byte length
 
 // callMethod sends c.message to a gRPC method and returns the response message.
-func (c *etcdConn) call(method string) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), callTime)
+func (c *etcdConn) callMethod(method string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	body := binary.BigEndian.AppendUint32(make([]byte, 1, grpcHead+len(c.message)), uint32(len(c.message)))
+	body := binary.BigEndian.AppendUint32(make([]byte, 1, grpcHeaderSize+len(c.message)), uint32(len(c.message)))
 	body = append(body, c.message...)
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.base+method, bytes.NewReader(body))
 	if err != nil {
@@ -197,15 +197,15 @@ func (c *etcdConn) call(method string) ([]byte, error) {
 		return nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // read to its end
-	c.answer.Reset()
-	if _, err := io.Copy(&c.answer, resp.Body); err != nil {
+	c.response.Reset()
+	if _, err := io.Copy(&c.response, resp.Body); err != nil {
 		return nil, err
 	}
 	status := resp.Trailer.Get("Grpc-Status") + resp.Header.Get("Grpc-Status")
-	if resp.StatusCode != http.StatusOK || status != "0" || c.answer.Len() < grpcHead {
+	if resp.StatusCode != http.StatusOK || status != "0" || c.response.Len() < grpcHeaderSize {
 		return nil, &bench.StatusError{Status: fmt.Sprintf("gRPC status %q", status)}
 	}
-	return c.answer.Bytes()[grpcHead:], nil
+	return c.response.Bytes()[grpcHeaderSize:], nil
 }
 
 func appendField(dst []byte, number int, b []byte) []byte {

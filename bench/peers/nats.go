@@ -29,8 +29,8 @@ const (
 // NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Like the official
 // clients, it uses direct reads, which any replica may serve. If always is set, every write is synced, which
 // needs version 2.10 or newer.
-func NATS(ctx context.Context, at Place, always bool) bench.System {
-	program, version, missing := find(ctx, "nats-server", "--version", "nats-server", "nats-server")
+func NATS(ctx context.Context, at Location, always bool) bench.System {
+	program, version, missing := findProgram(ctx, "nats-server", "--version", "nats-server", "nats-server")
 	name, setting := "nats", "JetStream key-value bucket, R3, synced every 2 minutes, direct reads of any replica"
 	if always {
 		name, setting = "nats always", "JetStream key-value bucket, R3, sync_interval always, direct reads of any replica"
@@ -42,13 +42,13 @@ func NATS(ctx context.Context, at Place, always bool) bench.System {
 		Name: name, Version: version, Setting: setting, Missing: missing,
 		Variants: []bench.Variant{{Name: name, Sync: always}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
-			at := at.store(store)
-			c, err := launch(nodes, func(i int) (*process, error) { return startNATS(ctx, program, at, i, always) })
+			at := at.forStore(store)
+			c, err := startCluster(nodes, func(i int) (*process, error) { return startNATS(ctx, program, at, i, always) })
 			if err != nil {
 				return nil, err
 			}
 			c.dial = func(ctx context.Context, i int) (bench.Conn, error) { return dialNATS(ctx, at.address(i%nodes)) }
-			return c.await(ctx, func(ctx context.Context) error { return natsReady(ctx, at.address(0)) })
+			return c.awaitReady(ctx, func(ctx context.Context) error { return natsReady(ctx, at.address(0)) })
 		},
 	}
 }
@@ -62,7 +62,7 @@ func natsBefore(version string, than [2]int) bool {
 	return err == nil && slices.Compare(v[:], than[:]) < 0
 }
 
-func startNATS(ctx context.Context, program string, at Place, i int, always bool) (*process, error) {
+func startNATS(ctx context.Context, program string, at Location, i int, always bool) (*process, error) {
 	name := fmt.Sprintf("s%d", i+1)
 	routes := make([]string, 0, nodes)
 	for j := range nodes {
@@ -84,7 +84,7 @@ cluster { name: bench, listen: %q, routes: [%s] }
 	if err := os.WriteFile(path, []byte(config), 0o600); err != nil {
 		return nil, err
 	}
-	return start(ctx, at.Dir, name, program, "--config", path)
+	return startProcess(ctx, at.Dir, name, program, "--config", path)
 }
 
 // natsReady creates the bucket if necessary, and returns nil if it has a leader and all replicas are current.
@@ -99,10 +99,10 @@ func natsReady(ctx context.Context, addr string) error {
 	}
 	create := `{"name":"` + natsStream + `","subjects":["` + natsKey + `>"],"num_replicas":3,"storage":"file",` +
 		`"max_msgs_per_subject":1,"discard":"new","allow_direct":true,"allow_rollup_hdrs":true,"deny_delete":true}`
-	if _, _, err := c.ask("$JS.API.STREAM.CREATE."+natsStream, nil, []byte(create)); err != nil {
+	if _, _, err := c.sendRequest("$JS.API.STREAM.CREATE."+natsStream, nil, []byte(create)); err != nil {
 		return err
 	}
-	body, _, err := c.ask("$JS.API.STREAM.INFO."+natsStream, nil, nil)
+	body, _, err := c.sendRequest("$JS.API.STREAM.INFO."+natsStream, nil, nil)
 	if err != nil {
 		return err
 	}
@@ -139,7 +139,7 @@ type natsConn struct {
 }
 
 func dialNATS(ctx context.Context, addr string) (*natsConn, error) {
-	conn, err := (&net.Dialer{Timeout: callTime}).DialContext(ctx, "tcp", addr)
+	conn, err := (&net.Dialer{Timeout: callTimeout}).DialContext(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
@@ -153,46 +153,46 @@ func dialNATS(ctx context.Context, addr string) (*natsConn, error) {
 
 func (c *natsConn) Close() error { return c.conn.Close() }
 
-func (c *natsConn) Get(key []byte) (bench.Answer, error) {
-	if err := c.extend(); err != nil {
-		return bench.Answer{}, err
+func (c *natsConn) Get(key []byte) (bench.Reply, error) {
+	if err := c.extendDeadline(); err != nil {
+		return bench.Reply{}, err
 	}
-	_, status, err := c.ask("$JS.API.DIRECT.GET."+natsStream+"."+natsKey, key, nil)
+	_, status, err := c.sendRequest("$JS.API.DIRECT.GET."+natsStream+"."+natsKey, key, nil)
 	switch {
 	case err != nil:
-		return bench.Answer{}, err
+		return bench.Reply{}, err
 	case status == "404":
-		return bench.Answer{}, nil
+		return bench.Reply{}, nil
 	case status != "":
-		return bench.Answer{}, &bench.StatusError{Status: status}
+		return bench.Reply{}, &bench.StatusError{Status: status}
 	}
-	return bench.Answer{Found: true}, nil
+	return bench.Reply{Found: true}, nil
 }
 
-func (c *natsConn) Put(key, value, _ []byte) (bench.Answer, error) {
-	if err := c.extend(); err != nil {
-		return bench.Answer{}, err
+func (c *natsConn) Put(key, value, _ []byte) (bench.Reply, error) {
+	if err := c.extendDeadline(); err != nil {
+		return bench.Reply{}, err
 	}
-	body, status, err := c.ask(natsKey, key, value)
+	body, status, err := c.sendRequest(natsKey, key, value)
 	switch {
 	case err != nil:
-		return bench.Answer{}, err
+		return bench.Reply{}, err
 	case status != "":
-		return bench.Answer{}, &bench.StatusError{Status: status}
+		return bench.Reply{}, &bench.StatusError{Status: status}
 	case bytes.Contains(body, []byte(`"error"`)):
-		return bench.Answer{}, &bench.StatusError{Status: string(body)}
+		return bench.Reply{}, &bench.StatusError{Status: string(body)}
 	}
-	return bench.Answer{Found: true}, nil
+	return bench.Reply{Found: true}, nil
 }
 
-func (c *natsConn) extend() (err error) {
-	c.deadline, err = extend(c.conn, c.deadline)
+func (c *natsConn) extendDeadline() (err error) {
+	c.deadline, err = extendDeadline(c.conn, c.deadline)
 	return err
 }
 
 // sendRequest publishes payload to the concatenation of subject and rest. It returns the reply and the status
 // in its header, if any.
-func (c *natsConn) ask(subject string, rest, payload []byte) (body []byte, status string, err error) {
+func (c *natsConn) sendRequest(subject string, rest, payload []byte) (body []byte, status string, err error) {
 	c.out = append(append(append(c.out[:0], "PUB "...), subject...), rest...)
 	c.out = append(append(append(c.out, ' '), c.inbox...), ' ')
 	c.out = append(strconv.AppendInt(c.out, int64(len(payload)), 10), "\r\n"...)
@@ -207,9 +207,9 @@ func (c *natsConn) ask(subject string, rest, payload []byte) (body []byte, statu
 		}
 		switch word, rest, _ := bytes.Cut(bytes.TrimSpace(line), []byte(" ")); string(word) {
 		case "MSG":
-			return c.message(bytes.Fields(rest), false)
+			return c.readMessage(bytes.Fields(rest), false)
 		case "HMSG":
-			return c.message(bytes.Fields(rest), true)
+			return c.readMessage(bytes.Fields(rest), true)
 		case "PING":
 			if _, err := io.WriteString(c.conn, "PONG\r\n"); err != nil {
 				return nil, "", err
@@ -223,7 +223,7 @@ func (c *natsConn) ask(subject string, rest, payload []byte) (body []byte, statu
 
 // readMessage reads the body of a message. The last of fields is the total length, preceded by the header's
 // length if the message has a header.
-func (c *natsConn) message(fields [][]byte, headed bool) (body []byte, status string, err error) {
+func (c *natsConn) readMessage(fields [][]byte, hasHeader bool) (body []byte, status string, err error) {
 	if len(fields) < 3 {
 		return nil, "", errReply
 	}
@@ -232,7 +232,7 @@ func (c *natsConn) message(fields [][]byte, headed bool) (body []byte, status st
 		return nil, "", errReply
 	}
 	header := 0
-	if headed {
+	if hasHeader {
 		if header, err = strconv.Atoi(string(fields[len(fields)-2])); err != nil || header < 0 || header > total {
 			return nil, "", errReply
 		}

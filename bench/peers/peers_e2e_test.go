@@ -16,7 +16,7 @@ import (
 func freePorts(t *testing.T) int {
 	t.Helper()
 	for first := 21000; first < 30000; first += 10 {
-		if free(first) {
+		if arePortsFree(first) {
 			return first
 		}
 	}
@@ -24,7 +24,7 @@ func freePorts(t *testing.T) int {
 	return 0
 }
 
-func free(first int) bool {
+func arePortsFree(first int) bool {
 	for port := first; port < first+10; port++ {
 		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 		if err != nil {
@@ -38,7 +38,7 @@ func free(first int) bool {
 // Every installed store starts, accepts a write, still has it after a restart, and stops.
 func TestStores(t *testing.T) {
 	dir := t.TempDir()
-	at := func(name string) Place { return Place{Dir: filepath.Join(dir, name), Port: freePorts(t)} }
+	at := func(name string) Location { return Location{Dir: filepath.Join(dir, name), Port: freePorts(t)} }
 	for _, system := range []func() bench.System{
 		func() bench.System { return Etcd(t.Context(), at("etcd"), false, "") },
 		func() bench.System { return Etcd(t.Context(), at("unsafe"), true, filepath.Join(dir, "memory")) },
@@ -55,15 +55,15 @@ func TestStores(t *testing.T) {
 				t.Skip("takes seconds")
 			}
 			for life := range 2 {
-				use(t, s, life > 0)
+				checkReadWrite(t, s, life > 0)
 			}
-			preload(t, s)
+			checkPreload(t, s)
 		})
 	}
 }
 
 // startSystem starts a system, and returns it with a function that stops it.
-func running(t *testing.T, s bench.System, store string) (instance bench.Instance, stop func()) {
+func startSystem(t *testing.T, s bench.System, store string) (instance bench.Instance, stop func()) {
 	t.Helper()
 	instance, err := s.Start(t.Context(), store)
 	if err != nil {
@@ -78,9 +78,9 @@ func running(t *testing.T, s bench.System, store string) (instance bench.Instanc
 }
 
 // checkPreload writes more keys than fit into one etcd transaction, and reads them back.
-func preload(t *testing.T, s bench.System) {
+func checkPreload(t *testing.T, s bench.System) {
 	t.Helper()
-	instance, stop := running(t, s, "other")
+	instance, stop := startSystem(t, s, "other")
 	defer stop()
 	p := bench.Preload{
 		Keys: 250, Set: bench.DefaultSet, KeySize: 8, ValueSize: 10, Overwrites: 1, Connections: 1,
@@ -102,9 +102,9 @@ func preload(t *testing.T, s bench.System) {
 	}
 }
 
-func use(t *testing.T, s bench.System, there bool) {
+func checkReadWrite(t *testing.T, s bench.System, wantFound bool) {
 	t.Helper()
-	instance, stop := running(t, s, "store")
+	instance, stop := startSystem(t, s, "store")
 	defer stop()
 	if len(instance.PIDs()) != nodes {
 		t.Errorf("processes %v", instance.PIDs())
@@ -116,7 +116,7 @@ func use(t *testing.T, s bench.System, there bool) {
 		}
 		defer c.Close()
 		key := fmt.Appendf(nil, "k%d", i)
-		if a, err := c.Get(key); err != nil || a.Found != there {
+		if a, err := c.Get(key); err != nil || a.Found != wantFound {
 			t.Errorf("first read over connection %d: %+v, %v", i, a, err)
 		}
 		if _, err := c.Put(key, []byte("value"), nil); err != nil {

@@ -21,26 +21,26 @@ const (
 
 	// startTimeout is long because etcd rebuilds its index at every start. Three nodes with three million
 	// revisions each take 37 s on two cores, and longer after each round of writes.
-	startTime = 5 * time.Minute
-	stopTime  = 10 * time.Second
-	pollEvery = 100 * time.Millisecond
+	startTimeout = 5 * time.Minute
+	stopTimeout  = 10 * time.Second
+	pollInterval = 100 * time.Millisecond
 	// callTimeout limits the time of one request.
-	callTime = 10 * time.Second
+	callTimeout = 10 * time.Second
 )
 
 // Location is the directory and the ports that a system may use.
-type Place struct {
+type Location struct {
 	Dir  string // data directory, which is kept between starts
 	Port int    // first of ten ports on 127.0.0.1
 }
 
 // forStore returns the location with a subdirectory for the named data set.
-func (p Place) store(name string) Place {
+func (p Location) forStore(name string) Location {
 	p.Dir = filepath.Join(p.Dir, name)
 	return p
 }
 
-func (p Place) address(i int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Port+i)) }
+func (p Location) address(i int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Port+i)) }
 
 // process is a running server.
 type process struct {
@@ -49,7 +49,7 @@ type process struct {
 }
 
 // startProcess starts a program that logs to a file in dir. It runs until it is stopped or ctx is done.
-func start(ctx context.Context, dir, name, program string, args ...string) (*process, error) {
+func startProcess(ctx context.Context, dir, name, program string, args ...string) (*process, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func start(ctx context.Context, dir, name, program string, args ...string) (*pro
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = stopTime
+	cmd.WaitDelay = stopTimeout
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
@@ -79,7 +79,7 @@ func (p *process) stop() error {
 	select {
 	case <-p.done:
 		return nil
-	case <-time.After(stopTime):
+	case <-time.After(stopTimeout):
 	}
 	_ = p.cmd.Process.Kill()
 	<-p.done
@@ -118,8 +118,8 @@ func (c *cluster) Stop() error {
 
 // awaitReady polls ready until it returns nil. If a process exits or startTimeout passes first, it stops the
 // cluster and returns an error.
-func (c *cluster) await(ctx context.Context, ready func(context.Context) error) (*cluster, error) {
-	ctx, cancel := context.WithTimeout(ctx, startTime)
+func (c *cluster) awaitReady(ctx context.Context, ready func(context.Context) error) (*cluster, error) {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		err := ready(ctx)
@@ -128,8 +128,8 @@ func (c *cluster) await(ctx context.Context, ready func(context.Context) error) 
 		}
 		select {
 		case <-ctx.Done():
-			return nil, errors.Join(fmt.Errorf("not ready after %v: %w", startTime, err), c.Stop())
-		case <-time.After(pollEvery):
+			return nil, errors.Join(fmt.Errorf("not ready after %v: %w", startTimeout, err), c.Stop())
+		case <-time.After(pollInterval):
 		}
 		for _, p := range c.processes {
 			select {
@@ -142,7 +142,7 @@ func (c *cluster) await(ctx context.Context, ready func(context.Context) error) 
 }
 
 // startCluster starts n processes. If one fails to start, it stops the others.
-func launch(n int, one func(i int) (*process, error)) (*cluster, error) {
+func startCluster(n int, one func(i int) (*process, error)) (*cluster, error) {
 	c := &cluster{}
 	for i := range n {
 		p, err := one(i)
@@ -156,7 +156,7 @@ func launch(n int, one func(i int) (*process, error)) (*cluster, error) {
 
 // findProgram locates a program and returns its version, which is the first line containing word that it
 // prints for flag. If the program is unavailable, missing says why.
-func find(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
+func findProgram(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
 	path, err := exec.LookPath(program)
 	if err != nil {
 		return "", "", fmt.Sprintf("there is no %s on this machine: apt-get install %s", program, debian)

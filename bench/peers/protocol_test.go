@@ -16,7 +16,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // scriptedServer returns a connection to a server that reads the given number of lines and then sends a fixed
 // response.
-func scripted(t *testing.T, lines int, says string) net.Conn {
+func scriptedServer(t *testing.T, lines int, response string) net.Conn {
 	t.Helper()
 	client, server := net.Pipe()
 	done := make(chan struct{})
@@ -28,7 +28,7 @@ func scripted(t *testing.T, lines int, says string) net.Conn {
 				return
 			}
 		}
-		_, _ = server.Write([]byte(says))
+		_, _ = server.Write([]byte(response))
 	}()
 	t.Cleanup(func() {
 		client.Close()
@@ -40,30 +40,30 @@ func scripted(t *testing.T, lines int, says string) net.Conn {
 
 func TestRedis(t *testing.T) {
 	for name, tt := range map[string]struct {
-		says  string
-		put   bool
-		found bool
-		err   string
+		response string
+		put      bool
+		found    bool
+		err      string
 	}{
-		"a value":      {says: "$5\r\nvalue\r\n", found: true},
-		"empty value":  {says: "$0\r\n\r\n", found: true},
-		"no value":     {says: "$-1\r\n"},
-		"an error":     {says: "-LOADING not yet\r\n", err: "LOADING"},
-		"nonsense":     {says: "?\r\n\r\n", err: "no sense"},
-		"cut":          {says: "x", err: "closed"},
-		"written":      {put: true, says: "+OK\r\n:2\r\n", found: true},
-		"not followed": {put: true, says: "+OK\r\n:0\r\n", err: "no replica"},
+		"a value":      {response: "$5\r\nvalue\r\n", found: true},
+		"empty value":  {response: "$0\r\n\r\n", found: true},
+		"no value":     {response: "$-1\r\n"},
+		"an error":     {response: "-LOADING not yet\r\n", err: "LOADING"},
+		"nonsense":     {response: "?\r\n\r\n", err: "no sense"},
+		"cut":          {response: "x", err: "closed"},
+		"written":      {put: true, response: "+OK\r\n:2\r\n", found: true},
+		"not followed": {put: true, response: "+OK\r\n:0\r\n", err: "no replica"},
 	} {
 		lines := 5 // lines in the encoding of GET k
 		if tt.put {
 			lines = 14 // lines in the encoding of SET k v and WAIT 1 5000
 		}
-		conn := scripted(t, lines, tt.says)
+		conn := scriptedServer(t, lines, tt.response)
 		c := &redisConn{conn: conn, in: bufio.NewReader(conn)}
 		if tt.err == "closed" {
 			go conn.Close() // close before or during the response
 		}
-		var a bench.Answer
+		var a bench.Reply
 		var err error
 		if tt.put {
 			a, err = c.Put([]byte("k"), []byte("v"), nil)
@@ -78,23 +78,23 @@ func TestRedis(t *testing.T) {
 
 func TestNATS(t *testing.T) {
 	for name, tt := range map[string]struct {
-		says  string
-		put   bool
-		found bool
-		err   string
+		response string
+		put      bool
+		found    bool
+		err      string
 	}{
-		"a value":     {says: "HMSG in 1 40 45\r\nNATS/1.0\r\nNats-Stream: KV_bench........\r\n\r\nvalue\r\n", found: true},
-		"no value":    {says: "HMSG in 1 30 30\r\nNATS/1.0 404 Message not fou\r\n\r\n"},
-		"no bucket":   {says: "HMSG in 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n", err: "503"},
-		"refused":     {says: "-ERR 'Authorization Violation'\r\n", err: "Authorization"},
-		"nonsense":    {says: "MSG in\r\n", err: "no sense"},
-		"written":     {put: true, says: "INFO {}\r\nMSG in 1 31\r\n{\"stream\":\"KV_bench\", \"seq\":42}\r\n", found: true},
-		"not written": {put: true, says: "MSG in 1 24\r\n{\"error\":{\"code\":503}..}\r\n", err: "503"},
+		"a value":     {response: "HMSG in 1 40 45\r\nNATS/1.0\r\nNats-Stream: KV_bench........\r\n\r\nvalue\r\n", found: true},
+		"no value":    {response: "HMSG in 1 30 30\r\nNATS/1.0 404 Message not fou\r\n\r\n"},
+		"no bucket":   {response: "HMSG in 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n", err: "503"},
+		"refused":     {response: "-ERR 'Authorization Violation'\r\n", err: "Authorization"},
+		"nonsense":    {response: "MSG in\r\n", err: "no sense"},
+		"written":     {put: true, response: "INFO {}\r\nMSG in 1 31\r\n{\"stream\":\"KV_bench\", \"seq\":42}\r\n", found: true},
+		"not written": {put: true, response: "MSG in 1 24\r\n{\"error\":{\"code\":503}..}\r\n", err: "503"},
 	} {
 		lines := 2
-		conn := scripted(t, lines, tt.says)
+		conn := scriptedServer(t, lines, tt.response)
 		c := &natsConn{conn: conn, in: bufio.NewReader(conn), inbox: "in"}
-		var a bench.Answer
+		var a bench.Reply
 		var err error
 		switch {
 		case tt.put:
@@ -143,13 +143,13 @@ func FuzzReplies(f *testing.F) {
 	f.Fuzz(func(_ *testing.T, b []byte) {
 		_, _ = hasField(b, fieldPairs)
 		in := bufio.NewReader(strings.NewReader(string(b)))
-		_, _, _ = (&redisConn{in: in}).reply()
+		_, _, _ = (&redisConn{in: in}).readReply()
 		line, _, _ := strings.Cut(string(b), "\r\n")
 		n := natsConn{in: bufio.NewReader(strings.NewReader(string(b)))}
 		var fields [][]byte
 		for f := range strings.FieldsSeq(line) {
 			fields = append(fields, []byte(f))
 		}
-		_, _, _ = n.message(fields, len(b)%2 == 0)
+		_, _, _ = n.readMessage(fields, len(b)%2 == 0)
 	})
 }

@@ -18,8 +18,8 @@ import (
 // Redis returns a Redis primary with two replicas. A write is SET followed by WAIT 1, so it is acknowledged
 // once one replica has it in memory. Reads go to the primary. fsync is the appendfsync setting: "everysec" or
 // "always".
-func Redis(ctx context.Context, at Place, fsync string) bench.System {
-	program, version, missing := find(ctx, "redis-server", "--version", "Redis", "redis-server")
+func Redis(ctx context.Context, at Location, fsync string) bench.System {
+	program, version, missing := findProgram(ctx, "redis-server", "--version", "Redis", "redis-server")
 	name := "redis"
 	setting := "primary and 2 replicas, SET then WAIT 1, append-only file synced every second; a failover can lose writes"
 	if fsync == "always" {
@@ -30,18 +30,18 @@ func Redis(ctx context.Context, at Place, fsync string) bench.System {
 		Name: name, Version: version, Setting: setting, Missing: missing,
 		Variants: []bench.Variant{{Name: name, Sync: fsync == "always"}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
-			at := at.store(store)
-			c, err := launch(nodes, func(i int) (*process, error) { return startRedis(ctx, program, at, i, fsync) })
+			at := at.forStore(store)
+			c, err := startCluster(nodes, func(i int) (*process, error) { return startRedis(ctx, program, at, i, fsync) })
 			if err != nil {
 				return nil, err
 			}
 			c.dial = func(ctx context.Context, _ int) (bench.Conn, error) { return dialRedis(ctx, at.address(0)) }
-			return c.await(ctx, func(ctx context.Context) error { return redisReady(ctx, at.address(0)) })
+			return c.awaitReady(ctx, func(ctx context.Context) error { return redisReady(ctx, at.address(0)) })
 		},
 	}
 }
 
-func startRedis(ctx context.Context, program string, at Place, i int, fsync string) (*process, error) {
+func startRedis(ctx context.Context, program string, at Location, i int, fsync string) (*process, error) {
 	name := fmt.Sprintf("r%d", i+1)
 	args := []string{
 		"--bind", "127.0.0.1", "--port", strconv.Itoa(at.Port + i), "--save", "", "--appendonly", "yes",
@@ -50,7 +50,7 @@ func startRedis(ctx context.Context, program string, at Place, i int, fsync stri
 	if i > 0 {
 		args = append(args, "--replicaof", "127.0.0.1", strconv.Itoa(at.Port))
 	}
-	return start(ctx, at.Dir, name, program, args...)
+	return startProcess(ctx, at.Dir, name, program, args...)
 }
 
 // redisReady returns nil if both replicas are online.
@@ -61,7 +61,7 @@ func redisReady(ctx context.Context, addr string) error {
 	}
 	defer conn.Close() //nolint:errcheck // it was only asked
 	c, _ := conn.(*redisConn)
-	info, _, err := c.call(appendCommand(nil, "INFO", []byte("replication")))
+	info, _, err := c.roundTrip(appendCommand(nil, "INFO", []byte("replication")))
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ type redisConn struct {
 }
 
 func dialRedis(ctx context.Context, addr string) (bench.Conn, error) {
-	conn, err := (&net.Dialer{Timeout: callTime}).DialContext(ctx, "tcp", addr)
+	conn, err := (&net.Dialer{Timeout: callTimeout}).DialContext(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
@@ -90,44 +90,44 @@ func dialRedis(ctx context.Context, addr string) (bench.Conn, error) {
 
 func (c *redisConn) Close() error { return c.conn.Close() }
 
-func (c *redisConn) Get(key []byte) (bench.Answer, error) {
+func (c *redisConn) Get(key []byte) (bench.Reply, error) {
 	c.out = appendCommand(c.out[:0], "GET", key)
-	_, found, err := c.call(c.out)
-	return bench.Answer{Found: found}, err
+	_, found, err := c.roundTrip(c.out)
+	return bench.Reply{Found: found}, err
 }
 
-func (c *redisConn) Put(key, value, _ []byte) (bench.Answer, error) {
+func (c *redisConn) Put(key, value, _ []byte) (bench.Reply, error) {
 	c.out = appendCommand(c.out[:0], "SET", key, value)
 	c.out = appendCommand(c.out, "WAIT", []byte("1"), []byte("5000"))
-	if _, _, err := c.call(c.out); err != nil {
-		return bench.Answer{}, err
+	if _, _, err := c.roundTrip(c.out); err != nil {
+		return bench.Reply{}, err
 	}
-	acked, _, err := c.reply()
+	acked, _, err := c.readReply()
 	if err == nil && string(acked) == "0" {
-		return bench.Answer{}, &bench.StatusError{Status: "no replica has it"}
+		return bench.Reply{}, &bench.StatusError{Status: "no replica has it"}
 	}
-	return bench.Answer{Found: true}, err
+	return bench.Reply{Found: true}, err
 }
 
 // roundTrip sends one or more commands and returns the first reply.
-func (c *redisConn) call(requests []byte) (reply []byte, found bool, err error) {
-	if c.deadline, err = extend(c.conn, c.deadline); err != nil {
+func (c *redisConn) roundTrip(requests []byte) (reply []byte, found bool, err error) {
+	if c.deadline, err = extendDeadline(c.conn, c.deadline); err != nil {
 		return nil, false, err
 	}
 	if _, err := c.conn.Write(requests); err != nil {
 		return nil, false, err
 	}
-	return c.reply()
+	return c.readReply()
 }
 
 // extendDeadline moves a connection's deadline forward only occasionally, so that a call gets between one and
 // two times callTimeout.
-func extend(conn net.Conn, deadline time.Time) (time.Time, error) {
+func extendDeadline(conn net.Conn, deadline time.Time) (time.Time, error) {
 	now := time.Now()
-	if deadline.Sub(now) > callTime {
+	if deadline.Sub(now) > callTimeout {
 		return deadline, nil
 	}
-	deadline = now.Add(2 * callTime)
+	deadline = now.Add(2 * callTimeout)
 	return deadline, conn.SetDeadline(deadline)
 }
 
@@ -137,7 +137,7 @@ const maxReply = 64 << 20
 var errReply = errors.New("a reply that makes no sense")
 
 // readReply reads a simple string, an error, an integer or a bulk string.
-func (c *redisConn) reply() (reply []byte, found bool, err error) {
+func (c *redisConn) readReply() (reply []byte, found bool, err error) {
 	line, err := c.in.ReadSlice('\n')
 	if err != nil || len(line) < 3 {
 		return nil, false, errors.Join(err, errReply)

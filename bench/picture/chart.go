@@ -33,33 +33,33 @@ type curve struct {
 type point struct{ x, y float64 }
 
 // drawChart draws the axes, the curves and the legend.
-func (s *svg) chart(title string, x, y axis, curves []curve) {
-	s.title(title)
-	s.bottomAxis(&x, left)
+func (s *svg) drawChart(title string, x, y axis, curves []curve) {
+	s.drawTitle(title)
+	s.drawBottomAxis(&x, left)
 	for _, t := range y.ticks {
-		at := bottom - y.part(t.value)*(bottom-top)
-		s.line(left, at, right, at, pale)
-		s.text(left-8, at+4, "end", t.label)
+		at := bottom - y.fraction(t.value)*(bottom-top)
+		s.drawLine(left, at, right, at, gridColor)
+		s.drawText(left-8, at+4, "end", t.label)
 	}
-	s.upright(16, (top+bottom)/2, y.label)
-	s.line(left, bottom, right, bottom, ink)
+	s.drawVerticalText(16, (top+bottom)/2, y.label)
+	s.drawLine(left, bottom, right, bottom, textColor)
 	for _, c := range curves {
-		s.curve(&x, &y, c)
+		s.drawCurve(&x, &y, c)
 	}
-	s.legend(curves)
+	s.drawLegend(curves)
 }
 
 // drawBottomAxis draws the horizontal axis of a chart whose left edge is at from.
-func (s *svg) bottomAxis(a *axis, from float64) {
+func (s *svg) drawBottomAxis(a *axis, from float64) {
 	for _, t := range a.ticks {
-		at := from + a.part(t.value)*(right-from)
-		s.line(at, top, at, bottom, pale)
-		s.text(at, bottom+18, "middle", t.label)
+		at := from + a.fraction(t.value)*(right-from)
+		s.drawLine(at, top, at, bottom, gridColor)
+		s.drawText(at, bottom+18, "middle", t.label)
 	}
-	s.text((from+right)/2, bottom+38, "middle", a.label)
+	s.drawText((from+right)/2, bottom+38, "middle", a.label)
 }
 
-func (s *svg) curve(x, y *axis, c curve) {
+func (s *svg) drawCurve(x, y *axis, c curve) {
 	if len(c.points) == 0 {
 		return
 	}
@@ -69,20 +69,20 @@ func (s *svg) curve(x, y *axis, c curve) {
 	}
 	s.WriteString(`<polyline points="`)
 	for _, p := range c.points {
-		s.addf("%.1f,%.1f", x.across(p.x), bottom-y.part(p.y)*(bottom-top))
+		s.addf("%.1f,%.1f", x.xPosition(p.x), bottom-y.fraction(p.y)*(bottom-top))
 	}
-	s.addf(`" fill="none" stroke="%s" stroke-width="%g" stroke-linejoin="round"%s/>`, colorOf(c.color), wide, dashes)
+	s.addf(`" fill="none" stroke="%s" stroke-width="%g" stroke-linejoin="round"%s/>`, colorOf(c.color), curveWidth, dashes)
 }
 
 // drawLegend lists the curves at the top left, which latency curves leave empty.
-func (s *svg) legend(curves []curve) {
+func (s *svg) drawLegend(curves []curve) {
 	y := float64(top + textHeight)
 	for _, c := range curves {
 		if c.name == "" {
 			continue
 		}
-		s.rect(left+10, y-6, 18, 3, colorOf(c.color))
-		s.text(left+34, y, "start", c.name)
+		s.drawRect(left+10, y-6, 18, 3, colorOf(c.color))
+		s.drawText(left+34, y, "start", c.name)
 		y += textHeight + 5
 	}
 }
@@ -101,7 +101,7 @@ type tick struct {
 }
 
 // fraction returns the position of v, from 0 at the start of the axis to 1 at its end.
-func (a *axis) part(v float64) float64 {
+func (a *axis) fraction(v float64) float64 {
 	if a.log {
 		return math.Log(v/a.least) / math.Log(a.most/a.least)
 	}
@@ -109,7 +109,7 @@ func (a *axis) part(v float64) float64 {
 }
 
 // linearAxis returns an axis from zero to most, with ticks at round numbers.
-func linear(label string, most float64) axis {
+func linearAxis(label string, most float64) axis {
 	if most <= 0 {
 		most = 1
 	}
@@ -128,7 +128,7 @@ func linear(label string, most float64) axis {
 }
 
 // latencyAxis returns a logarithmic axis with ticks at 1, 2 and 5 times each power of ten.
-func latencies(least, most float64) axis {
+func latencyAxis(least, most float64) axis {
 	if least <= 0 || least >= most { // no usable range, so use a default
 		least, most = 0.01, 10
 	}
@@ -149,7 +149,7 @@ func latencies(least, most float64) axis {
 
 // percentileAxis returns an axis on which each additional nine takes the same space. Percentile p has the
 // value 100/(100-p), so 10 is p90 and 100 is p99.
-func percentiles(least, most float64) axis {
+func percentileAxis(least, most float64) axis {
 	if least >= most {
 		least, most = 1, 100
 	}
@@ -163,9 +163,9 @@ func percentiles(least, most float64) axis {
 }
 
 const (
-	ink  = "#333333"
-	pale = "#e4e4e4"
-	wide = 1.8 // line width of a curve, in pixels
+	textColor  = "#333333"
+	gridColor  = "#e4e4e4"
+	curveWidth = 1.8 // line width of a curve, in pixels
 )
 
 // palette holds the colors of curves and bars. When they run out, curves reuse them with dashed lines.
@@ -179,13 +179,13 @@ func colorOf(i int) string { return palette[i%len(palette)] }
 type svg struct{ bytes.Buffer }
 
 // newSVG starts a document with a grid of charts.
-func newSVG(rows, columns int) *svg { return newSheet(columns*chartWidth, rows*chartHeight) }
+func newSVG(rows, columns int) *svg { return newCanvas(columns*chartWidth, rows*chartHeight) }
 
-func newSheet(width, height int) *svg {
+func newCanvas(width, height int) *svg {
 	s := new(svg)
 	s.addf(`<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" viewBox="0 0 %d %d" `+
-		`font-family="Helvetica, Arial, 'Liberation Sans', sans-serif" font-size="12" fill="%s">`, width, height, width, height, ink)
-	s.rect(0, 0, float64(width), float64(height), "#ffffff")
+		`font-family="Helvetica, Arial, 'Liberation Sans', sans-serif" font-size="12" fill="%s">`, width, height, width, height, textColor)
+	s.drawRect(0, 0, float64(width), float64(height), "#ffffff")
 	return s
 }
 
@@ -194,41 +194,41 @@ func (s *svg) addf(format string, args ...any) {
 }
 
 // inCell calls draw with the origin moved to one cell of the grid.
-func (s *svg) place(row, column int, draw func()) {
+func (s *svg) inCell(row, column int, draw func()) {
 	s.addf(`<g transform="translate(%d %d)">`, column*chartWidth, row*chartHeight)
 	draw()
 	s.addf(`</g>`)
 }
 
-func (s *svg) end() []byte {
+func (s *svg) finish() []byte {
 	s.addf(`</svg>`)
 	return s.Bytes()
 }
 
-func (s *svg) rect(x, y, width, height float64, color string) {
+func (s *svg) drawRect(x, y, width, height float64, color string) {
 	s.addf(`<rect x="%.1f" y="%.1f" width="%.1f" height="%.1f" fill="%s"/>`, x, y, width, height, color)
 }
 
-func (s *svg) line(x1, y1, x2, y2 float64, color string) {
+func (s *svg) drawLine(x1, y1, x2, y2 float64, color string) {
 	s.addf(`<line x1="%.1f" y1="%.1f" x2="%.1f" y2="%.1f" stroke="%s"/>`, x1, y1, x2, y2, color)
 }
 
 // drawText draws a line of text. anchor says whether its start, middle or end is at x.
-func (s *svg) text(x, y float64, anchor, text string) {
-	s.addf(`<text x="%.1f" y="%.1f" text-anchor="%s">%s</text>`, x, y, anchor, escape(text))
+func (s *svg) drawText(x, y float64, anchor, text string) {
+	s.addf(`<text x="%.1f" y="%.1f" text-anchor="%s">%s</text>`, x, y, anchor, escapeXML(text))
 }
 
 // drawTitle draws the heading of a chart.
-func (s *svg) title(text string) {
-	s.addf(`<text x="%d" y="22" font-size="14" font-weight="bold">%s</text>`, marginLeft, escape(text))
+func (s *svg) drawTitle(text string) {
+	s.addf(`<text x="%d" y="22" font-size="14" font-weight="bold">%s</text>`, marginLeft, escapeXML(text))
 }
 
 // drawVerticalText draws text that reads from bottom to top, centered on y.
-func (s *svg) upright(x, y float64, text string) {
-	s.addf(`<text transform="translate(%.1f %.1f) rotate(-90)" text-anchor="middle">%s</text>`, x, y, escape(text))
+func (s *svg) drawVerticalText(x, y float64, text string) {
+	s.addf(`<text transform="translate(%.1f %.1f) rotate(-90)" text-anchor="middle">%s</text>`, x, y, escapeXML(text))
 }
 
-func escape(text string) string {
+func escapeXML(text string) string {
 	var b bytes.Buffer
 	_ = xml.EscapeText(&b, []byte(text)) // writes to a bytes.Buffer cannot fail
 	return b.String()

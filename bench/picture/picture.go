@@ -22,9 +22,11 @@ func Run(r bench.Result) []byte {
 		all = all[:1] // with one kind of operation, both curves are equal
 	}
 	s := newSVG(2, 1)
-	s.place(0, 0, func() { s.latencies(fmt.Sprintf("workload %s, %d connections", r.Workload.Name, r.Connections), all) })
-	s.place(1, 0, func() { s.timeline(r.Timeline) })
-	return s.end()
+	s.inCell(0, 0, func() {
+		s.drawLatencies(fmt.Sprintf("workload %s, %d connections", r.Workload.Name, r.Connections), all)
+	})
+	s.inCell(1, 0, func() { s.drawThroughput(r.Timeline) })
+	return s.finish()
 }
 
 func latenciesOf(measured []bench.Point) []point {
@@ -38,7 +40,7 @@ func latenciesOf(measured []bench.Point) []point {
 }
 
 // drawLatencies draws latency by percentile, with both axes logarithmic.
-func (s *svg) latencies(title string, all []curve) {
+func (s *svg) drawLatencies(title string, all []curve) {
 	least, most := point{math.Inf(1), math.Inf(1)}, point{}
 	for _, c := range all {
 		for _, p := range c.points {
@@ -46,11 +48,11 @@ func (s *svg) latencies(title string, all []curve) {
 			most = point{max(most.x, p.x), max(most.y, p.y)}
 		}
 	}
-	s.chart(title, percentiles(least.x, most.x), latencies(least.y, most.y), all)
+	s.drawChart(title, percentileAxis(least.x, most.x), latencyAxis(least.y, most.y), all)
 }
 
 // drawThroughput draws the requests per second over time.
-func (s *svg) timeline(seconds []bench.Second) {
+func (s *svg) drawThroughput(seconds []bench.Second) {
 	done := make([]point, 0, len(seconds))
 	var most point
 	for _, second := range seconds {
@@ -58,7 +60,7 @@ func (s *svg) timeline(seconds []bench.Second) {
 		most = point{max(most.x, p.x), max(most.y, p.y)}
 		done = append(done, p)
 	}
-	s.chart("throughput", linear("time (s)", most.x), linear("requests a second", 1.1*most.y), []curve{{points: done}})
+	s.drawChart("throughput", linearAxis("time (s)", most.x), linearAxis("requests a second", 1.1*most.y), []curve{{points: done}})
 }
 
 // Comparison draws two charts for each row of a report: the throughput of all variants as bars, and their
@@ -81,40 +83,40 @@ func Comparison(r *bench.Report) ([]byte, error) {
 	}
 	s := newSVG(len(rows), 2)
 	for i, row := range rows {
-		s.place(i, 0, func() { s.bars(row, colors) })
+		s.inCell(i, 0, func() { s.drawBars(row, colors) })
 		var all []curve
 		for _, c := range row.Cells {
 			all = append(all, curve{color: colors[c.Variant], points: latenciesOf(c.Curve)})
 		}
-		s.place(i, 1, func() { s.latencies(row.Name+": latency", all) })
+		s.inCell(i, 1, func() { s.drawLatencies(row.Name+": latency", all) })
 	}
-	return s.end(), nil
+	return s.finish(), nil
 }
 
 const (
-	widestBar  = 26 // in pixels
-	letter     = 6.5
-	figureRoom = 64 // space for the number after the longest bar
+	maxBarHeight = 26 // in pixels
+	letterWidth  = 6.5
+	valueSpace   = 64 // space for the number after the longest bar
 )
 
 // drawBars draws the throughput of each variant as a bar with its name and value.
-func (s *svg) bars(row bench.ReportRow, colors map[string]int) {
-	s.title(fmt.Sprintf("%s: values of %d bytes, %d connections", row.Name, row.ValueSize, row.Connections))
+func (s *svg) drawBars(row bench.ReportRow, colors map[string]int) {
+	s.drawTitle(fmt.Sprintf("%s: values of %d bytes, %d connections", row.Name, row.ValueSize, row.Connections))
 	from, most := float64(left), 0.0
 	for _, c := range row.Cells {
-		from = max(from, 20+letter*float64(len(c.Variant)))
+		from = max(from, 20+letterWidth*float64(len(c.Variant)))
 		most = max(most, c.Throughput)
 	}
-	x := linear("requests a second", most*(right-from)/(right-from-figureRoom))
-	s.bottomAxis(&x, from)
-	room := float64(bottom-top) / float64(len(row.Cells))
-	height := min(0.7*room, widestBar)
+	x := linearAxis("requests a second", most*(right-from)/(right-from-valueSpace))
+	s.drawBottomAxis(&x, from)
+	rowHeight := float64(bottom-top) / float64(len(row.Cells))
+	height := min(0.7*rowHeight, maxBarHeight)
 	for i, c := range row.Cells {
-		middle := top + (float64(i)+0.5)*room
-		length := x.part(c.Throughput) * (right - from)
-		s.text(from-8, middle+4, "end", c.Variant)
-		s.rect(from, middle-height/2, length, height, colorOf(colors[c.Variant]))
-		s.text(from+length+6, middle+4, "start", humanize.Comma(int64(math.Round(c.Throughput))))
+		middle := top + (float64(i)+0.5)*rowHeight
+		length := x.fraction(c.Throughput) * (right - from)
+		s.drawText(from-8, middle+4, "end", c.Variant)
+		s.drawRect(from, middle-height/2, length, height, colorOf(colors[c.Variant]))
+		s.drawText(from+length+6, middle+4, "start", humanize.Comma(int64(math.Round(c.Throughput))))
 	}
-	s.line(from, top, from, bottom, ink)
+	s.drawLine(from, top, from, bottom, textColor)
 }

@@ -15,7 +15,7 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files anew")
 
-func golden(t *testing.T, name string, got []byte) {
+func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
 	if *update {
@@ -51,7 +51,7 @@ func TestRun(t *testing.T) {
 		ByKind:   map[string]bench.ByKind{"read": {Curve: curveOf(0.2)}, "update": {Curve: curveOf(0.4)}},
 		Timeline: []bench.Second{{At: 1, Length: 1, Done: 9000}, {At: 2, Length: 1, Done: 12000}, {At: 3, Length: 1, Done: 11000}},
 	}
-	golden(t, "run.svg", Run(r))
+	checkGolden(t, "run.svg", Run(r))
 }
 
 func TestComparison(t *testing.T) {
@@ -68,7 +68,7 @@ func TestComparison(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "comparison.svg", svg)
+	checkGolden(t, "comparison.svg", svg)
 }
 
 // A run with no or very few requests still gives a valid picture.
@@ -94,7 +94,7 @@ func TestEmptyRuns(t *testing.T) {
 }
 
 func TestTimeline(t *testing.T) {
-	golden(t, "timeline.svg", Timeline{
+	checkGolden(t, "timeline.svg", Timeline{
 		Seconds: 5,
 		Steps:   []Step{{0.5, 200, 0, 2, 9}, {1.5, 190, 5, 3, 1500}, {2.5, 0, 200, 0, 0}, {3.5, 150, 50, 4, 80}, {4.5, 200, 0, 2, 8}},
 		Faults:  []Fault{{"kill-all", 2, 3, 3.6}},

@@ -24,7 +24,7 @@ type Fault struct {
 
 const (
 	faultColor, recoveryColor = "#f3d2cb", "#fbf0d5"
-	labelRoom                 = 110 // space above the charts for the names of faults, in pixels
+	labelSpace                = 110 // space above the charts for the names of faults, in pixels
 )
 
 // Draw draws throughput and latency over time, with the faults shaded in the background.
@@ -43,45 +43,45 @@ func (t Timeline) Draw() []byte {
 			times = append(times, curve{color: times[0].color}, curve{color: times[1].color})
 		}
 	}
-	x := linear("time (s)", t.Seconds)
-	s := newSheet(chartWidth, 2*chartHeight+labelRoom)
-	s.title("faults (red) and recovery (yellow)")
-	s.addf(`<g transform="translate(0 %d)">`, labelRoom)
-	s.faultNames(&x, t.Faults)
-	s.place(0, 0, func() {
-		s.faults(&x, t.Faults)
-		s.chart("", x, linear("requests a second", 1.3*most), rates)
+	x := linearAxis("time (s)", t.Seconds)
+	s := newCanvas(chartWidth, 2*chartHeight+labelSpace)
+	s.drawTitle("faults (red) and recovery (yellow)")
+	s.addf(`<g transform="translate(0 %d)">`, labelSpace)
+	s.drawFaultNames(&x, t.Faults)
+	s.inCell(0, 0, func() {
+		s.drawFaults(&x, t.Faults)
+		s.drawChart("", x, linearAxis("requests a second", 1.3*most), rates)
 	})
-	s.place(1, 0, func() {
-		s.faults(&x, t.Faults)
-		s.chart("latency of the requests that succeeded", x, latencies(0.8*fastest, 3*slowest), times)
+	s.inCell(1, 0, func() {
+		s.drawFaults(&x, t.Faults)
+		s.drawChart("latency of the requests that succeeded", x, latencyAxis(0.8*fastest, 3*slowest), times)
 	})
 	s.addf(`</g>`)
-	return s.end()
+	return s.finish()
 }
 
-func (s *svg) faults(x *axis, faults []Fault) {
+func (s *svg) drawFaults(x *axis, faults []Fault) {
 	for _, f := range faults {
-		begun, healed, recovered := x.across(f.Begun), x.across(f.Healed), x.across(f.Recovered)
-		s.rect(healed, top, recovered-healed, bottom-top, recoveryColor)
-		s.rect(begun, top, max(healed-begun, 0.5), bottom-top, faultColor)
+		begun, healed, recovered := x.xPosition(f.Begun), x.xPosition(f.Healed), x.xPosition(f.Recovered)
+		s.drawRect(healed, top, recovered-healed, bottom-top, recoveryColor)
+		s.drawRect(begun, top, max(healed-begun, 0.5), bottom-top, faultColor)
 	}
 }
 
 // drawFaultNames labels the faults above the first chart, and skips labels that would overlap.
-func (s *svg) faultNames(x *axis, faults []Fault) {
+func (s *svg) drawFaultNames(x *axis, faults []Fault) {
 	free := 0.0
 	for _, f := range faults {
-		if at := x.across((f.Begun+f.Healed)/2) + 3; at >= free {
+		if at := x.xPosition((f.Begun+f.Healed)/2) + 3; at >= free {
 			name := f.Name
 			if len(name) > 22 {
 				name = name[:20] + "…"
 			}
-			s.addf(`<text transform="translate(%.1f %d) rotate(-90)" font-size="10">%s</text>`, at, top-4, escape(name))
+			s.addf(`<text transform="translate(%.1f %d) rotate(-90)" font-size="10">%s</text>`, at, top-4, escapeXML(name))
 			free = at + 10
 		}
 	}
 }
 
 // xPosition returns the horizontal pixel position of a value.
-func (a *axis) across(v float64) float64 { return left + a.part(v)*(right-left) }
+func (a *axis) xPosition(v float64) float64 { return left + a.fraction(v)*(right-left) }

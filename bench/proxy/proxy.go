@@ -19,17 +19,17 @@ type Fault struct {
 }
 
 // maxDelay limits how long a reply is delayed.
-const slowest = 2 * time.Second
+const maxDelay = 2 * time.Second
 
 // Proxy forwards connections to a node. It is safe for concurrent use.
 type Proxy struct {
-	listener net.Listener
-	target   string
-	seed     uint64
-	fault    atomic.Pointer[Fault]
-	frames   atomic.Uint64
-	dropped  atomic.Uint64
-	strange  atomic.Uint64
+	listener       net.Listener
+	target         string
+	seed           uint64
+	fault          atomic.Pointer[Fault]
+	frames         atomic.Uint64
+	dropped        atomic.Uint64
+	protocolErrors atomic.Uint64
 
 	ctx     context.Context //nolint:containedctx // ends with Close
 	stop    context.CancelFunc
@@ -47,7 +47,7 @@ func Listen(ctx context.Context, addr, target string, seed uint64) (*Proxy, erro
 	p := &Proxy{listener: ln, target: target, seed: seed}
 	p.fault.Store(new(Fault))
 	p.ctx, p.stop = context.WithCancel(context.WithoutCancel(ctx))
-	p.running.Go(p.accept)
+	p.running.Go(p.acceptLoop)
 	return p, nil
 }
 
@@ -62,7 +62,7 @@ func (p *Proxy) Frames() (all, dropped uint64) { return p.frames.Load(), p.dropp
 
 // ProtocolErrors returns the number of connections that were closed because they did not speak the protocol
 // between nodes.
-func (p *Proxy) Strange() uint64 { return p.strange.Load() }
+func (p *Proxy) ProtocolErrors() uint64 { return p.protocolErrors.Load() }
 
 // Close closes all connections and waits for the proxy's goroutines. It may be called more than once.
 func (p *Proxy) Close() error {
@@ -75,38 +75,38 @@ func (p *Proxy) Close() error {
 	return err
 }
 
-func (p *Proxy) accept() {
+func (p *Proxy) acceptLoop() {
 	for n := uint64(0); ; n += 2 {
-		dialler, err := p.listener.Accept()
+		dialer, err := p.listener.Accept()
 		if err != nil {
 			return
 		}
-		p.running.Go(func() { p.join(dialler, n) })
+		p.running.Go(func() { p.serveConn(dialer, n) })
 	}
 }
 
 // serveConn forwards one connection until either side closes it.
-func (p *Proxy) join(dialler net.Conn, n uint64) {
-	defer func() { _ = dialler.Close() }()
+func (p *Proxy) serveConn(dialer net.Conn, n uint64) {
+	defer func() { _ = dialer.Close() }()
 	node, err := new(net.Dialer).DialContext(p.ctx, "tcp", p.target)
 	if err != nil {
 		return // the dialer sees its connection close, as it would without a proxy
 	}
 	defer func() { _ = node.Close() }()
-	unhook := context.AfterFunc(p.ctx, func() { _, _ = dialler.Close(), node.Close() })
+	unhook := context.AfterFunc(p.ctx, func() { _, _ = dialer.Close(), node.Close() })
 	defer unhook()
-	pair := newPair(p, dialler, node)
+	pair := newPair(p, dialer, node)
 	var pumps sync.WaitGroup
-	pumps.Go(func() { p.carry(dialler, node, pair.toNode, n) })
-	pumps.Go(func() { p.carry(dialler, node, pair.toDialler, n+1) })
+	pumps.Go(func() { p.runDirection(dialer, node, pair.forwardRequests, n) })
+	pumps.Go(func() { p.runDirection(dialer, node, pair.forwardReplies, n+1) })
 	pumps.Wait()
-	pair.held.Wait()
+	pair.delayed.Wait()
 }
 
 // runDirection forwards one direction of a connection, and closes both sides when it ends.
-func (p *Proxy) carry(dialler, node net.Conn, direction func(seed uint64) error, n uint64) {
+func (p *Proxy) runDirection(dialer, node net.Conn, direction func(seed uint64) error, n uint64) {
 	if err := direction(p.seed + n); errors.Is(err, errFrame) {
-		p.strange.Add(1)
+		p.protocolErrors.Add(1)
 	}
-	_, _ = dialler.Close(), node.Close()
+	_, _ = dialer.Close(), node.Close()
 }

@@ -19,10 +19,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const patience = 20 * time.Second
+const longTimeout = 20 * time.Second
 
 // startBehindProxy starts node 2 behind a proxy, and returns the transport of node 1 and the proxy.
-func behind(t *testing.T, h transport.HandlerFunc) (*transport.TCP, *proxy.Proxy) {
+func startBehindProxy(t *testing.T, h transport.HandlerFunc) (*transport.TCP, *proxy.Proxy) {
 	t.Helper()
 	node := listen(t)
 	p, err := proxy.Listen(t.Context(), "127.0.0.1:0", node.Addr().String(), 1)
@@ -47,8 +47,8 @@ func behind(t *testing.T, h transport.HandlerFunc) (*transport.TCP, *proxy.Proxy
 		if err := errors.Join(one.Close(), two.Close(), p.Close()); err != nil {
 			t.Error(err)
 		}
-		if p.Strange() != 0 {
-			t.Errorf("%d connections were not understood", p.Strange())
+		if p.ProtocolErrors() != 0 {
+			t.Errorf("%d connections were not understood", p.ProtocolErrors())
 		}
 	})
 	return one, p
@@ -77,12 +77,12 @@ func call(t *testing.T, from *transport.TCP, body []byte, within time.Duration) 
 }
 
 func TestWithoutFaultAllPasses(t *testing.T) {
-	one, p := behind(t, echo)
+	one, p := startBehindProxy(t, echo)
 	var callers sync.WaitGroup
 	for i := range 16 {
 		callers.Go(func() {
 			for _, size := range []int{0, 10, 1000, 60 << 10, 1 << 20} {
-				if err := call(t, one, bytes.Repeat([]byte{byte(i)}, size), patience); err != nil {
+				if err := call(t, one, bytes.Repeat([]byte{byte(i)}, size), longTimeout); err != nil {
 					t.Errorf("%d bytes: %v", size, err)
 				}
 			}
@@ -96,8 +96,8 @@ func TestWithoutFaultAllPasses(t *testing.T) {
 
 // A call whose frame is dropped times out, and the connection stays open.
 func TestDrop(t *testing.T) {
-	one, p := behind(t, echo)
-	if err := call(t, one, []byte("before"), patience); err != nil {
+	one, p := startBehindProxy(t, echo)
+	if err := call(t, one, []byte("before"), longTimeout); err != nil {
 		t.Fatal(err)
 	}
 	p.Set(proxy.Fault{Drop: 1})
@@ -123,7 +123,7 @@ func TestDrop(t *testing.T) {
 		t.Errorf("%d of %d calls were lost: two frames of each, one in twenty dropped", lost, calls)
 	}
 	p.Set(proxy.Fault{})
-	if err := call(t, one, []byte("after"), patience); err != nil {
+	if err := call(t, one, []byte("after"), longTimeout); err != nil {
 		t.Error(err)
 	}
 	if s := one.Stats(); s.Dials != 2 {
@@ -133,15 +133,15 @@ func TestDrop(t *testing.T) {
 
 func TestSlow(t *testing.T) {
 	const works = 5 * time.Millisecond
-	one, p := behind(t, func(_ context.Context, req *transport.Request) {
+	one, p := startBehindProxy(t, func(_ context.Context, req *transport.Request) {
 		time.AfterFunc(works, func() { req.Reply(req.Body) })
 	})
-	if err := call(t, one, nil, patience); err != nil { // establishes the connection
+	if err := call(t, one, nil, longTimeout); err != nil { // establishes the connection
 		t.Fatal(err)
 	}
 	p.Set(proxy.Fault{Slow: 10})
 	began := time.Now()
-	if err := call(t, one, []byte("slow"), patience); err != nil {
+	if err := call(t, one, []byte("slow"), longTimeout); err != nil {
 		t.Fatal(err)
 	}
 	if took := time.Since(began); took < 10*works {
@@ -150,7 +150,7 @@ func TestSlow(t *testing.T) {
 }
 
 // A connection that speaks another protocol is closed.
-func TestStrangeConnection(t *testing.T) {
+func TestProtocolError(t *testing.T) {
 	ln := listen(t)
 	p, err := proxy.Listen(t.Context(), "127.0.0.1:0", ln.Addr().String(), 1)
 	if err != nil {
@@ -170,8 +170,8 @@ func TestStrangeConnection(t *testing.T) {
 	if _, err := bytes.NewBuffer(nil).ReadFrom(nc); err != nil && !errors.Is(err, net.ErrClosed) {
 		t.Log(err) // the kernel may report a reset instead of EOF
 	}
-	if p.Strange() != 1 {
-		t.Errorf("%d", p.Strange())
+	if p.ProtocolErrors() != 1 {
+		t.Errorf("%d", p.ProtocolErrors())
 	}
 	if err := errors.Join(nc.Close(), node.Close(), ln.Close(), p.Close()); err != nil {
 		t.Error(err)

@@ -25,8 +25,8 @@ type link struct {
 func newLink(ctx context.Context, running *errgroup.Group, conn net.Conn, handle func(*link, frame) error) *link {
 	l := &link{conn: conn, frames: newQueue[byte]()}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	running.Go(func() error { return l.write(ctx) })
-	running.Go(func() error { return l.read(handle) })
+	running.Go(func() error { return l.writeLoop(ctx) })
+	running.Go(func() error { return l.readLoop(handle) })
 	return l
 }
 
@@ -35,11 +35,11 @@ func (l *link) send(f frame) {
 }
 
 // writeLoop sends the queued frames, combining all that are waiting into one write.
-func (l *link) write(ctx context.Context) error {
+func (l *link) writeLoop(ctx context.Context) error {
 	var frames []byte
 	for {
 		var err error
-		if frames, err = l.frames.take(ctx, frames); err != nil {
+		if frames, err = l.frames.takeBatch(ctx, frames); err != nil {
 			return err
 		}
 		if _, err := l.conn.Write(frames); err != nil {
@@ -49,7 +49,7 @@ func (l *link) write(ctx context.Context) error {
 }
 
 // readLoop calls handle for every frame that arrives.
-func (l *link) read(handle func(*link, frame) error) error {
+func (l *link) readLoop(handle func(*link, frame) error) error {
 	in := bufio.NewReaderSize(l.conn, readBuffer)
 	for {
 		f, err := readFrame(in)
@@ -63,53 +63,53 @@ func (l *link) read(handle func(*link, frame) error) error {
 }
 
 // pendingCalls holds the callbacks of the requests on a link that have no reply yet.
-type calls struct {
+type pendingCalls struct {
 	mu   sync.Mutex
 	last uint32
 	open map[uint32]func(value []byte)
 }
 
-func (c *calls) add(answered func(value []byte)) (id uint32) {
+func (c *pendingCalls) add(onReply func(value []byte)) (id uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.last++
-	c.open[c.last] = answered
+	c.open[c.last] = onReply
 	return c.last
 }
 
-func (c *calls) take(id uint32) (answered func(value []byte), ok bool) {
+func (c *pendingCalls) remove(id uint32) (onReply func(value []byte), ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	answered, ok = c.open[id]
+	onReply, ok = c.open[id]
 	delete(c.open, id)
-	return answered, ok
+	return onReply, ok
 }
 
 // peer is another node, reached over the link that this node dialed.
 type peer struct {
 	*link
 
-	calls calls
+	calls pendingCalls
 }
 
 func newPeer(ctx context.Context, running *errgroup.Group, conn net.Conn) *peer {
-	p := &peer{calls: calls{open: map[uint32]func([]byte){}}}
-	p.link = newLink(ctx, running, conn, p.onAnswer)
+	p := &peer{calls: pendingCalls{open: map[uint32]func([]byte){}}}
+	p.link = newLink(ctx, running, conn, p.handleReply)
 	return p
 }
 
 // call sends a request. The value passed to onReply is valid only until onReply returns.
-func (p *peer) call(request frame, answered func(value []byte)) {
-	request.id = p.calls.add(answered)
+func (p *peer) call(request frame, onReply func(value []byte)) {
+	request.id = p.calls.add(onReply)
 	p.send(request)
 }
 
-func (p *peer) onAnswer(_ *link, f frame) error {
-	answered, ok := p.calls.take(f.id)
+func (p *peer) handleReply(_ *link, f frame) error {
+	onReply, ok := p.calls.remove(f.id)
 	if !ok {
 		return fmt.Errorf("%w: nobody asked for answer %d", errFrame, f.id)
 	}
-	answered(f.value)
+	onReply(f.value)
 	return nil
 }
 
@@ -122,13 +122,13 @@ func (p *peer) onAnswer(_ *link, f frame) error {
 //	key, value
 const (
 	lengthSize = 4
-	headSize   = lengthSize + 4 + 1 + 2
+	headerSize = lengthSize + 4 + 1 + 2
 )
 
 type kind uint8
 
 const (
-	kindAnswer kind = iota // carries the value, if the request was a get and found one
+	kindReply kind = iota // carries the value, if the request was a get and found one
 	kindGet
 	kindPut
 	kindPutSync
@@ -141,7 +141,7 @@ type frame struct {
 }
 
 func appendFrame(dst []byte, f frame) []byte {
-	dst = binary.LittleEndian.AppendUint32(dst, uint32(headSize-lengthSize+len(f.key)+len(f.value)))
+	dst = binary.LittleEndian.AppendUint32(dst, uint32(headerSize-lengthSize+len(f.key)+len(f.value)))
 	dst = binary.LittleEndian.AppendUint32(dst, f.id)
 	dst = append(dst, byte(f.kind))
 	dst = binary.LittleEndian.AppendUint16(dst, uint16(len(f.key)))
@@ -165,15 +165,15 @@ func readFrame(r *bufio.Reader) (frame, error) {
 	if _, err := r.Discard(size); err != nil {
 		return frame{}, err
 	}
-	if size < headSize {
+	if size < headerSize {
 		return frame{}, errFrame
 	}
-	key := headSize + int(binary.LittleEndian.Uint16(b[headSize-2:]))
+	key := headerSize + int(binary.LittleEndian.Uint16(b[headerSize-2:]))
 	if key > size {
 		return frame{}, errFrame
 	}
 	return frame{
 		id: binary.LittleEndian.Uint32(b[lengthSize:]), kind: kind(b[lengthSize+4]),
-		key: b[headSize:key], value: b[key:],
+		key: b[headerSize:key], value: b[key:],
 	}, nil
 }

@@ -11,7 +11,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestFramesSurviveAnyCut(t *testing.T) {
+func TestFramesReadByteByByte(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		count := rapid.IntRange(0, 20).Draw(t, "frames")
 		sent := make([]frame, 0, count)
@@ -26,7 +26,7 @@ func TestFramesSurviveAnyCut(t *testing.T) {
 			sent = append(sent, f)
 			stream = appendFrame(stream, f)
 		}
-		r := bufio.NewReaderSize(iotest.OneByteReader(bytes.NewReader(stream)), rapid.IntRange(headSize+340, 1000).Draw(t, "buffer"))
+		r := bufio.NewReaderSize(iotest.OneByteReader(bytes.NewReader(stream)), rapid.IntRange(headerSize+340, 1000).Draw(t, "buffer"))
 		for _, want := range sent {
 			got, err := readFrame(r)
 			if err != nil || got.kind != want.kind || got.id != want.id || !bytes.Equal(got.key, want.key) || !bytes.Equal(got.value, want.value) {

@@ -23,8 +23,8 @@ const (
 	writeQuorum = 2
 	readQuorum  = 2
 
-	dialPause = 50 * time.Millisecond
-	dialTime  = time.Second
+	dialPause   = 50 * time.Millisecond
+	dialTimeout = time.Second
 )
 
 // Config configures one of the three nodes.
@@ -37,11 +37,11 @@ type Config struct {
 
 // Node is one of the skeleton's three nodes.
 type Node struct {
-	cfg   Config
-	store *store
-	peers []*peer
-	turn  atomic.Uint32 // round-robin counter that selects the peer for a read
-	ready atomic.Bool
+	cfg      Config
+	store    *store
+	peers    []*peer
+	nextPeer atomic.Uint32 // round-robin counter that selects the peer for a read
+	ready    atomic.Bool
 }
 
 // New opens a node's store. The caller must call Run, which also closes the store.
@@ -65,13 +65,13 @@ func (n *Node) Run(ctx context.Context) error {
 	running, during := errgroup.WithContext(ctx)
 	context.AfterFunc(during, func() { _, _ = n.cfg.Peer.Close(), n.cfg.Client.Close() })
 	running.Go(func() error { return n.store.run(during) })
-	running.Go(func() error { return n.accept(during, running) })
+	running.Go(func() error { return n.acceptPeers(during, running) })
 	running.Go(func() error {
-		if err := n.connect(during, running); err != nil {
+		if err := n.connectPeers(during, running); err != nil {
 			return err
 		}
 		n.ready.Store(true)
-		return n.serve(during)
+		return n.serveClients(during)
 	})
 	err := running.Wait()
 	if ctx.Err() != nil {
@@ -80,7 +80,7 @@ func (n *Node) Run(ctx context.Context) error {
 	return errors.Join(err, n.store.db.Close())
 }
 
-func (n *Node) accept(ctx context.Context, running *errgroup.Group) error {
+func (n *Node) acceptPeers(ctx context.Context, running *errgroup.Group) error {
 	for {
 		conn, err := n.cfg.Peer.Accept()
 		if err != nil {
@@ -90,9 +90,9 @@ func (n *Node) accept(ctx context.Context, running *errgroup.Group) error {
 	}
 }
 
-func (n *Node) connect(ctx context.Context, running *errgroup.Group) error {
+func (n *Node) connectPeers(ctx context.Context, running *errgroup.Group) error {
 	for _, addr := range n.cfg.Others {
-		conn, err := dial(ctx, addr)
+		conn, err := dialPeer(ctx, addr)
 		if err != nil {
 			return err
 		}
@@ -102,8 +102,8 @@ func (n *Node) connect(ctx context.Context, running *errgroup.Group) error {
 }
 
 // dialPeer retries until the other node is up.
-func dial(ctx context.Context, addr string) (net.Conn, error) {
-	dialer := net.Dialer{Timeout: dialTime}
+func dialPeer(ctx context.Context, addr string) (net.Conn, error) {
+	dialer := net.Dialer{Timeout: dialTimeout}
 	for {
 		conn, err := dialer.DialContext(ctx, "tcp", addr)
 		if err == nil {
@@ -123,13 +123,13 @@ func (n *Node) onRequest(from *link, f frame) error {
 		from.send(frame{id: f.id, value: value})
 		return err
 	case kindPut, kindPutSync:
-		kept := slices.Concat(f.key, f.value)
+		buf := slices.Concat(f.key, f.value)
 		n.store.put(update{
-			key: kept[:len(f.key)], value: kept[len(f.key):], sync: f.kind == kindPutSync,
+			key: buf[:len(f.key)], value: buf[len(f.key):], sync: f.kind == kindPutSync,
 			done: func() { from.send(frame{id: f.id}) },
 		})
 		return nil
-	case kindAnswer:
+	case kindReply:
 	}
 	return fmt.Errorf("%w: no request", errFrame)
 }
@@ -138,27 +138,27 @@ func (n *Node) onRequest(from *link, f frame) error {
 const Bucket = "bench"
 
 const (
-	prefix    = "/kv/" + Bucket + "/"
-	stampSize = 8 // size of the big-endian timestamp before each value
-	closeTime = time.Second
+	prefix          = "/kv/" + Bucket + "/"
+	stampSize       = 8 // size of the big-endian timestamp before each value
+	shutdownTimeout = time.Second
 )
 
 // serveClients serves HTTP until the listener is closed, which happens when ctx is done.
-func (n *Node) serve(ctx context.Context) error {
+func (n *Node) serveClients(ctx context.Context) error {
 	server := fasthttp.Server{
-		Handler:            func(c *fasthttp.RequestCtx) { n.answer(ctx, c) },
+		Handler:            func(c *fasthttp.RequestCtx) { n.handleRequest(ctx, c) },
 		MaxRequestBodySize: maxValue, DisableHeaderNamesNormalizing: true,
 		NoDefaultServerHeader: true, NoDefaultDate: true, NoDefaultContentType: true,
 	}
 	err := server.Serve(n.cfg.Client)
-	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTime)
+	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 	defer cancel()
 	_ = server.ShutdownWithContext(closing) // reports an error because the listener is already closed
 	return err
 }
 
 // handleRequest serves one HTTP request. A write may have the query sync=true.
-func (n *Node) answer(ctx context.Context, c *fasthttp.RequestCtx) {
+func (n *Node) handleRequest(ctx context.Context, c *fasthttp.RequestCtx) {
 	target, query, _ := bytes.Cut(c.Request.Header.RequestURI(), []byte("?"))
 	key, ok := bytes.CutPrefix(target, []byte(prefix))
 	switch {
@@ -177,8 +177,8 @@ func (n *Node) answer(ctx context.Context, c *fasthttp.RequestCtx) {
 func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status int) {
 	var stamp [stampSize]byte
 	binary.BigEndian.PutUint64(stamp[:], uint64(time.Now().UnixNano()))
-	kept := slices.Concat(key, stamp[:], value) // copy, because the third replica may outlast the request
-	request := frame{kind: kindPut, key: kept[:len(key)], value: kept[len(key):]}
+	buf := slices.Concat(key, stamp[:], value) // copy, because the third replica may outlast the request
+	request := frame{kind: kindPut, key: buf[:len(key)], value: buf[len(key):]}
 	if sync {
 		request.kind = kindPutSync
 	}
@@ -203,15 +203,15 @@ func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status in
 
 // get reads from this replica and one other, chosen round-robin, and returns the later value.
 func (n *Node) get(ctx context.Context, key []byte) (status int, value []byte) {
-	answer := make(chan []byte, readQuorum-1)
-	other := n.peers[n.turn.Add(1)%uint32(len(n.peers))]
-	other.call(frame{kind: kindGet, key: key}, func(value []byte) { answer <- bytes.Clone(value) })
+	reply := make(chan []byte, readQuorum-1)
+	other := n.peers[n.nextPeer.Add(1)%uint32(len(n.peers))]
+	other.call(frame{kind: kindGet, key: key}, func(value []byte) { reply <- bytes.Clone(value) })
 	value, err := n.store.get(key)
 	if err != nil {
 		return fasthttp.StatusInternalServerError, nil
 	}
 	select {
-	case theirs := <-answer:
+	case theirs := <-reply:
 		if bytes.Compare(theirs, value) > 0 {
 			value = theirs
 		}

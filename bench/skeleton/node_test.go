@@ -31,17 +31,17 @@ func listen(t *testing.T) net.Listener {
 	return l
 }
 
-type trio struct {
+type testCluster struct {
 	nodes   []*Node
 	clients []string
 	stop    context.CancelFunc
 	ended   []chan error
 }
 
-func startTrio(t *testing.T) *trio {
+func startCluster(t *testing.T) *testCluster {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
-	c := &trio{stop: stop}
+	c := &testCluster{stop: stop}
 	peers := make([]net.Listener, 0, replicas)
 	for range replicas {
 		peers = append(peers, listen(t))
@@ -63,12 +63,12 @@ func startTrio(t *testing.T) *trio {
 		c.nodes, c.ended = append(c.nodes, n), append(c.ended, ended)
 		c.clients = append(c.clients, "http://"+client.Addr().String())
 	}
-	await(t, "ready", func() bool { return !slices.ContainsFunc(c.nodes, func(n *Node) bool { return !n.Ready() }) })
+	waitFor(t, "ready", func() bool { return !slices.ContainsFunc(c.nodes, func(n *Node) bool { return !n.Ready() }) })
 	return c
 }
 
 // waitFor polls a condition in real time, because these tests use real disks and sockets.
-func await(t *testing.T, what string, is func() bool) {
+func waitFor(t *testing.T, what string, is func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(10 * time.Second); !is(); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
@@ -77,7 +77,7 @@ func await(t *testing.T, what string, is func() bool) {
 	}
 }
 
-func (c *trio) close(t *testing.T) {
+func (c *testCluster) close(t *testing.T) {
 	t.Helper()
 	http.DefaultClient.CloseIdleConnections()
 	c.stop()
@@ -88,7 +88,7 @@ func (c *trio) close(t *testing.T) {
 	}
 }
 
-func ask(t *testing.T, method, url, body string) (int, string) {
+func sendRequest(t *testing.T, method, url, body string) (int, string) {
 	t.Helper()
 	req, err := http.NewRequest(method, url, strings.NewReader(body))
 	if err != nil {
@@ -108,7 +108,7 @@ func ask(t *testing.T, method, url, body string) (int, string) {
 
 // Every write reaches all replicas, and can be read through every node.
 func TestThreeNodes(t *testing.T) {
-	c := startTrio(t)
+	c := startCluster(t)
 	defer c.close(t)
 	var writers sync.WaitGroup
 	const each = 50
@@ -116,7 +116,7 @@ func TestThreeNodes(t *testing.T) {
 		writers.Go(func() {
 			for i := range each {
 				url := fmt.Sprintf("%s%s%d-%d?sync=%v", c.clients[w%3], prefix, w, i, i%2 == 0)
-				if status, _ := ask(t, http.MethodPut, url, strings.Repeat("v", i)); status != http.StatusNoContent {
+				if status, _ := sendRequest(t, http.MethodPut, url, strings.Repeat("v", i)); status != http.StatusNoContent {
 					t.Errorf("PUT: %d", status)
 				}
 			}
@@ -125,7 +125,7 @@ func TestThreeNodes(t *testing.T) {
 	writers.Wait()
 	// The third replica may still lack the write, but a read of two replicas overlaps the two that have it.
 	for _, client := range c.clients {
-		if status, body := ask(t, http.MethodGet, client+prefix+"1-7", ""); status != http.StatusOK || body != "vvvvvvv" {
+		if status, body := sendRequest(t, http.MethodGet, client+prefix+"1-7", ""); status != http.StatusOK || body != "vvvvvvv" {
 			t.Errorf("GET: %d %q", status, body)
 		}
 	}
@@ -133,7 +133,7 @@ func TestThreeNodes(t *testing.T) {
 		for w := range 6 {
 			for i := range each {
 				key := fmt.Sprintf("%d-%d", w, i)
-				await(t, key+" on all replicas", func() bool {
+				waitFor(t, key+" on all replicas", func() bool {
 					value, err := n.store.get([]byte(key))
 					return err == nil && len(value) == stampSize+i
 				})
@@ -144,7 +144,7 @@ func TestThreeNodes(t *testing.T) {
 
 // A read returns the later of two values, whichever replica holds it.
 func TestReadsTakeTheLatest(t *testing.T) {
-	c := startTrio(t)
+	c := startCluster(t)
 	defer c.close(t)
 	for i, value := range []string{"00000001old", "00000002new", "00000002new"} {
 		done := make(chan struct{})
@@ -153,7 +153,7 @@ func TestReadsTakeTheLatest(t *testing.T) {
 	}
 	for range 4 { // repeat, so that each node reads from both of its peers
 		for _, client := range c.clients {
-			if status, body := ask(t, http.MethodGet, client+prefix+"k", ""); status != http.StatusOK || body != "new" {
+			if status, body := sendRequest(t, http.MethodGet, client+prefix+"k", ""); status != http.StatusOK || body != "new" {
 				t.Errorf("GET: %d %q", status, body)
 			}
 		}
@@ -161,7 +161,7 @@ func TestReadsTakeTheLatest(t *testing.T) {
 }
 
 func TestRefusals(t *testing.T) {
-	c := startTrio(t)
+	c := startCluster(t)
 	defer c.close(t)
 	for _, tt := range []struct {
 		method, path, body string
@@ -171,7 +171,7 @@ func TestRefusals(t *testing.T) {
 		{http.MethodGet, "/elsewhere", "", http.StatusNotFound},
 		{http.MethodPut, prefix + "large", strings.Repeat("v", maxValue+1), http.StatusBadRequest},
 	} {
-		if status, _ := ask(t, tt.method, c.clients[1]+tt.path, tt.body); status != tt.status {
+		if status, _ := sendRequest(t, tt.method, c.clients[1]+tt.path, tt.body); status != tt.status {
 			t.Errorf("%s %s: %d", tt.method, tt.path, status)
 		}
 	}
@@ -179,7 +179,7 @@ func TestRefusals(t *testing.T) {
 
 // A node that loses its connection to another one exits with an error.
 func TestLostLink(t *testing.T) {
-	c := startTrio(t)
+	c := startCluster(t)
 	defer c.stop()
 	_ = c.nodes[0].peers[0].conn.Close()
 	for _, ended := range c.ended {
@@ -200,13 +200,13 @@ func TestEcho(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- server.Serve(l) }()
 	url := "http://" + l.Addr().String() + prefix
-	if status, _ := ask(t, http.MethodPut, url+"k1", "value"); status != http.StatusNoContent {
+	if status, _ := sendRequest(t, http.MethodPut, url+"k1", "value"); status != http.StatusNoContent {
 		t.Errorf("PUT: %d", status)
 	}
-	if status, body := ask(t, http.MethodGet, url+"k1", ""); status != http.StatusOK || len(body) != echoSmall {
+	if status, body := sendRequest(t, http.MethodGet, url+"k1", ""); status != http.StatusOK || len(body) != echoSmall {
 		t.Errorf("GET: %d, %d bytes", status, len(body))
 	}
-	if status, body := ask(t, http.MethodGet, url+"l1", ""); status != http.StatusOK || len(body) != echoLarge {
+	if status, body := sendRequest(t, http.MethodGet, url+"l1", ""); status != http.StatusOK || len(body) != echoLarge {
 		t.Errorf("GET of a large value: %d, %d bytes", status, len(body))
 	}
 	http.DefaultClient.CloseIdleConnections()

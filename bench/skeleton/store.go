@@ -80,18 +80,18 @@ func (s *store) run(ctx context.Context) error {
 	var taken []update
 	for {
 		var err error
-		if taken, err = s.updates.take(ctx, taken); err != nil {
+		if taken, err = s.updates.takeBatch(ctx, taken); err != nil {
 			return err
 		}
-		for together := range slices.Chunk(taken, maxUpdates) {
-			if err := s.commit(together); err != nil {
+		for batch := range slices.Chunk(taken, maxUpdates) {
+			if err := s.commitBatch(batch); err != nil {
 				return err
 			}
 		}
 	}
 }
 
-func (s *store) commit(updates []update) error {
+func (s *store) commitBatch(updates []update) error {
 	txn := s.db.NewTransactionAt(math.MaxUint64, true)
 	defer txn.Discard()
 	sync := false
@@ -141,7 +141,7 @@ func (q *queue[T]) add(fill func([]T) []T) {
 
 // takeBatch waits until the queue is not empty, yields so that runnable producers can add more, and returns
 // all items. It reuses the previous batch, before, as the new buffer.
-func (q *queue[T]) take(ctx context.Context, before []T) ([]T, error) {
+func (q *queue[T]) takeBatch(ctx context.Context, before []T) ([]T, error) {
 	select {
 	case <-q.filled:
 	case <-ctx.Done():

@@ -10,7 +10,7 @@ import (
 )
 
 // More maximum-size values than fit into one transaction survive a reopening of the store.
-func TestStoreKeeps(t *testing.T) {
+func TestStoreSurvivesReopen(t *testing.T) {
 	dir := t.TempDir()
 	const count = 2*maxUpdates + 1
 	key := func(i int) []byte { return fmt.Appendf(nil, "%04096d", i) }

@@ -47,7 +47,7 @@ func run(out string) error {
 		return err
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a temporary folder
-	nodes, err := start(dir)
+	nodes, err := startNodes(dir)
 	defer func() {
 		for _, n := range nodes {
 			_ = n.Close()
@@ -56,7 +56,7 @@ func run(out string) error {
 	if err != nil {
 		return err
 	}
-	c, err := connect(nodes[0])
+	c, err := connectClients(nodes[0])
 	if err != nil {
 		return err
 	}
@@ -65,7 +65,7 @@ func run(out string) error {
 }
 
 // startNodes starts the nodes and waits until all are ready.
-func start(dir string) ([]*node.Node, error) {
+func startNodes(dir string) ([]*node.Node, error) {
 	var nodes []*node.Node
 	var seeds []string
 	for i := range members {
@@ -88,7 +88,7 @@ func start(dir string) ([]*node.Node, error) {
 	}
 	for _, n := range nodes {
 		c, until := clients{url: n.ClientURL()}, time.Now().Add(time.Minute)
-		for err := c.http(http.MethodGet, "/readyz", ""); err != nil; err = c.http(http.MethodGet, "/readyz", "") {
+		for err := c.sendHTTP(http.MethodGet, "/readyz", ""); err != nil; err = c.sendHTTP(http.MethodGet, "/readyz", "") {
 			if time.Now().After(until) {
 				return nodes, err
 			}
@@ -114,7 +114,7 @@ type clients struct {
 	in    *bufio.Reader
 }
 
-func connect(n *node.Node) (*clients, error) {
+func connectClients(n *node.Node) (*clients, error) {
 	conn, err := net.Dial("tcp", n.RedisAddress()) //nolint:noctx // on this machine
 	if err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func connect(n *node.Node) (*clients, error) {
 }
 
 // sendHTTP sends one request, and returns an error for a status of 400 or above.
-func (c *clients) http(method, path, body string) error {
+func (c *clients) sendHTTP(method, path, body string) error {
 	req, err := http.NewRequestWithContext(context.Background(), method, c.url+path, strings.NewReader(body))
 	if err != nil {
 		return err
@@ -133,21 +133,21 @@ func (c *clients) http(method, path, body string) error {
 		return err
 	}
 	defer res.Body.Close() //nolint:errcheck // it is read to its end
-	said, err := io.ReadAll(res.Body)
+	reply, err := io.ReadAll(res.Body)
 	if err == nil && res.StatusCode >= http.StatusBadRequest {
-		err = fmt.Errorf("%s %s: %s: %s", method, path, res.Status, said)
+		err = fmt.Errorf("%s %s: %s: %s", method, path, res.Status, reply)
 	}
 	return err
 }
 
 // sendCommand sends one Redis command whose reply is a single line.
-func (c *clients) command(line string) error {
+func (c *clients) sendCommand(line string) error {
 	if _, err := io.WriteString(c.redis, line+"\r\n"); err != nil {
 		return err
 	}
-	said, err := c.in.ReadString('\n')
-	if err == nil && said[0] == '-' {
-		err = fmt.Errorf("%s: %s", line, said)
+	reply, err := c.in.ReadString('\n')
+	if err == nil && reply[0] == '-' {
+		err = fmt.Errorf("%s: %s", line, reply)
 	}
 	return err
 }
@@ -156,8 +156,8 @@ func (c *clients) measureAll(out string) error {
 	add := `{"add":["milk"]}`
 	for range 20 { // warm up: open connections, create buckets and store the cluster's first collection item
 		for _, err := range []error{
-			c.http(http.MethodPut, "/kv/carts/warm", "milk"), c.http(http.MethodGet, "/kv/carts/warm", ""),
-			c.http(http.MethodPost, "/set/carts/warm", add), c.command("SADD warm a"), c.command("SET warms a"),
+			c.sendHTTP(http.MethodPut, "/kv/carts/warm", "milk"), c.sendHTTP(http.MethodGet, "/kv/carts/warm", ""),
+			c.sendHTTP(http.MethodPost, "/set/carts/warm", add), c.sendCommand("SADD warm a"), c.sendCommand("SET warms a"),
 		} {
 			if err != nil {
 				return err
@@ -166,7 +166,7 @@ func (c *clients) measureAll(out string) error {
 	}
 	time.Sleep(3 * time.Second) // let the nodes' background work finish
 	for i := range 5 {
-		err := measure(filepath.Join(out, "idle"+strconv.Itoa(i)), func() error { time.Sleep(20 * time.Millisecond); return nil })
+		err := recordCoverage(filepath.Join(out, "idle"+strconv.Itoa(i)), func() error { time.Sleep(20 * time.Millisecond); return nil })
 		if err != nil {
 			return err
 		}
@@ -175,14 +175,14 @@ func (c *clients) measureAll(out string) error {
 		name string
 		send func() error
 	}{
-		{"put", func() error { return c.http(http.MethodPut, "/kv/carts/ann", "milk") }},
-		{"get", func() error { return c.http(http.MethodGet, "/kv/carts/ann", "") }},
-		{"sadd-http", func() error { return c.http(http.MethodPost, "/set/carts/ann", add) }},
-		{"sadd-redis", func() error { return c.command("SADD ann milk") }},
-		{"set-redis", func() error { return c.command("SET bob milk") }},
-		{"setnx-redis", func() error { return c.command("SET lock x NX") }},
+		{"put", func() error { return c.sendHTTP(http.MethodPut, "/kv/carts/ann", "milk") }},
+		{"get", func() error { return c.sendHTTP(http.MethodGet, "/kv/carts/ann", "") }},
+		{"sadd-http", func() error { return c.sendHTTP(http.MethodPost, "/set/carts/ann", add) }},
+		{"sadd-redis", func() error { return c.sendCommand("SADD ann milk") }},
+		{"set-redis", func() error { return c.sendCommand("SET bob milk") }},
+		{"setnx-redis", func() error { return c.sendCommand("SET lock x NX") }},
 	} {
-		if err := measure(filepath.Join(out, r.name), r.send); err != nil {
+		if err := recordCoverage(filepath.Join(out, r.name), r.send); err != nil {
 			return err
 		}
 	}
@@ -191,7 +191,7 @@ func (c *clients) measureAll(out string) error {
 
 // recordCoverage writes to dir the coverage counters of the code that runs during send and shortly
 // afterwards.
-func measure(dir string, send func() error) error {
+func recordCoverage(dir string, send func() error) error {
 	if err := os.MkdirAll(dir, 0o750); err != nil { //nolint:gosec // who runs the command names the folder
 		return err
 	}

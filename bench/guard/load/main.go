@@ -81,7 +81,7 @@ func (l *load) run(nodes []string) {
 	var workers sync.WaitGroup
 	for w := range l.conns {
 		workers.Go(func() {
-			if err := l.work(nodes[w%int64(len(nodes))], w); err != nil {
+			if err := l.runConnection(nodes[w%int64(len(nodes))], w); err != nil {
 				log.Fatal(err)
 			}
 		})
@@ -90,7 +90,7 @@ func (l *load) run(nodes []string) {
 }
 
 // runConnection sends requests over connection w until the total is reached.
-func (l *load) work(address string, w int64) error {
+func (l *load) runConnection(address string, w int64) error {
 	c, err := net.Dial("tcp", address) //nolint:noctx // the load ends with its process
 	if err != nil {
 		return err
@@ -100,13 +100,13 @@ func (l *load) work(address string, w int64) error {
 	for i := l.next.Add(1) - 1; i < l.requests; i = l.next.Add(1) - 1 {
 		key := i
 		if !l.fill {
-			key = l.choose(w)
+			key = l.chooseKey(w)
 		}
-		l.write(out, key)
+		l.writeRequest(out, key)
 		if err := out.Flush(); err != nil {
 			return err
 		}
-		if err := l.read(in, key); err != nil {
+		if err := l.readResponse(in, key); err != nil {
 			return err
 		}
 	}
@@ -115,7 +115,7 @@ func (l *load) work(address string, w int64) error {
 
 // chooseKey draws a key for connection w. With context tokens, each key belongs to one connection, because
 // concurrent writes would create siblings.
-func (l *load) choose(w int64) int64 {
+func (l *load) chooseKey(w int64) int64 {
 	key := rand.Int64N(l.keys)
 	if l.contexts == nil {
 		return key
@@ -127,7 +127,7 @@ func (l *load) choose(w int64) int64 {
 	return max(key, 0)
 }
 
-func (l *load) write(out *bufio.Writer, key int64) {
+func (l *load) writeRequest(out *bufio.Writer, key int64) {
 	if rand.IntN(100) < l.reads {
 		_, _ = fmt.Fprintf(out, "GET /kv/guard/k%015d HTTP/1.1\r\nHost: guard\r\n\r\n", key)
 		return
@@ -145,21 +145,21 @@ func (l *load) write(out *bufio.Writer, key int64) {
 	_, _ = fmt.Fprintf(out, "Content-Length: %d\r\n\r\n%s", l.size, l.values[at:at+l.size])
 }
 
-func (l *load) read(in *bufio.Reader, key int64) error {
-	answer, err := http.ReadResponse(in, nil)
+func (l *load) readResponse(in *bufio.Reader, key int64) error {
+	resp, err := http.ReadResponse(in, nil)
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close() //nolint:errcheck // it was read to its end
-	said, err := io.ReadAll(answer.Body)
+	defer resp.Body.Close() //nolint:errcheck // it was read to its end
+	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return err
 	}
-	if answer.StatusCode >= http.StatusBadRequest && l.failed.Add(1) == 1 {
-		log.Printf("%s: %.200s", answer.Status, said)
+	if resp.StatusCode >= http.StatusBadRequest && l.failed.Add(1) == 1 {
+		log.Printf("%s: %.200s", resp.Status, body)
 	}
 	if l.contexts != nil {
-		l.contexts[key] = answer.Header.Get("X-Starling-Context")
+		l.contexts[key] = resp.Header.Get("X-Starling-Context")
 	}
 	return nil
 }
