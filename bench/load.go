@@ -162,13 +162,13 @@ func (l *load) recordTimeline(ctx context.Context) {
 		if next.After(l.end) {
 			next = l.end
 		}
-		exited := !sleepUntil(ctx, next)
+		canceled := !sleepUntil(ctx, next)
 		now := time.Now()
 		if length := now.Sub(last); length > 0 {
 			l.addInterval(takeInterval(l.recorders, now.Sub(l.from), length))
 		}
 		last = now
-		if exited || !now.Before(l.end) {
+		if canceled || !now.Before(l.end) {
 			l.cpu.stop()
 			return
 		}
