@@ -114,7 +114,7 @@ func Compare(ctx context.Context, c Comparison) (*Report, error) {
 			m := measurement{Comparison: &c, system: s, round: round, cells: measured, tokens: tokens}
 			if err := m.run(ctx); err != nil {
 				failed[s.Name] = fmt.Errorf("round %d, %s: %w", round+1, s.Name, err)
-				c.Log(failed[s.Name].Error() + "; it is left out from now on")
+				c.Log(failed[s.Name].Error() + "; skipping this system from now on")
 			}
 		}
 		report = c.buildReport(measured)
@@ -263,7 +263,7 @@ func describeProblems(r Result) string {
 		fmt.Fprintf(&text, "; %d failed: %s", r.Errors[kind], kind)
 	}
 	if r.Missing > 0 {
-		fmt.Fprintf(&text, "; %d reads found nothing", r.Missing)
+		fmt.Fprintf(&text, "; %d reads found no value", r.Missing)
 	}
 	return text.String()
 }

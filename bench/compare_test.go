@@ -74,7 +74,7 @@ func TestCompare(t *testing.T) {
 			"start starling values-100, fill starling, stop starling, start starling values-100, stop starling, " +
 			"start skeleton values-100, stop skeleton, start starling values-100, stop starling"
 		if got := strings.Join(events, ", "); got != want {
-			t.Errorf("what happened: %s\nwant: %s", got, want)
+			t.Errorf("events: %s\nwant: %s", got, want)
 		}
 		if len(r.Rows) != 2 || len(r.Rows[0].Cells) != 2 || len(r.Rows[1].Cells) != 4 || r.Systems[2].Missing == "" {
 			t.Fatalf("%+v", r)
@@ -121,7 +121,7 @@ func TestCompareSavesEachRound(t *testing.T) {
 		c := testComparison(Rows(4)[:1], fakeSystem(Starling, time.Millisecond, &events))
 		c.Rounds = 3
 		var kept []int
-		full := errors.New("no room")
+		full := errors.New("disk full")
 		c.Save = func(r *Report) error {
 			kept = append(kept, r.Rows[0].Cells[0].Rounds)
 			if len(kept) == 2 {
@@ -151,13 +151,13 @@ func TestCompareLargeValues(t *testing.T) {
 		want := "start starling values-100, fill starling, stop starling, start starling values-100, stop starling, " +
 			"start starling values-1024, fill starling, stop starling, start starling values-1024, stop starling"
 		if got := strings.Join(events, ", "); got != want {
-			t.Errorf("what happened: %s\nwant: %s", got, want)
+			t.Errorf("events: %s\nwant: %s", got, want)
 		}
 		events = nil
 		c.Rows = c.Rows[:1]
 		_, err = Compare(t.Context(), c)
 		if got := strings.Join(events, ", "); err != nil || strings.Contains(got, "values-100,") {
-			t.Errorf("for large values alone: %s, %v", got, err)
+			t.Errorf("with only large values: %s, %v", got, err)
 		}
 	})
 }

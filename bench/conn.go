@@ -33,7 +33,7 @@ type StatusError struct {
 	Status string // for example "503 overloaded"
 }
 
-func (e *StatusError) Error() string { return "answered " + e.Status }
+func (e *StatusError) Error() string { return "the server responded with " + e.Status }
 
 // errorKind returns the category under which an error is counted.
 func errorKind(err error) string {

@@ -163,7 +163,7 @@ func (c *httpConn) addHeader(name string, value []byte) {
 	c.out = append(append(c.out, value...), "\r\n"...)
 }
 
-var errClosing = errors.New("the server closes the connection")
+var errClosing = errors.New("the server closed the connection")
 
 func (c *httpConn) roundTrip() (status int, err error) {
 	if err := c.extendDeadline(); err != nil {

@@ -60,26 +60,26 @@ func TestHTTP(t *testing.T) {
 			do: get, status: 200, header: map[string]string{headerContext: "tok2"}, body: "value",
 			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 1, Token: []byte("tok2")},
 		},
-		"get of nothing":   {do: get, status: 404, requested: "GET|/kv/b/k1|||", want: Reply{Siblings: 1}},
+		"get missing key":  {do: get, status: 404, requested: "GET|/kv/b/k1|||", want: Reply{Siblings: 1}},
 		"get with a query": {h: query, do: get, status: 200, requested: "GET|/kv/b/k1?r=2|||", want: Reply{Found: true, Siblings: 1}},
 		"get of siblings": {
 			do: get, status: 300, header: map[string]string{headerSiblings: "3"},
 			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 3},
 		},
 		"put": {do: put, status: 204, requested: "PUT|/kv/b/k1|tok||value", want: Reply{Found: true, Siblings: 1}},
-		"put with all there": {
+		"put with all options": {
 			h: query, do: put, status: 204,
 			requested: "PUT|/kv/b/k1?r=2&sync=true|tok|id|value", want: Reply{Found: true, Siblings: 1},
 		},
 		"refused": {
 			do: put, status: 503, body: `{"code":"overloaded"}`,
-			requested: "PUT|/kv/b/k1|tok||value", err: "answered 503 overloaded",
+			requested: "PUT|/kv/b/k1|tok||value", err: "the server responded with 503 overloaded",
 		},
-		"refused by others": {do: get, status: 500, body: `oops`, requested: "GET|/kv/b/k1|||", err: "answered 500"},
+		"error without JSON": {do: get, status: 500, body: `oops`, requested: "GET|/kv/b/k1|||", err: "the server responded with 500"},
 	} {
 		requested, got, err := roundTrip(t, &tt.h, tt.status, tt.header, tt.body, tt.do)
 		if requested != tt.requested {
-			t.Errorf("%s: asked %q, want %q", name, requested, tt.requested)
+			t.Errorf("%s: request %q, want %q", name, requested, tt.requested)
 		}
 		if tt.err != "" {
 			if _, ok := errors.AsType[*StatusError](err); !ok || err.Error() != tt.err {
@@ -97,10 +97,10 @@ func TestHTTPConnectionErrors(t *testing.T) {
 	h := &HTTP{}
 	_, _, err := roundTrip(t, h, 200, map[string]string{"Connection": "close"}, "", func(c Conn) (Reply, error) { return c.Get([]byte("k")) })
 	if !errors.Is(err, errClosing) {
-		t.Errorf("an answer that closes: %v", err)
+		t.Errorf("a response with Connection: close gave: %v", err)
 	}
 	if _, err := h.Dial(t.Context(), 0); err == nil {
-		t.Error("nobody listens, and it connected")
+		t.Error("Dial succeeded although nothing is listening")
 	}
 	h.Endpoints = []string{"127.0.0.1:8701"}
 	if _, err := h.Dial(context.Background(), 0); err == nil || !strings.Contains(err.Error(), "http://host:port") {
@@ -143,6 +143,6 @@ func TestRouted(t *testing.T) {
 	}
 	r.Endpoints[1] = "http://127.0.0.1:1"
 	if _, err := r.Dial(t.Context(), 0); err == nil || !strings.Contains(err.Error(), "refused") {
-		t.Errorf("a node that is not there: %v", err)
+		t.Errorf("dialing a node that is down: %v", err)
 	}
 }

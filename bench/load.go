@@ -55,17 +55,17 @@ const (
 func (c *Config) Validate() error {
 	switch {
 	case c.Keys < 1:
-		return errors.New("the load needs one key or more")
+		return errors.New("the load needs at least one key")
 	case c.Connections < 1:
-		return errors.New("the load needs one connection or more")
+		return errors.New("the load needs at least one connection")
 	case c.ValueSize < 0 || c.ValueSize > valuePool/2:
-		return fmt.Errorf("a value of %d bytes: use 0 to %d", c.ValueSize, valuePool/2)
+		return fmt.Errorf("invalid value size of %d bytes: use 0 to %d", c.ValueSize, valuePool/2)
 	case c.Rate < 0:
-		return fmt.Errorf("a rate of %g requests a second: use 0 for a closed loop, or more", c.Rate)
+		return fmt.Errorf("invalid rate of %g requests per second: use a positive rate, or 0 for a closed loop", c.Rate)
 	case c.Duration <= 0:
 		return errors.New("the load needs a duration")
 	case c.Slice < 0 || c.MaxSendDelay < 0:
-		return errors.New("the load's slice and patience cannot be negative")
+		return errors.New("the load's timeline interval and maximum send delay must not be negative")
 	}
 	return checkKeySize(c.Keys, c.KeySize)
 }

@@ -305,7 +305,7 @@ func TestInvalidConfigs(t *testing.T) {
 		c := testLoad(newFakeStore(0), "mix")
 		change(&c)
 		if _, err := Run(t.Context(), c); err == nil {
-			t.Errorf("load %d was run", i)
+			t.Errorf("invalid config %d was accepted", i)
 		}
 	}
 }
@@ -335,7 +335,7 @@ func TestCurve(t *testing.T) {
 	}
 	recordLatency(h, 24*time.Hour)
 	if got := h.Max(); got < maxLatency.Microseconds()*98/100 {
-		t.Errorf("what is out of bounds counts as %d", got)
+		t.Errorf("an out-of-range latency was recorded as %d, want the maximum", got)
 	}
 }
 

@@ -36,14 +36,14 @@ func TestScrape(t *testing.T) {
 		t.Errorf("%v", grown)
 	}
 	if _, err := Scrape(t.Context(), server.URL+"/elsewhere"); err == nil {
-		t.Error("a page that is not there was read")
+		t.Error("Scrape accepted a 404 response")
 	}
 }
 
 func TestParseMetricsErrors(t *testing.T) {
 	for _, text := range []string{"name", "name ", `name{a="b"}`, "name one", "name{a=\"b\"} "} {
 		if err := parseMetrics(strings.NewReader(text), Metrics{}); err == nil {
-			t.Errorf("%q was read", text)
+			t.Errorf("%q was parsed without an error", text)
 		}
 	}
 }

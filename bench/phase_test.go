@@ -35,7 +35,7 @@ func TestRecoveryTime(t *testing.T) {
 		ok   bool
 	}{
 		{"nothing", nil, 0, false},
-		{"never away", []Second{good, good}, 0, true},
+		{"always healthy", []Second{good, good}, 0, true},
 		{"late", []Second{bad, good, bad, good}, 3, true},
 		{"failures", []Second{failing, good}, 1, true},
 		{"silence", []Second{good, silent, good}, 2, true},
@@ -52,6 +52,6 @@ func TestRecoveryTime(t *testing.T) {
 		t.Errorf("a bound of %v", b)
 	}
 	if Ratio(3, 2) != 1.5 || Ratio(1, 0) != 0 {
-		t.Error("ratios")
+		t.Error("Ratio(3, 2) must be 1.5, and Ratio(1, 0) must be 0")
 	}
 }

@@ -93,7 +93,7 @@ func parseBusy(b []byte) (time.Duration, error) {
 	line, _, _ := bytes.Cut(b, []byte("\n"))
 	fields := bytes.Fields(line)
 	if len(fields) < 8 || string(fields[0]) != "cpu" {
-		return 0, errors.New("/proc/stat does not begin with the sum of all processors")
+		return 0, errors.New("/proc/stat does not begin with the total of all CPUs")
 	}
 	var sum int64
 	for _, i := range []int{1, 2, 3, 6, 7} {
@@ -133,7 +133,7 @@ func (m *cpuMeter) stop() {
 
 func (m *cpuMeter) readTimes() (now cpuTimes, err error) {
 	if len(m.pids) == 0 {
-		return now, errors.New("no servers of our own")
+		return now, errors.New("the server processes are unknown")
 	}
 	if now.self, _, err = cpuOf(os.Getpid()); err != nil {
 		return now, err

@@ -36,7 +36,7 @@ func TestCPUOfChildren(t *testing.T) {
 		own, exited, err = cpuOf(pid)
 	}
 	if err != nil || own >= work || exited < running-own {
-		t.Errorf("%v while the child ran, then %v of its parent and %v of its own: %v", running, own, exited, err)
+		t.Errorf("%v while the child ran, then %v for the parent and %v for the exited child: %v", running, own, exited, err)
 	}
 	if err := errors.Join(orders.Close(), parent.Wait()); err != nil {
 		t.Error(err)

@@ -59,7 +59,7 @@ func TestCPUMeter(t *testing.T) {
 	}
 	m.start([]int{os.Getpid(), 1 << 30})
 	if m.stop(); m.ok {
-		t.Error("a process that is not there was measured")
+		t.Error("the meter accepted a nonexistent process")
 	}
 }
 
@@ -67,7 +67,7 @@ func TestCosts(t *testing.T) {
 	pids := []int{os.Getpid()}
 	before, err := readCosts(pids)
 	if err != nil {
-		t.Skip("the kernel does not say: ", err)
+		t.Skip("the kernel provides no counters: ", err)
 	}
 	f, err := os.Create(t.TempDir() + "/file")
 	if err != nil {
@@ -89,7 +89,7 @@ func TestCosts(t *testing.T) {
 		t.Errorf("%+v, %v", each, err)
 	}
 	if _, err := readCosts([]int{-1}); err == nil {
-		t.Error("a process that is none has costs")
+		t.Error("got costs for a nonexistent process")
 	}
 }
 
@@ -100,7 +100,7 @@ func TestParseStatus(t *testing.T) {
 	}
 	for _, text := range []string{"", "RssAnon: 1 kB\n", "VmHWM: 1 kB\nRssAnon: x kB\nRssFile: 1 kB\n"} {
 		if _, err := parseStatus([]byte(text)); err == nil {
-			t.Errorf("%q was read", text)
+			t.Errorf("%q was parsed without an error", text)
 		}
 	}
 }
@@ -113,7 +113,7 @@ func TestResidentOf(t *testing.T) {
 		t.Errorf("%+v, %v", r, err)
 	}
 	if _, err := ResidentOf(-1); err == nil {
-		t.Error("a process that is none has memory")
+		t.Error("got memory for a nonexistent process")
 	}
 }
 
@@ -122,6 +122,6 @@ func TestSlope(t *testing.T) {
 		t.Errorf("%v", got)
 	}
 	if Slope(nil, nil) != 0 || Slope([]float64{1, 1}, []float64{2, 3}) != 0 {
-		t.Error("a line through too few points")
+		t.Error("Slope of fewer than two distinct points is not 0")
 	}
 }

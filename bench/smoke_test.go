@@ -77,7 +77,7 @@ func TestSmoke(t *testing.T) {
 			t.Errorf("rate %g: %+v", rate, r)
 		}
 		if r.Conflicts > r.Done/10 {
-			t.Errorf("rate %g: %d of %d answers told of siblings", rate, r.Conflicts, r.Done)
+			t.Errorf("rate %g: %d of %d replies reported siblings", rate, r.Conflicts, r.Done)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 func TestTokens(t *testing.T) {
 	tokens := NewTokens(10)
 	if _, ok := tokens.get(nil, 3); ok {
-		t.Error("a fresh table knows a key")
+		t.Error("an empty table returned a token")
 	}
 	tokens.put(3, []byte("abc"), true)
 	if got, ok := tokens.get([]byte("x"), 3); !ok || string(got) != "xabc" {
@@ -25,7 +25,7 @@ func TestTokens(t *testing.T) {
 	}
 	tokens.put(4, make([]byte, MaxToken+1), true)
 	if _, ok := tokens.get(nil, 4); ok {
-		t.Error("a token that has no room was kept")
+		t.Error("a token longer than MaxToken was stored")
 	}
 	tokens.put(10, []byte("beyond"), true)
 	if _, ok := tokens.get(nil, 10); ok {

@@ -55,8 +55,8 @@ func WorkloadNames() string {
 }
 
 // ErrScans explains why YCSB's workload E is not supported.
-var ErrScans = errors.New("YCSB's workload E is 95% scans of key ranges, and there are none here: " +
-	"keys are spread over the nodes by their hash, so that neighbours live apart")
+var ErrScans = errors.New("YCSB's workload E is 95% scans of key ranges, which Starling does not support: " +
+	"keys are placed by their hash, so adjacent keys are on different nodes")
 
 // ParseWorkload returns the workload with the given name, ignoring case.
 func ParseWorkload(name string) (Workload, error) {
@@ -66,7 +66,7 @@ func ParseWorkload(name string) (Workload, error) {
 	}
 	i := slices.IndexFunc(workloads, func(w Workload) bool { return w.Name == name })
 	if i < 0 {
-		return Workload{}, fmt.Errorf("workload %q: use one of %s", name, WorkloadNames())
+		return Workload{}, fmt.Errorf("unknown workload %q: use one of %s", name, WorkloadNames())
 	}
 	return workloads[i], nil
 }
@@ -206,7 +206,7 @@ func appendKey(dst []byte, set byte, i int64, size int) []byte {
 // checkKeySize returns an error if size is too small for the names of that many keys.
 func checkKeySize(keys int64, size int) error {
 	if least := len(appendKey(nil, DefaultSet, keys-1, 0)); size < least {
-		return fmt.Errorf("a key of %d bytes: %d keys need %d or more", size, keys, least)
+		return fmt.Errorf("a key size of %d bytes is too small: %d keys need at least %d", size, keys, least)
 	}
 	return nil
 }

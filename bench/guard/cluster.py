@@ -1,7 +1,7 @@
 """A cluster of three nodes on this machine, for the scripts that compare two builds."""
 import os, re, signal, subprocess, sys, time
 
-clusters = []  # all that were started: the script must end them
+clusters = []  # every cluster that was started; the script must stop them
 
 
 def die(why):
@@ -20,25 +20,25 @@ class Cluster:
         until = time.time() + 60
         while "\nready:" not in (said := open(log).read()):
             if self.dev.poll() is not None or time.time() > until:
-                die(f"{binary} starts no cluster: {said[-2000:]}")
+                die(f"{binary} failed to start a cluster: {said[-2000:]}")
             time.sleep(0.1)
         self.pids = [int(x) for x in re.findall(r"pid +(\d+)", said)]
         self.nodes = ",".join(re.findall(r"pid.*?http://(\S+)", said))
         self.redis = re.findall(r"redis (\S+)", said)
 
-    def used(self):
-        """Returns the processor time of the three nodes in nanoseconds, ended threads included."""
-        return sum(time.clock_gettime_ns((~pid << 3) | 2) for pid in self.pids)  # Linux: the processor clock of another process
+    def cpu_time(self):
+        """Returns the CPU time of the three nodes in nanoseconds, including threads that have exited."""
+        return sum(time.clock_gettime_ns((~pid << 3) | 2) for pid in self.pids)  # Linux's ID for the CPU clock of another process
 
-    def halt(self, yes):
+    def set_paused(self, yes):
         if yes != self.stopped:
             for pid in self.pids:
                 os.kill(pid, signal.SIGSTOP if yes else signal.SIGCONT)
             self.stopped = yes
-            time.sleep(0 if yes else 0.4)  # the cluster catches up
+            time.sleep(0 if yes else 0.4)  # let the cluster catch up after it resumes
 
-    def end(self):
-        self.halt(False)
+    def stop(self):
+        self.set_paused(False)
         self.dev.send_signal(signal.SIGINT)
         try:
             self.dev.wait(30)

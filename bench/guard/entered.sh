@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Prints how many source files one request of each kind enters, on three nodes in one process. The build takes minutes.
+# Prints how many source files one request of each kind runs, on three nodes in one process. The build takes minutes.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 d=$(mktemp -d)
 trap 'rm -rf "$d"' EXIT
 go build -cover -covermode=atomic -coverpkg=./... -o "$d/entered" ./bench/guard/entered
-mkdir "$d/rest" # counters of the end of the process, which nothing reads
+mkdir "$d/rest" # receives the counters written at exit, which are not used
 GOCOVERDIR="$d/rest" "$d/entered" "$d/out"
 lines() { go tool covdata textfmt -i="$1" -o="$d/text" && awk 'NR > 1 && $NF > 0 { print $1 }' "$d/text" | sort -u; }
 for i in "$d"/out/idle*; do lines "$i"; done | sort -u >"$d/idle"

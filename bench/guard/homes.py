@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measures how homes behave in two builds of starling: homes.py MEASUREMENT OLD NEW
+"""Compares homes (the replicas that order a key's writes) in two builds of starling: homes.py MEASUREMENT OLD NEW
 
 Each build runs a cluster of three nodes, and the two are measured in turn.
 
-starved   Calls between nodes for each answered INCR, while every node may run for only a part of each 100 ms.
+starved   Calls between nodes per successful INCR, while every node may run for only a part of each 100 ms.
 failover  The longest time without a reply after the home of a key is stopped with SIGSTOP.
 queue     LPUSH commands a second on one list in database 8, with synced writes. Needs redis-benchmark (Debian: redis-tools).
 scripts   Bytes between nodes for each EVALSHA of a 20 KB script."""
@@ -15,13 +15,13 @@ from cluster import Cluster, clusters, die
 
 p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 p.add_argument("measurement", choices=["starved", "failover", "queue", "scripts"])
-p.add_argument("old", help="a binary of starling")
-p.add_argument("new", help="another")
+p.add_argument("old", help="the baseline starling binary")
+p.add_argument("new", help="the binary to compare with it")
 p.add_argument("--clients", type=int, help="connections, spread over the nodes (default: 256 for starved, 80 for queue)")
 p.add_argument("--share", type=float, default=10, help="starved: percent of the time in which a node runs (default 10)")
 p.add_argument("--seconds", type=float, default=10, help="starved: length of the load (default 10)")
 p.add_argument("--rounds", type=int, default=5, help="queue: rounds for each build (default 5)")
-p.add_argument("--port-base", type=int, default=17000, help="the clusters use the 400 ports above (default 17000)")
+p.add_argument("--port-base", type=int, default=17000, help="the clusters use the 400 ports above this one (default 17000)")
 o = p.parse_args()
 
 
@@ -175,8 +175,8 @@ def queue():
     for _ in range(o.rounds):
         rounds.append([])
         for cluster in clusters:
-            before = cluster.used()
-            rounds[-1] += [push(cluster, 9000), (cluster.used() - before) / 9000 / 1000]
+            before = cluster.cpu_time()
+            rounds[-1] += [push(cluster, 9000), (cluster.cpu_time() - before) / 9000 / 1000]
     old, old_cost, new, new_cost = map(statistics.median, zip(*rounds))
     ratios = sorted(r[2] / r[0] for r in rounds)
     print(f"old: {old:.0f} commands a second, {old_cost:.0f} us of processor time each")
@@ -195,11 +195,11 @@ def scripts(cluster):
 
 for binary in (o.old, o.new):
     if not os.access(binary, os.X_OK) or os.path.isdir(binary):
-        die(f"{binary} is not a program: build one with: go build -o {binary} ./cmd/starling")
+        die(f"{binary} is not executable: build one with: go build -o {binary} ./cmd/starling")
 if o.measurement in ("queue", "scripts") and not shutil.which("redis-benchmark"):
     die("redis-benchmark is missing: apt install redis-tools")
 folder = tempfile.mkdtemp(prefix="starling-homes-")
-signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
 try:
     durability = "async" if o.measurement == "starved" else "sync"
     for i, binary in enumerate((o.old, o.new)):
@@ -212,5 +212,5 @@ try:
             print(f"{name}: {measure(cluster)}", flush=True)
 finally:
     for cluster in clusters:
-        cluster.end()
+        cluster.stop()
     shutil.rmtree(folder, ignore_errors=True)

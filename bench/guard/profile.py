@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Compares where the processor time of a request goes in two builds: profile.py OLD NEW PERCENT-OF-READS [FUNCTIONS]
+"""Compares the CPU profiles of two builds: profile.py OLD NEW PERCENT-OF-READS [FUNCTIONS]
 
 Both clusters get the same number of requests at the same time. Prints the microseconds per request over the three nodes for the
-functions that differ most. The variables KEYS (50000), N (requests, 100000), SECONDS_EACH (of the profile, 25) and PORT_BASE (17000)
+functions that differ most. The variables KEYS (50000), N (requests, 100000), SECONDS_EACH (profile length, 25) and PORT_BASE (17000)
 change the load; KEEP names a folder for the profiles. Needs Go."""
 import collections, concurrent.futures, os, re, shutil, signal, subprocess, sys, tempfile, time, urllib.request
 
@@ -54,7 +54,7 @@ try:
     with concurrent.futures.ThreadPoolExecutor() as both:
         (flat0, cum0), (flat1, cum1) = both.map(measure, (0, 1))
     print(f"all: old {sum(flat0.values()):.1f}, new {sum(flat1.values()):.1f} us per request")
-    for title, a, b in (("itself and what it calls", cum0, cum1), ("itself alone", flat0, flat1)):
+    for title, a, b in (("cumulative", cum0, cum1), ("flat", flat0, flat1)):
         print(f"\n{title:>26}:  old    new   more")
         for f in sorted(a | b, key=lambda f: -abs(b.get(f, 0) - a.get(f, 0)))[:show]:
             x, y = a.get(f, 0), b.get(f, 0)

@@ -11,12 +11,12 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 )
 
-var keys = flag.Int("healing.keys", 0, "measure with so many keys; 0: skip")
+var keys = flag.Int("healing.keys", 0, "number of keys to measure with; 0 skips the measurement")
 
 // TestFigures prints the cost of repairs. It checks that they work, but not how fast they are.
 func TestFigures(t *testing.T) {
 	if *keys == 0 {
-		t.Skip("a measurement of minutes: make healing")
+		t.Skip("takes minutes: run make healing")
 	}
 	c := newCluster(t)
 	c.fill(0, *keys, firstSalt, 0, 1, 2)
@@ -31,12 +31,12 @@ func TestFigures(t *testing.T) {
 		c.fill(k, k+1, "second", k/step%nodes)
 	}
 	if repaired := c.runAntiEntropy(t, "100 keys differ"); repaired < differ {
-		t.Errorf("%d of %d keys were healed in one cycle", repaired, differ)
+		t.Errorf("%d of %d keys were repaired in one cycle", repaired, differ)
 	}
 	c.runAntiEntropy(t, "after that")
 
 	c.stop(0)
-	t.Logf("restart: takes part after %v", c.start(0).Round(time.Millisecond))
+	t.Logf("restart: admitted after %v", c.start(0).Round(time.Millisecond))
 	c.runAntiEntropy(t, "after the restart")
 
 	c.measureRebuild(t)
@@ -57,7 +57,7 @@ func (c *cluster) runAntiEntropy(t *testing.T, what string) (repaired uint64) {
 		}
 		repaired += last.Healed
 	}
-	t.Logf("%s: %v of CPU, %d bytes sent, %d keys healed, %v", what, (cpuTime() - cpu).Round(time.Millisecond),
+	t.Logf("%s: %v of CPU, %d bytes sent, %d keys repaired, %v", what, (cpuTime() - cpu).Round(time.Millisecond),
 		c.bytesSent()-before, repaired, time.Since(begun).Round(time.Millisecond))
 	return repaired
 }

@@ -17,21 +17,22 @@ import (
 type Change struct {
 	Setup
 
-	Share    float64       `default:"0.5" help:"Load, as a share of the peak of a closed loop."`
-	Patience time.Duration `default:"10m" help:"How long a change may take."`
+	Share    float64       `default:"0.5" help:"Load as a fraction of the peak throughput."`
+	Patience time.Duration `default:"10m" help:"Time limit for a join."`
 }
 
 // Help returns the command's detailed help.
 func (*Change) Help() string {
-	return `Three nodes, n=3 r=2 w=2. Clients talk to n1, n2 and n3. First the peak is
-measured in a closed loop, then half of it in an open loop, and then the same
-while n4 joins. All that is done once more with four members, of which none holds
-anything that it does not own any more, and n5, which is killed while it copies and
-started again. Each part takes --duration. If a join takes longer, the load goes on
-for as long again, and the worst part counts.
+	return `Starts three nodes with n=3 r=2 w=2; clients use n1, n2 and n3. Measures the peak
+throughput in a closed loop, then half of it in an open loop, and then the same
+load while n4 joins. After the former replicas have removed their old records,
+this is repeated with n5, which is killed and restarted while it copies data.
+Each phase takes --duration. If a join takes longer, the load continues for more
+phases, and the one with the highest p99 is reported.
 
-BOTH LAYOUTS is for how long requests needed quorums in two of them, MOVED the
-records that n4 fetched over those that it was to hold.
+BOTH LAYOUTS is how long requests needed quorums in both the old and the new
+layout. MOVED is the number of records that n4 fetched, divided by the number
+that it holds.
 
 Example:
   starling bench change --keys 1000000 --duration 60s --set durability=async --json change.json`
@@ -71,7 +72,7 @@ func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		return []step{
 			t.preloadKeys,
 			c.joinStep(t, &r.Join, "join", false),
-			waitUntil(c.Patience, "former owners still hold records", t.metricIsZero("starling_surplus_records")),
+			waitUntil(c.Patience, "former replicas have not removed their old records", t.metricIsZero("starling_surplus_records")),
 			c.joinStep(t, &r.Killed, "join, killed", true),
 		}, func() Table { return t.buildTable(r.Machine, r.checkGoals) }
 	})
@@ -141,7 +142,7 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 // killWhileCopying waits until the new node has fetched some records, and then kills and restarts it.
 func (c *Change) killWhileCopying(t *trial, newNode devcluster.Status) step {
 	return inSequence(
-		waitUntil(c.Patience, "the newcomer fetches nothing", func(ctx context.Context) (bool, error) {
+		waitUntil(c.Patience, "the new node has not fetched any records", func(ctx context.Context) (bool, error) {
 			n, err := fetchedRecords(ctx, newNode)
 			return n > 0, err
 		}),
@@ -152,7 +153,7 @@ func (c *Change) killWhileCopying(t *trial, newNode devcluster.Status) step {
 // awaitChange waits until rebalancing is complete, and records for how long two layouts were active.
 func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 	last := time.Now()
-	return waitUntil(c.Patience, "the change is not complete", func(ctx context.Context) (bool, error) {
+	return waitUntil(c.Patience, "rebalancing has not finished", func(ctx context.Context) (bool, error) {
 		var now schema.Cluster
 		if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
 			return err == nil, err
@@ -192,7 +193,7 @@ func (t *trial) movedRatio(ctx context.Context, newNode devcluster.Status) (floa
 	}
 	held := all.Nodes[newNode.Name]
 	if held == 0 {
-		return 0, errors.New("the newcomer holds nothing: use more --keys")
+		return 0, errors.New("the new node holds no records: increase --keys")
 	}
 	return (own + sources.Sum("starling_antientropy_fed_keys_total")) / float64(held), nil
 }
@@ -208,6 +209,6 @@ func (r *ChangeReport) checkGoals(t *Table) {
 		}
 		t.addRow(p.Load.Name, formatFloat(p.Seconds)+" s", formatFloat(p.Both)+" s", moved, formatFloat(p.OverP99), formatCount(p.Failed), goalStatus(p.Met))
 	}
-	t.addLinef("goals: both layouts in force for %g s at most, %g times the least moved, p99 within %g times that before, nothing failed",
+	t.addLinef("goals: both layouts active for at most %g s, at most %g times the minimum moved, p99 within %g times that before, no failures",
 		changeBoth, changeMoved, changeP99)
 }

@@ -25,35 +25,36 @@ import (
 
 // Compare is the command that measures Starling against two reference servers and other stores.
 type Compare struct {
-	Rounds      int           `default:"5" help:"Rounds, in each of which every system is started, measured and stopped."`
-	Seconds     float64       `default:"5" help:"Load that counts, of each row in each round."`
-	Settle      time.Duration `default:"30s" help:"Load after each start, before the first row; it does not count. Caches fill meanwhile."`
-	WarmUp      time.Duration `default:"2s" help:"Load that goes before each row and does not count."`
-	Connections int           `default:"64" help:"Connections, where the row does not say another number."`
-	Keys        int64         `default:"1000000" help:"Keys with values of 100 bytes."`
-	LargeKeys   int64         `default:"100000" help:"Keys with values of 1 KiB."`
-	KeySize     int           `default:"16" help:"Bytes of a key."`
-	Overwrites  int           `default:"2" help:"How often the preload writes each key once more."`
-	Seed        uint64        `default:"1" help:"Chooses keys and operations."`
+	Rounds      int           `default:"5" help:"Number of rounds. Each starts, measures and stops every system."`
+	Seconds     float64       `default:"5" help:"Measured seconds for each row in each round."`
+	Settle      time.Duration `default:"30s" help:"Unmeasured load after each start, to fill the caches."`
+	WarmUp      time.Duration `default:"2s" help:"Unmeasured load before each row."`
+	Connections int           `default:"64" help:"Number of connections, except for the rows mix-16 and mix-4."`
+	Keys        int64         `default:"1000000" help:"Number of keys with 100-byte values."`
+	LargeKeys   int64         `default:"100000" help:"Number of keys with 1 KiB values."`
+	KeySize     int           `default:"16" help:"Key size in bytes."`
+	Overwrites  int           `default:"2" help:"How many times the preload overwrites each key."`
+	Seed        uint64        `default:"1" help:"Random seed for keys and operations."`
 
-	Only     []string `placeholder:"SYSTEM" help:"Measure these alone, such as skeleton,starling,'etcd no fsync'."`
-	Rows     []string `placeholder:"ROW" help:"Only these loads: reads, writes, mix, mix-1k, mix-16, mix-4."`
-	PortBase int      `default:"18700" placeholder:"PORT" help:"The systems use ports up to 510 above."`
+	Only     []string `placeholder:"SYSTEM" help:"Measure only these systems, such as skeleton,starling,'etcd no fsync'."`
+	Rows     []string `placeholder:"ROW" help:"Run only these workloads: reads, writes, mix, mix-1k, mix-16, mix-4."`
+	PortBase int      `default:"18700" placeholder:"PORT" help:"The systems use the 510 ports above this one."`
 
-	Dir  string `type:"path" placeholder:"DIR" help:"Where the systems keep their data; it goes at the end. Default: a temporary directory."`
-	JSON string `type:"path" placeholder:"FILE" help:"Write the report as JSON besides, after each round."`
-	SVG  string `type:"path" placeholder:"FILE" help:"Write a picture, after each round."`
+	Dir  string `type:"path" placeholder:"DIR" help:"Directory for the data, which is removed at the end. Default: a temporary directory."`
+	JSON string `type:"path" placeholder:"FILE" help:"Also write the report as JSON to this file, after each round."`
+	SVG  string `type:"path" placeholder:"FILE" help:"Write charts to this SVG file, after each round."`
 }
 
 // Help returns the command's detailed help.
 func (*Compare) Help() string {
-	return `Every system runs on this machine's loopback, one at a time, beside the load
-generator; the processors are shared by all. Each has one store for each size of
-values, which is filled once and kept from round to round; --settle is how long
-it is under load after each start before it is measured. One that fails is left
-out, and the others go on. The echo server and the quorum skeleton are limits:
-what the HTTP library can do, and what the shape of the cluster can do without
-any of its promises. Stores that are not installed are skipped; on Debian:
+	return `Runs one system at a time on this machine's loopback interface, sharing the CPUs
+with the load generator. Each system has one data set per value size, which is
+filled once and kept between rounds. After each start, the system is loaded for
+--settle before it is measured. A system that fails is skipped from then on.
+
+Two reference servers show upper bounds: the echo server for the HTTP library,
+and the skeleton for a three-node quorum store without any guarantees. Stores
+that are not installed are skipped. To install them on Debian:
 apt-get install etcd-server redis-server nats-server
 
 Examples:
@@ -64,7 +65,7 @@ Examples:
 // Validate checks the flags after they are parsed.
 func (c *Compare) Validate() error {
 	if c.Rounds < 1 || c.Seconds <= 0 || c.Keys < 1 || c.LargeKeys < 1 {
-		return errors.New("--rounds, --seconds, --keys and --large-keys must be more than 0")
+		return errors.New("--rounds, --seconds, --keys and --large-keys must be positive")
 	}
 	if c.Settle < 0 || c.WarmUp < 0 || c.Overwrites < 0 {
 		return errors.New("--settle, --warm-up and --overwrites must not be less than 0")
@@ -166,14 +167,14 @@ func describeSystem(name, version, setting, missing string) string {
 
 func comparisonTable(r *bench.Report) (t Table) {
 	c := r.Config
-	t.addLinef("%d rounds of %gs, medians, %gs after a start; %s keys of %d bytes, each overwritten %d times "+
+	t.addLinef("medians of %d rounds of %gs, beginning %gs after each start; %s keys of %d bytes, each overwritten %d times "+
 		"(%s with 1 KiB values); %d cores, Linux %s, %s",
 		c.Rounds, c.Seconds, c.Settle, formatCount(c.Keys), c.KeySize, c.Overwrites, formatCount(c.LargeKeys), c.Cores, c.Kernel, c.Go)
 	for _, s := range r.Systems {
 		t.addLinef("%s", describeSystem(s.Name, s.Version, s.Setting, s.Missing))
 	}
-	t.addLinef("CPU is seconds of all servers for 100,000 requests; OTHERS is cores that other processes used meanwhile;")
-	t.addLinef("FAILED are requests, and reads that found nothing.")
+	t.addLinef("CPU is the CPU seconds of all servers per 100,000 requests; OTHERS is the cores used by other processes;")
+	t.addLinef("FAILED counts failed requests, and reads that found no value.")
 	t.addRow("ROW", "SYSTEM", "PER SECOND", "FROM", "TO", "P50 ms", "P99", "P99.9", "CPU", "/SKELETON", "STARLING/IT", "OTHERS", "FAILED")
 	known := func(v float64) string {
 		if v == 0 {
@@ -212,7 +213,7 @@ func (p *Program) allSystems(ctx context.Context, base int, dir, memory string) 
 		p.builtinSystem(bench.Skeleton, dir, three, skeletonNode(three),
 			"3 processes, HTTP, frames, badger with one write per replica and put and no read, w=2, r=2, last write wins"),
 		p.builtinSystem(bench.Starling, dir, three, p.Serve(three, new(Setup).nodeSettings()),
-			"3 nodes, n=3, w=2, r=2, writes with tokens; everything as starling serve has it by default"),
+			"3 nodes, n=3, w=2, r=2, writes with tokens; default settings of starling serve"),
 		peers.Etcd(ctx, at("etcd"), false, ""),
 		peers.Etcd(ctx, at("etcd-no-fsync"), true, memory),
 		peers.Redis(ctx, at("redis"), "everysec"),
@@ -305,9 +306,9 @@ type TLS struct{ Compare }
 
 // Help returns the command's detailed help.
 func (*TLS) Help() string {
-	return `It compares two clusters in turn: one in which clients and nodes speak TLS, named
-starling, and one in which nobody does. STARLING/IT is what is left of the
-throughput. Without --rows the load is mix.
+	return `Compares two clusters in turn: one named starling, in which clients and nodes use
+TLS, and one without TLS. STARLING/IT is the fraction of the throughput that
+remains with TLS. The default for --rows is mix.
 
 Example:
   starling bench tls --rounds 3 --settle 5s --keys 100000`
@@ -333,7 +334,7 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		}
 		unprotected := new(Setup).nodeSettings()
 		unprotected["plain-peers"] = yes
-		plain := p.builtinSystem("without TLS", dir, three, p.Serve(three, unprotected), "the same, without")
+		plain := p.builtinSystem("without TLS", dir, three, p.Serve(three, unprotected), "3 nodes, n=3, w=2, r=2, no TLS")
 		plain.Tokens = true
 		return []bench.System{plain, secured}
 	})
@@ -353,7 +354,7 @@ func buildRevision() string {
 		case s.Key == "vcs.revision":
 			revision = s.Value[:min(12, len(s.Value))]
 		case s.Key == "vcs.modified" && s.Value == yes:
-			changed = " and changes"
+			changed = " with local changes"
 		}
 	}
 	return cmp.Or(revision+changed, info.Main.Version)

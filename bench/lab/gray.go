@@ -15,32 +15,32 @@ import (
 type Gray struct {
 	Setup
 
-	Faults []string      `default:"stalled,slow,lossy" enum:"stalled,slow,lossy" help:"What goes wrong with a node: stalled, slow, lossy."`
-	Share  float64       `default:"0.5" help:"Load, as a share of the peak of a closed loop."`
-	Rate   float64       `placeholder:"PER-SECOND" help:"Load, in place of a share of the peak, which is not measured then."`
-	Onset  time.Duration `default:"10s" help:"Load right after a fault begins or ends, until what counts begins."`
-	Slow   float64       `default:"10" help:"How many times slower a slow node is."`
-	Drop   float64       `default:"0.05" help:"Share of the frames that a lossy node loses."`
+	Faults []string      `default:"stalled,slow,lossy" enum:"stalled,slow,lossy" help:"Faults to inject: stalled, slow, lossy."`
+	Share  float64       `default:"0.5" help:"Load as a fraction of the peak throughput."`
+	Rate   float64       `placeholder:"PER-SECOND" help:"Fixed request rate. Replaces --share, and skips measuring the peak."`
+	Onset  time.Duration `default:"10s" help:"Time after a fault begins or ends that is reported separately."`
+	Slow   float64       `default:"10" help:"Factor by which the slow fault multiplies response times."`
+	Drop   float64       `default:"0.05" help:"Fraction of frames that the lossy fault drops."`
 }
 
 // Help returns the command's detailed help.
 func (*Gray) Help() string {
-	return `Three nodes, n=3 r=2 w=2. Clients talk to n1 and n2; n3 has the fault. First
-the peak is measured in a closed loop, then half of it in an open loop, in which
-all else is measured: healthy, with the fault, and after it.
+	return `Starts three nodes with n=3 r=2 w=2; clients use n1 and n2, and n3 gets the
+fault. Measures the peak throughput in a closed loop, and then half of it in an
+open loop: before, during and after each fault.
 
-stalled: the process is stopped (SIGSTOP). slow and lossy: a proxy before n3's
-address for peers holds each answer back until its call has taken ten times as
-long as n3 took, or loses one frame in twenty, either way. What n3 itself asks
-of others is left alone, as is gossip. The proxy is part of the load generator's
-processor time, and in use throughout.
+stalled stops the process with SIGSTOP. For slow and lossy, a proxy in front of
+n3's peer port delays each reply until the call has taken ten times as long, or
+drops one frame in twenty in both directions. Gossip and n3's own requests are
+not affected. The proxy is always in the path, and its CPU time counts as the
+load generator's.
 
-/HEALTHY compares with the median of all healthy parts: the first, and those
-after each fault.
+/HEALTHY is relative to the median of all healthy phases: the first one, and the
+one after each fault.
 
-DETECTED is when, after the fault began, the 99th percentile of every later
-quarter of a second was no worse than in the worst one of the healthy part;
-RECOVERED likewise after the fault ended.
+DETECTED is the time from the start of the fault until the p99 of every later
+quarter second is no worse than the worst one of the healthy phase. RECOVERED is
+the same, measured from the end of the fault.
 
 Examples:
   starling bench gray --keys 1000000 --overwrites 2 --set durability=async --json gray.json
@@ -184,7 +184,7 @@ func (r *GrayReport) checkGoals(t *Table) {
 		t.addRow(f.Fault, f.Detected, formatFloat(f.Detected.WorstMS), formatFloat(f.ReadsP99), formatFloat(f.ReadsP999),
 			formatFloat(f.WritesP99), formatFloat(f.WritesP999), formatFloat(100*f.During.Extra)+"%", f.Recovered, goalStatus(f.Met))
 	}
-	t.addLinef("goals: p99 within %g times and p99.9 within %g times of healthy after detection, extra calls within %g%%, nothing failed",
+	t.addLinef("goals: p99 within %g times and p99.9 within %g times of healthy after detection, extra calls within %g%%, no failures",
 		grayP99, grayP999, 100*grayExtra)
 }
 

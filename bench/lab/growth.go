@@ -19,22 +19,22 @@ type Growth struct {
 	Setup
 	RoundsFlag
 
-	Of        []string      `default:"keys,nodes" enum:"keys,nodes" help:"What grows: keys, nodes."`
-	KeyCounts []int64       `default:"10000,1000000" placeholder:"KEYS" help:"Numbers of keys on three nodes."`
-	Clusters  []int         `default:"3,9" placeholder:"NODES" help:"Numbers of nodes that hold --keys keys."`
-	Idle      time.Duration `default:"5s" help:"Time without requests in which the nodes' own processor time is measured."`
+	Of        []string      `default:"keys,nodes" enum:"keys,nodes" help:"Dimensions to measure: keys, nodes."`
+	KeyCounts []int64       `default:"10000,1000000" placeholder:"KEYS" help:"Key counts to measure, each on three nodes."`
+	Clusters  []int         `default:"3,9" placeholder:"NODES" help:"Cluster sizes to measure, each with --keys keys."`
+	Idle      time.Duration `default:"5s" help:"How long to measure the CPU time of the idle nodes."`
 }
 
 // Help returns the command's detailed help.
 func (*Growth) Help() string {
-	return `The processor time of all nodes for 100,000 requests of a closed loop, as keys
-or nodes grow many; n=3 r=2 w=2. Each figure is of a cluster of its own. The
-clusters of a kind run side by side and are measured in turn, since the speed of a
-machine may change within minutes by more than what is measured. Figures are medians.
+	return `Measures the CPU time of all nodes per 100,000 requests in a closed loop, as the
+number of keys or nodes grows; n=3 r=2 w=2. Each size has its own cluster. The
+clusters run at the same time and are measured in turn, because a machine's speed
+can change within minutes by more than the effect. Results are medians.
 
-With more than three nodes most requests reach a node that has nothing of their
-key. ROUTED clients know the layout (/cluster) and ask the first owner.
-IDLE is what the nodes spend without requests, in cores: part of every figure.
+With more than three nodes, most requests reach a node that is not a replica of
+their key. ROUTED clients read the layout from /cluster and use the first replica.
+IDLE is the number of cores used without requests, which every result includes.
 
 Examples:
   starling bench growth --of keys --key-counts 10000,1000000 --overwrites 2 --set durability=async
@@ -189,7 +189,7 @@ func (t *trial) routedDial(ctx context.Context) (bench.Dial, error) {
 		return nil, err
 	}
 	if c.Layout == nil || bits.OnesCount(uint(len(c.Layout.Partitions))) != 1 {
-		return nil, errors.New("the cluster tells of no layout to route by")
+		return nil, errors.New("the cluster returned no layout to route by")
 	}
 	first := make([]int, len(c.Layout.Partitions))
 	for p, owners := range c.Layout.Partitions {
@@ -200,7 +200,7 @@ func (t *trial) routedDial(ctx context.Context) (bench.Dial, error) {
 			}
 		}
 		if first[p] < 0 {
-			return nil, fmt.Errorf("partition %d of the layout has no owner that runs here", p)
+			return nil, fmt.Errorf("the first replica of partition %d is not one of the started nodes", p)
 		}
 	}
 	shift := 64 - bits.TrailingZeros(uint(len(first)))

@@ -32,7 +32,7 @@ func TestComparisonTable(t *testing.T) {
 		},
 		Systems: []bench.ReportSystem{
 			{Name: "starling", Version: "abc", Setting: "3 nodes"},
-			{Name: "etcd", Missing: "there is no etcd on this machine: apt-get install etcd-server"},
+			{Name: "etcd", Missing: "etcd is not installed: apt-get install etcd-server"},
 		},
 		Rows: []bench.ReportRow{{Row: bench.Row{Name: "mix"}, Cells: []bench.ReportCell{{
 			Variant: "starling async", Throughput: 45678.9, Slowest: 44000, Fastest: 47000, P50: 1.25, P99: 3.5, P999: 9,
@@ -59,7 +59,7 @@ func TestGrayTable(t *testing.T) {
 	}
 	f.During.Extra = 0.06
 	if f.checkGoals(Series{Rounds: parts}); f.Met {
-		t.Error("too many extra calls were let pass")
+		t.Error("the goals were met despite too many extra calls")
 	}
 	phase.Extra = 0.06
 	r := &GrayReport{Healthy: healthy, Faults: []GrayFault{{Fault: "slow", During: phase, After: healthy}}}

@@ -16,21 +16,19 @@ import (
 type Memory struct {
 	Setup
 
-	Settle time.Duration `default:"20s" help:"Rest after the load, before memory is looked at again."`
+	Settle time.Duration `default:"20s" help:"Idle time after the preload, before the next memory sample."`
 }
 
 // Help returns the command's detailed help.
 func (*Memory) Help() string {
-	return `One node, n=1, with its default settings. All keys are written, without waiting
-for the disk; then the node rests; then random ones are read in a closed loop.
-What counts is the memory that is the process's own (RssAnon of /proc): pages of
-files are the system's to take back. It goes up and down with the garbage
-collector; MOST is the most that any look at it saw, five a second. LIVE HEAP is
-what the garbage collector leaves when it is asked, after each look.
+	return `Starts one node with n=1 and default settings. Writes all keys without syncing,
+lets the node idle, and then reads random keys in a closed loop. The result is
+the process's anonymous memory (RssAnon in /proc), because the kernel can reclaim
+file pages. It varies with garbage collection, so MOST is the highest of five
+readings per second. LIVE HEAP is the heap after a forced garbage collection.
 
-The goal is less than 500 MB for 10,000,000 keys. With fewer keys a line through
-the looks after the first fifth says what more keys would add: an extrapolation,
-which is told as such.
+The goal is less than 500 MB for 10,000,000 keys. With fewer keys, the report
+extrapolates from the samples after the first fifth of the keys, and says so.
 
 Examples:
   starling bench memory --keys 10000000 --json memory.json
@@ -162,7 +160,7 @@ func (m *memoryTrial) takeSample(ctx context.Context, what string, keys int64) e
 	defer m.mu.Unlock()
 	m.report.Looks = append(m.report.Looks, MemoryLine{what, keys, now, max(m.peak, now.Anon), counters.Sum("go_memstats_heap_alloc_bytes")})
 	m.peak = 0
-	m.Sayf("%s: %s keys: %s of its own", what, formatCount(keys), humanize.Bytes(uint64(now.Anon)))
+	m.Sayf("%s: %s keys: %s of anonymous memory", what, formatCount(keys), humanize.Bytes(uint64(now.Anon)))
 	return nil
 }
 
@@ -181,7 +179,7 @@ func (c *Memory) buildTable(r *MemoryReport) (all Table) {
 	r.PerKey = bench.Slope(keys, live)
 	r.Extrapolated = live[len(live)-1] + max(0, r.PerKey)*float64(max(0, memoryKeys-r.Keys))
 	r.Met = r.Keys >= memoryKeys && most < memoryBytes
-	all.addLinef("each key more adds %.1f bytes to the live heap, by a line through the looks after the first fifth", r.PerKey)
+	all.addLinef("each additional key adds %.1f bytes to the live heap (linear fit of the samples after the first fifth)", r.PerKey)
 	if r.Keys >= memoryKeys {
 		all.addLinef("goal of less than %s for %s keys: %s", size(memoryBytes), formatCount(memoryKeys), goalStatus(r.Met))
 	} else {

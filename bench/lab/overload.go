@@ -13,25 +13,24 @@ import (
 type Overload struct {
 	Setup
 
-	Nodes            int           `default:"3" help:"Nodes of the cluster."`
-	Times            float64       `default:"10" help:"Load, as a multiple of the peak of a closed loop."`
-	FloodConnections int           `default:"2000" help:"Connections of the overload."`
-	Patience         time.Duration `default:"1ms" help:"Clients give a request up whose connection is busy for longer."`
-	Aftermath        time.Duration `default:"5s" help:"Half of the peak, right after the overload."`
+	Nodes            int           `default:"3" help:"Number of nodes."`
+	Times            float64       `default:"10" help:"Overload as a multiple of the peak throughput."`
+	FloodConnections int           `default:"2000" help:"Number of connections during the overload."`
+	Patience         time.Duration `default:"1ms" help:"Drop a request if its connection stays busy for this long."`
+	Aftermath        time.Duration `default:"5s" help:"How long to measure normal load after the overload."`
 }
 
 // Help returns the command's detailed help.
 func (*Overload) Help() string {
-	return `The peak is that of a closed loop with --connections; normal is half of it in
-an open loop. Then ten times the peak is due, in an open loop over so many
-connections that the nodes must refuse: clients send each request at most once,
-honour no Retry-After, and send the next as soon as it is due. A connection that
-waits for an answer cannot send another request: what is due meanwhile is given
-up unsent, and counted. OFFERED is all that was due; SENT is what reached the
-cluster.
+	return `Measures the peak throughput in a closed loop with --connections, and then half
+of it in an open loop as the normal load. Then schedules ten times the peak, over
+so many connections that the nodes must reject requests. Clients never retry and
+ignore Retry-After. A connection that waits for a response cannot send, so the
+requests scheduled meanwhile are dropped and counted. OFFERED is the scheduled
+rate, and SENT is the rate that reached the cluster.
 
-RECOVERED is when, after the overload, the 99th percentile of every later tenth
-of a second was no worse than in the worst one of the normal part.
+RECOVERED is the time from the end of the overload until the p99 of every later
+tenth of a second is no worse than the worst one under normal load.
 
 Example:
   starling bench overload --keys 1000000 --overwrites 2 --set durability=async --json overload.json`
@@ -98,9 +97,9 @@ func (c *Overload) checkGoals(r *OverloadReport, t *Table) {
 	t.addRow(formatCount(r.Offered), formatCount(r.Sent), formatCount(o.Throughput), formatFloat(r.Goodput), formatFloat(o.Latency.P99),
 		formatFloat(r.OverHalf), formatFloat(r.OverPeak), r.Recovered, goalStatus(r.Met))
 	for _, kind := range slices.Sorted(maps.Keys(o.Counts.Errors)) {
-		t.addLinef("overload: %s a second answered: %s", formatCount(float64(o.Counts.Errors[kind])/o.Seconds), kind)
+		t.addLinef("overload: %s per second failed with: %s", formatCount(float64(o.Counts.Errors[kind])/o.Seconds), kind)
 	}
-	t.addLinef("overload: %s a second given up unsent, since all %s connections waited for answers",
+	t.addLinef("overload: %s per second dropped unsent, because all %s connections were waiting for responses",
 		formatCount(float64(o.Counts.GivenUp)/o.Seconds), formatCount(c.FloodConnections))
 	t.addLinef("goals: goodput of %g of the peak, p99 of accepted within %g times normal, recovered within %g s",
 		overloadGoodput, overloadP99, overloadReturn)

@@ -13,21 +13,20 @@ import (
 type Return struct {
 	Setup
 
-	Share     float64       `default:"0.5" help:"Load, as a share of the peak of a closed loop."`
-	Missed    int64         `default:"100000" help:"Writes that the node misses, of as many keys."`
-	Meanwhile time.Duration `default:"10s" help:"Load that counts from when the node is started again."`
-	Patience  time.Duration `default:"2m" help:"How long the node may take to get what it missed."`
+	Share     float64       `default:"0.5" help:"Load as a fraction of the peak throughput."`
+	Missed    int64         `default:"100000" help:"Number of keys that are written while the node is down."`
+	Meanwhile time.Duration `default:"10s" help:"How long to measure the load after the node restarts."`
+	Patience  time.Duration `default:"2m" help:"Time limit for the node to catch up."`
 }
 
 // Help returns the command's detailed help.
 func (*Return) Help() string {
-	return `Three nodes, n=3 r=2 w=2. Clients talk to n1 and n2. First the peak is measured
-in a closed loop, then half of it in an open loop, in which all else is measured.
-n3 is killed, and the keys that it misses are written once each, as fast as that
-goes. Then n3 is started again under load.
+	return `Starts three nodes with n=3 r=2 w=2; clients use n1 and n2. Measures the peak
+throughput in a closed loop, and uses half of it in an open loop from then on.
+Kills n3, writes --missed keys as fast as possible, and restarts n3 under load.
 
-CONVERGED is the time from that start until no node owes n3 anything. Afterwards
-all replicas of all keys are compared, as starling status --replicas does it.
+CONVERGED is the time from the restart until no node has pending hints for n3.
+Afterwards all replicas of all keys are compared, as by starling status --replicas.
 
 Example:
   starling bench return --set durability=async --json return.json`
@@ -97,7 +96,7 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 				inSequence(
 					t.opStep(devcluster.OpRestart, faultyNode),
 					func(context.Context) error { r.Ready = time.Since(begun).Seconds(); return nil },
-					waitUntil(c.Patience, faultyNode+" is still owed keys", t.metricIsZero("starling_hints_owed")),
+					waitUntil(c.Patience, faultyNode+" still has pending hints", t.metricIsZero("starling_hints_owed")),
 					func(context.Context) error { r.Converged = time.Since(begun).Seconds(); return nil },
 				)),
 			t.phaseStep(&r.After, "after", back),
@@ -125,6 +124,6 @@ func (r *ReturnReport) checkGoals(all replicaSummary, t *Table) {
 	t.addRow("MISSED", "READY", "CONVERGED", "P99 /HEALTHY", "KEYS", "DIVERGENT", "MISSING", "GOALS")
 	t.addRow(formatCount(r.Missed), formatFloat(r.Ready)+" s", formatFloat(r.Converged)+" s", formatFloat(r.OverP99), formatCount(all.Keys), all.Divergent, all.Missing,
 		goalStatus(r.Met))
-	t.addLinef("goals: converged within %g s, p99 within %g times healthy meanwhile, nothing failed, all replicas equal",
+	t.addLinef("goals: converged within %g s, p99 within %g times healthy meanwhile, no failures, all replicas equal",
 		returnSeconds, returnP99)
 }

@@ -27,14 +27,14 @@ const (
 
 // Load holds the flags that describe a load.
 type Load struct {
-	Workload    string        `default:"mix" help:"a, b, c, d, f of YCSB, or reads, writes, mix."`
-	Connections int           `default:"64" help:"Connections; each has one request under way."`
-	Keys        int64         `default:"100000" help:"Keys that the load uses."`
-	KeySize     int           `default:"16" help:"Bytes of a key."`
-	ValueSize   int           `default:"100" help:"Bytes of a value."`
-	Overwrites  int           `default:"0" help:"How often the preload writes each key once more: a fresh store flatters."`
-	WarmUp      time.Duration `default:"2s" help:"Load that goes before and does not count."`
-	Seed        uint64        `default:"1" help:"Chooses keys, operations and values."`
+	Workload    string        `default:"mix" help:"Workload: YCSB's a, b, c, d or f, or reads, writes or mix."`
+	Connections int           `default:"64" help:"Number of connections, each with one request in flight."`
+	Keys        int64         `default:"100000" help:"Number of keys."`
+	KeySize     int           `default:"16" help:"Key size in bytes."`
+	ValueSize   int           `default:"100" help:"Value size in bytes."`
+	Overwrites  int           `default:"0" help:"How many times the preload overwrites each key. A fresh store is unrealistically fast."`
+	WarmUp      time.Duration `default:"2s" help:"Unmeasured load before the measurement."`
+	Seed        uint64        `default:"1" help:"Random seed for keys, operations and values."`
 }
 
 // Validate checks the flags after they are parsed.
@@ -85,15 +85,15 @@ type Setup struct {
 	Load
 	Site
 
-	Duration time.Duration `default:"15s" help:"Load that counts, of each part."`
+	Duration time.Duration `default:"15s" help:"Measured time of each phase."`
 }
 
 // Site holds the flags that say where and how the nodes of an experiment run.
 type Site struct {
-	Set      map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
-	PortBase int               `default:"18700" placeholder:"PORT" help:"Port before that of the first node."`
-	Dir      string            `type:"path" placeholder:"DIR" help:"Where the nodes keep their data, which goes at the end."`
-	JSON     string            `type:"path" placeholder:"FILE" help:"Write the report as JSON besides."`
+	Set      map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for all nodes, such as durability=async."`
+	PortBase int               `default:"18700" placeholder:"PORT" help:"The first node uses the port after this one."`
+	Dir      string            `type:"path" placeholder:"DIR" help:"Directory for the nodes' data, which is removed at the end."`
+	JSON     string            `type:"path" placeholder:"FILE" help:"Also write the report as JSON to this file."`
 }
 
 // nodeSettings returns the settings for the nodes. By default they log only warnings and errors.
@@ -298,8 +298,8 @@ func (s *Setup) addHeading(t *Table, m bench.Machine, nodes string) {
 // buildTable returns a table of the phases, followed by the rows that addResults adds.
 func (t *trial) buildTable(m bench.Machine, addResults func(*Table)) (all Table) {
 	t.addHeading(&all, m, fmt.Sprintf("%d nodes", len(t.Nodes)))
-	all.addLinef("CALLS are those of other nodes for a request, EXTRA those of them that were made because another was late, or to see")
-	all.addLinef("whether a slow node has recovered")
+	all.addLinef("CALLS is the number of calls to other nodes per request. EXTRA is the share of them that were made because another call")
+	all.addLinef("was late, or to probe a slow node.")
 	all.addRow("PART", "PER SECOND", "READS p50 ms", "p99", "p99.9", "WRITES p50", "p99", "p99.9", "CALLS", "EXTRA", "FAILED",
 		"CORES: NODES", "LOAD", "OTHERS")
 	for _, p := range t.phases {
@@ -331,7 +331,7 @@ func warnIfNoisy(t *Table, phases []bench.Phase) {
 }
 
 func (t *Table) addNoiseWarning() {
-	t.addLinef("NOISY: other processes used the cores meanwhile: these figures are no measurement. Repeat it on a quiet machine.")
+	t.addLinef("NOISY: other processes used the CPUs, so these results are unreliable. Repeat the run on a quiet machine.")
 }
 
 // goalStatus returns "met" or "missed".
@@ -398,13 +398,13 @@ func cpuOf(p *bench.Phase) float64 {
 
 // RoundsFlag is the --rounds flag of the experiments that compare series.
 type RoundsFlag struct {
-	Rounds int `default:"5" help:"How often each row is measured, in turn."`
+	Rounds int `default:"5" help:"Number of times that each row is measured."`
 }
 
 // Validate checks the flag after it is parsed.
 func (r *RoundsFlag) Validate() error {
 	if r.Rounds < 1 {
-		return usageErrorf("--rounds must be more than 0")
+		return usageErrorf("--rounds must be positive")
 	}
 	return nil
 }

@@ -18,10 +18,10 @@ type Types struct {
 
 // Help returns the command's detailed help.
 func (*Types) Help() string {
-	return `The processor time of three nodes for 100,000 requests of a closed loop on counters,
-sets, hashes and sorted sets, beside that of plain values; n=3 r=2 w=2. The rows are
-measured in turn, in place of --workload. Figures are medians; OVER compares the rows of
-the same round. The one set and the sorted set hold --keys items.
+	return `Measures the CPU time of three nodes per 100,000 requests in a closed loop, for
+counters, sets, hashes, sorted sets and plain values; n=3 r=2 w=2. The rows are
+measured in turn, and --workload is ignored. Results are medians, and OVER compares
+rows of the same round. The single set and the sorted set hold --keys items.
 
 Examples:
   starling bench types --duration 3s --set durability=async`

@@ -22,18 +22,18 @@ import (
 type WhatIf struct {
 	Site
 
-	Keys        int           `default:"20" help:"Keys; each has a writer of its own."`
-	Connections int           `default:"16" help:"Connections that read."`
-	Pause       time.Duration `default:"10ms" help:"Of a writer between two writes."`
-	WarmUp      time.Duration `default:"1s" help:"Load on another bucket that goes before and does not count."`
-	Duration    time.Duration `default:"20s" help:"Load of each row."`
+	Keys        int           `default:"20" help:"Number of keys, each with its own writer."`
+	Connections int           `default:"16" help:"Number of reading connections."`
+	Pause       time.Duration `default:"10ms" help:"Pause between two writes of a writer."`
+	WarmUp      time.Duration `default:"1s" help:"Unmeasured load on another bucket before the measurement."`
+	Duration    time.Duration `default:"20s" help:"Measured time of each row."`
 }
 
 // Help returns the command's detailed help.
 func (*WhatIf) Help() string {
-	return `Three nodes serve reads and writes of a few busy keys, with w=1 r=1, w=2 r=1 and w=2 r=2.
-Each writer counts upwards, so a reader knows when it has missed an acknowledged write. The
-table sets that beside the estimate of starling whatif.
+	return `Three nodes serve reads and writes of a few hot keys, with w=1 r=1, w=2 r=1 and
+w=2 r=2. Each writer stores increasing numbers, so a reader can tell when it missed
+an acknowledged write. The table compares that with the estimate of starling whatif.
 
 Examples:
   starling bench whatif --set durability=async`
@@ -66,7 +66,7 @@ type WhatIfReport struct {
 // Measure runs the experiment.
 func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if c.Keys < 1 || c.Connections < 1 || c.Pause < 0 || c.Duration <= 0 {
-		return Outcome{}, usageErrorf("--keys, --connections and --duration must be more than 0, and --pause not less")
+		return Outcome{}, usageErrorf("--keys, --connections and --duration must be positive, and --pause must not be negative")
 	}
 	r := &WhatIfReport{Machine: thisMachine(), Rows: []WhatIfRow{{W: 1, R: 1}, {W: 2, R: 1}, {W: 2, R: 2}}}
 	load := Load{Workload: "mix", Connections: c.Connections, Keys: int64(c.Keys), KeySize: 16}
@@ -186,9 +186,9 @@ func (l *countingLoad) runReader(ctx context.Context, conn bench.Conn, i int) er
 
 func (c *WhatIf) buildTable(r *WhatIfReport) (all Table) {
 	all.addLinef("3 nodes and the load generator on %d cores, version %s; %d keys, each written again %v after its last write, "+
-		"%d connections that read, %v a row", r.Cores, r.Version, c.Keys, c.Pause, c.Connections, c.Duration)
+		"%d reading connections, %v per row", r.Cores, r.Version, c.Keys, c.Pause, c.Connections, c.Duration)
 	all.addLinef("reads that missed a write which was acknowledged before the read was SENT, or before it was ANSWERED; the estimate " +
-		"belongs between")
+		"should lie between the two")
 	all.addRow("", "READS", "WRITES", "CLIENTS: SENT", "ANSWERED", "SURVEYED", "WHATIF", "ITS RANGE", "10 MS AWAY", "GOAL")
 	percent := func(share float64) string { return formatFloat(100*share) + "%" }
 	for _, row := range r.Rows {

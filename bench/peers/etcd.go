@@ -34,7 +34,7 @@ func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.Sy
 			setting = "3 nodes, linearizable reads, data in memory: this version has no --unsafe-no-fsync"
 			flags, at.Dir = nil, memory
 			if memory == "" {
-				missing = "this version has no --unsafe-no-fsync, and there is no file system in memory"
+				missing = "this version has no --unsafe-no-fsync, and there is no in-memory file system"
 			}
 		}
 	}
@@ -213,7 +213,7 @@ func appendField(dst []byte, number int, b []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)
 }
 
-var errProto = errors.New("etcd: a message that makes no sense")
+var errProto = errors.New("etcd: malformed message")
 
 // hasField reports whether a protobuf message has a length-delimited field with the given number.
 func hasField(message []byte, number uint64) (bool, error) {

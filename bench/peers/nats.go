@@ -35,7 +35,7 @@ func NATS(ctx context.Context, at Location, always bool) bench.System {
 	if always {
 		name, setting = "nats always", "JetStream key-value bucket, R3, sync_interval always, direct reads of any replica"
 		if missing == "" && natsBefore(version, [2]int{2, 10}) {
-			missing = version + " cannot sync every write: 2.10 or newer can, and Debian bookworm has none"
+			missing = version + " cannot sync every write: install 2.10 or newer, which Debian bookworm does not have"
 		}
 	}
 	return bench.System{

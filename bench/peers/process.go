@@ -83,7 +83,7 @@ func (p *process) stop() error {
 	}
 	_ = p.cmd.Process.Kill()
 	<-p.done
-	return fmt.Errorf("%s did not end when asked to, and was killed", p.cmd.Path)
+	return fmt.Errorf("%s did not exit after SIGTERM, and was killed", p.cmd.Path)
 }
 
 // cluster implements [bench.Instance].
@@ -134,7 +134,7 @@ func (c *cluster) awaitReady(ctx context.Context, ready func(context.Context) er
 		for _, p := range c.processes {
 			select {
 			case <-p.done:
-				return nil, errors.Join(fmt.Errorf("%s ended: see the log in %s", p.cmd.Path, p.cmd.Dir), c.Stop())
+				return nil, errors.Join(fmt.Errorf("%s exited: see the log in %s", p.cmd.Path, p.cmd.Dir), c.Stop())
 			default:
 			}
 		}
@@ -159,7 +159,7 @@ func startCluster(n int, one func(i int) (*process, error)) (*cluster, error) {
 func findProgram(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
 	path, err := exec.LookPath(program)
 	if err != nil {
-		return "", "", fmt.Sprintf("there is no %s on this machine: apt-get install %s", program, debian)
+		return "", "", fmt.Sprintf("%s is not installed: apt-get install %s", program, debian)
 	}
 	out, err := exec.CommandContext(ctx, path, flag).CombinedOutput() //nolint:gosec // a store that the operator installed
 	if err != nil {

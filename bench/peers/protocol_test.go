@@ -45,14 +45,14 @@ func TestRedis(t *testing.T) {
 		found    bool
 		err      string
 	}{
-		"a value":      {response: "$5\r\nvalue\r\n", found: true},
-		"empty value":  {response: "$0\r\n\r\n", found: true},
-		"no value":     {response: "$-1\r\n"},
-		"an error":     {response: "-LOADING not yet\r\n", err: "LOADING"},
-		"nonsense":     {response: "?\r\n\r\n", err: "no sense"},
-		"cut":          {response: "x", err: "closed"},
-		"written":      {put: true, response: "+OK\r\n:2\r\n", found: true},
-		"not followed": {put: true, response: "+OK\r\n:0\r\n", err: "no replica"},
+		"a value":     {response: "$5\r\nvalue\r\n", found: true},
+		"empty value": {response: "$0\r\n\r\n", found: true},
+		"no value":    {response: "$-1\r\n"},
+		"an error":    {response: "-LOADING not yet\r\n", err: "LOADING"},
+		"nonsense":    {response: "?\r\n\r\n", err: "malformed"},
+		"cut":         {response: "x", err: "closed"},
+		"written":     {put: true, response: "+OK\r\n:2\r\n", found: true},
+		"no replica":  {put: true, response: "+OK\r\n:0\r\n", err: "no replica"},
 	} {
 		lines := 5 // lines in the encoding of GET k
 		if tt.put {
@@ -87,7 +87,7 @@ func TestNATS(t *testing.T) {
 		"no value":    {response: "HMSG in 1 30 30\r\nNATS/1.0 404 Message not fou\r\n\r\n"},
 		"no bucket":   {response: "HMSG in 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n", err: "503"},
 		"refused":     {response: "-ERR 'Authorization Violation'\r\n", err: "Authorization"},
-		"nonsense":    {response: "MSG in\r\n", err: "no sense"},
+		"nonsense":    {response: "MSG in\r\n", err: "malformed"},
 		"written":     {put: true, response: "INFO {}\r\nMSG in 1 31\r\n{\"stream\":\"KV_bench\", \"seq\":42}\r\n", found: true},
 		"not written": {put: true, response: "MSG in 1 24\r\n{\"error\":{\"code\":503}..}\r\n", err: "503"},
 	} {
@@ -122,7 +122,7 @@ func TestEtcdMessages(t *testing.T) {
 		err     error
 	}{
 		"nothing":        {},
-		"header alone":   {message: header},
+		"header only":    {message: header},
 		"header, pair":   {message: withPair, found: true},
 		"cut":            {message: header[:4], err: errProto},
 		"unknown type":   {message: []byte{1<<3 | 5, 0}, err: errProto},

@@ -24,7 +24,7 @@ func Redis(ctx context.Context, at Location, fsync string) bench.System {
 	setting := "primary and 2 replicas, SET then WAIT 1, append-only file synced every second; a failover can lose writes"
 	if fsync == "always" {
 		name = "redis always"
-		setting = "primary and 2 replicas, SET then WAIT 1, append-only file synced before the primary answers"
+		setting = "primary and 2 replicas, SET then WAIT 1, append-only file synced before the primary replies"
 	}
 	return bench.System{
 		Name: name, Version: version, Setting: setting, Missing: missing,
@@ -66,7 +66,7 @@ func redisReady(ctx context.Context, addr string) error {
 		return err
 	}
 	if n := bytes.Count(info, []byte("state=online")); n < nodes-1 {
-		return fmt.Errorf("%d replicas follow", n)
+		return fmt.Errorf("only %d replicas are online", n)
 	}
 	return nil
 }
@@ -134,7 +134,7 @@ func extendDeadline(conn net.Conn, deadline time.Time) (time.Time, error) {
 // maxReply is the largest accepted reply, in bytes.
 const maxReply = 64 << 20
 
-var errReply = errors.New("a reply that makes no sense")
+var errReply = errors.New("malformed reply")
 
 // readReply reads a simple string, an error, an integer or a bulk string.
 func (c *redisConn) readReply() (reply []byte, found bool, err error) {

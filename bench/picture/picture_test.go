@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
 func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
@@ -28,7 +28,7 @@ func checkGolden(t *testing.T, name string, got []byte) {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(got, want) {
-		t.Errorf("%s is drawn otherwise: look at it, and run the test with -update if it is better", name)
+		t.Errorf("%s differs from the golden file: if the change is intended, run the test with -update", name)
 	}
 }
 

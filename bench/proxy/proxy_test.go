@@ -48,7 +48,7 @@ func startBehindProxy(t *testing.T, h transport.HandlerFunc) (*transport.TCP, *p
 			t.Error(err)
 		}
 		if p.ProtocolErrors() != 0 {
-			t.Errorf("%d connections were not understood", p.ProtocolErrors())
+			t.Errorf("%d connections had protocol errors", p.ProtocolErrors())
 		}
 	})
 	return one, p
@@ -71,7 +71,7 @@ func call(t *testing.T, from *transport.TCP, body []byte, within time.Duration) 
 	defer cancel()
 	got, err := from.Call(ctx, 2, 1, body)
 	if err == nil && !bytes.Equal(got, body) {
-		t.Errorf("%d bytes were sent, %d others came back", len(body), len(got))
+		t.Errorf("sent %d bytes, but got %d different bytes back", len(body), len(got))
 	}
 	return err
 }
@@ -127,7 +127,7 @@ func TestDrop(t *testing.T) {
 		t.Error(err)
 	}
 	if s := one.Stats(); s.Dials != 2 {
-		t.Errorf("%d dials: the link did not stay", s.Dials)
+		t.Errorf("%d dials: the connection was not kept open", s.Dials)
 	}
 }
 
@@ -145,7 +145,7 @@ func TestSlow(t *testing.T) {
 		t.Fatal(err)
 	}
 	if took := time.Since(began); took < 10*works {
-		t.Errorf("%v: no slower than %v", took, 10*works)
+		t.Errorf("the call took %v, want at least %v", took, 10*works)
 	}
 }
 

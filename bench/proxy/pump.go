@@ -31,7 +31,7 @@ const (
 	maxOpenCalls    = 1 << 14
 )
 
-var errFrame = errors.New("proxy: what passes is not the protocol between nodes")
+var errFrame = errors.New("proxy: the connection does not speak the protocol between nodes")
 
 // pump reads the frames of one direction of a connection.
 type pump struct {

@@ -1,4 +1,4 @@
-"""arq: coroutines in a queue."""
+"""Test jobs for arq, which are coroutines."""
 
 import asyncio
 

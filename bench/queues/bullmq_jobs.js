@@ -1,4 +1,4 @@
-// BullMQ: a queue and its worker, events, and a flow of a parent with children.
+// Test jobs for BullMQ: a queue and its worker, events, and a flow of a parent with children.
 const fs = require('fs')
 const os = require('os')
 const { Queue, QueueEvents, Worker, FlowProducer } = require('bullmq')
@@ -6,10 +6,10 @@ const IORedis = require('ioredis')
 
 const url = process.argv[2] || process.env.REDIS_URL
 if (!url) throw new Error('say where Redis is: redis://HOST:PORT')
-const notes = process.env.NOTES || fs.mkdtempSync(os.tmpdir() + '/') + '/notes' // the worker appends the number of each job it does
+const notes = process.env.NOTES || fs.mkdtempSync(os.tmpdir() + '/') + '/notes' // file to which the worker appends the number of each finished job
 const name = process.env.QUEUE || 'first'
 const jobs = Number(process.env.JOBS || 10)
-const patience = Number(process.env.PATIENCE || 100) * 1000 // without a job done, after which the rest is lost
+const patience = Number(process.env.PATIENCE || 100) * 1000 // time without progress after which the remaining jobs count as lost
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms))
 
 const connect = () => new IORedis(url, { maxRetriesPerRequest: null })
@@ -18,7 +18,7 @@ const events = new QueueEvents(name, { connection: connect() })
 for (const part of [queue, events]) part.on('error', error => console.error(error.message))
 
 const times = new Map()
-const ids = new Map() // one that is put in twice, since the first answer was lost, has two
+const ids = new Map() // a job has two IDs if it was enqueued again after a lost reply
 let latest = Date.now()
 
 async function perform(job) {
@@ -30,7 +30,7 @@ async function perform(job) {
   latest = Date.now()
 }
 
-// Returns once all jobs are done, or nothing has been for so long that the rest is lost.
+// Returns once all jobs are done, or none has finished for so long that the rest count as lost.
 async function wait(stored, patience) {
   latest = Date.now()
   while (Date.now() - latest < patience && stored.some(n => !times.has(n))) await sleep(200)
@@ -44,12 +44,12 @@ async function flow() {
 
 async function main() {
   await queue.add('paint', { n: 0 })
-  for (let i = 0; i < 10; i++) { // a worker whose jobs take no time has one script under way, whatever its concurrency
+  for (let i = 0; i < 10; i++) { // with instant jobs, a worker has only one script in flight, whatever its concurrency
     const worker = new Worker(name, perform, { connection: connect(), concurrency: 2 })
     worker.on('error', error => console.error(error.message))
     worker.on('failed', (job, error) => console.error(`job ${job?.data.n} failed: ${error.message}`))
   }
-  await wait([0], Math.min(patience, 30000)) // the worker waits at an empty queue when the others come
+  await wait([0], Math.min(patience, 30000)) // so that the worker is blocked on an empty queue when the other jobs arrive
   if (!times.size) throw new Error('the worker has not done the first job')
   const stored = [0]
   const put = async n => {
@@ -61,7 +61,7 @@ async function main() {
     for (const { reason } of await Promise.allSettled(some)) if (reason) console.error('a job was refused: ' + reason.message)
   }
   await wait(stored, patience)
-  await sleep(2000) // for those that are done twice
+  await sleep(2000) // wait for duplicate runs of jobs
   const once = [...times.values()].filter(n => n === 1).length
   const all = new Set([...stored, ...times.keys()]).size
   console.log(`${all} jobs: ${once} once, ${times.size - once} more than once, ${stored.filter(n => !times.has(n)).length} never`)

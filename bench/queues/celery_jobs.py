@@ -1,4 +1,4 @@
-"""Celery: tasks with results, and a chord."""
+"""Test jobs for Celery: tasks with results, and a chord."""
 
 import os
 
@@ -12,7 +12,7 @@ if "VISIBILITY_TIMEOUT" in os.environ:
     app.conf.broker_transport_options = {"visibility_timeout": int(os.environ["VISIBILITY_TIMEOUT"])}
 
 
-# Of many jobs no results are kept, as the manual advises: the client subscribes to each.
+# Large runs ignore results, as Celery's manual advises, because the client subscribes to each result.
 @app.task(autoretry_for=(tally.FailsOnce,), default_retry_delay=1, ignore_result=tally.JOBS > 1000)
 def do(job):
     tally.do(job)

@@ -1,4 +1,4 @@
-"""dramatiq: actors, to which messages are sent."""
+"""Test jobs for dramatiq, which are messages to an actor."""
 
 import dramatiq
 import tally

@@ -1,4 +1,4 @@
-"""huey: functions that are put in a queue when they are called."""
+"""Test jobs for huey, which enqueues a function when it is called."""
 
 import huey as library
 import tally
@@ -19,6 +19,6 @@ def put(job):
 
 
 if __name__ == "__main__":
-    from huey_jobs import put  # the consumer knows tasks by the name of their module, and this one's is now __main__
+    from huey_jobs import put  # the consumer identifies tasks by module name, and this module is running as __main__
 
     tally.run(put, ["huey_consumer", "huey_jobs.huey"])

@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""Run queue programs while random nodes are killed, and print what became of their jobs.
+"""Run job queue libraries while random nodes are killed, and count the lost and duplicated jobs.
 
     kills.py [--redis | --spare] [--every SECONDS] [--port-base PORT] [options of run.sh] program...
 
 Five nodes run behind a load balancer. About every 15 seconds one is killed, and it comes back 2 to 5 seconds later.
-With --redis a single redis-server takes their place: it lives on, and loses the connections that a node would have had.
+With --redis a single redis-server replaces them: it keeps running, but loses the connections that a killed node would have had.
 With --spare all clients use one node, which owns none of the keys and is never killed: no connection breaks.
 
-UNANSWERED are the commands whose answers were lost with their connection. A client that pushes again may then double a
-job, and a client that pops without keeping a copy may lose one, with any server. ERRORS are the answers of live nodes
-that a single Redis never gives, such as TIMEOUT: a job that is lost or doubled by them is the cluster's fault.
+UNANSWERED counts commands whose replies were lost with their connection. A client that pushes again may then duplicate a
+job, and a client that pops without keeping a copy may lose one, with any server. ERRORS counts replies of live nodes
+that a single Redis never sends, such as TIMEOUT: a job that they lose or duplicate is the cluster's fault.
 """
 
 import argparse
@@ -34,9 +34,9 @@ parser.add_argument("--every", type=float, default=15, help="mean seconds before
 parser.add_argument("--port-base", type=int, default=28700, help="ports above it are used, up to 400 (%(default)s)")
 options, rest = parser.parse_known_args()
 
-ports = {}  # of each node
-up = set()  # the nodes that take new connections
-spared = set()  # the node of all clients, with --spare
+ports = {}  # the port of each node
+up = set()  # the nodes that accept new connections
+spared = set()  # with --spare, the node that all clients use
 links = {}  # the connections to each node
 kills = 0
 unanswered = collections.Counter()
@@ -65,7 +65,7 @@ async def start(directory):
         while len(ports) < 5:
             node = json.loads(await server.stdout.readline() or sys.exit("error: the nodes do not start"))
             ports[node["name"]] = int(node["redis"].rpartition(":")[2])
-        server.reading = asyncio.create_task(server.stdout.read())  # what it says later must not stop it
+        server.reading = asyncio.create_task(server.stdout.read())  # drain its output, so that it never blocks on the pipe
     up.update(ports)
     if options.spare:
         with urllib.request.urlopen(f"http://127.0.0.1:{options.port_base + 101}/explain/redis-8~one/any") as answer:
@@ -101,7 +101,7 @@ def listed(counter):
 
 
 async def balance(reader, writer):
-    """Join a new connection to a random live node."""
+    """Forward a new connection to a random live node."""
     for node in spared or random.sample(sorted(up), len(up)):
         try:
             from_node, to_node = await asyncio.open_connection("127.0.0.1", ports[node])
@@ -138,7 +138,7 @@ async def kill(directory):
 
 
 async def main():
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # so that the servers end too
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # so that the servers are stopped too
     with tempfile.TemporaryDirectory() as directory:
         server = await start(directory)
         try:
@@ -165,6 +165,6 @@ async def main():
     return await programs.wait()
 
 
-with contextlib.suppress(asyncio.CancelledError):  # by a signal
+with contextlib.suppress(asyncio.CancelledError):  # canceled by a signal
     sys.exit(asyncio.run(main()))
 sys.exit(1)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures a database that is one group, on five nodes of its own: lists.sh [ELEMENTS [PORT-BASE]]
+# Starts five nodes and measures lists in a database whose keys form one group: lists.sh [ELEMENTS [PORT-BASE]]
 # ELEMENTS (1000000) of 100 bytes are pushed and popped, one per command, in ten rounds, by 16 clients at each node.
 set -euo pipefail
 total=${1:-1000000} base=${2:-28200}
@@ -34,10 +34,10 @@ rate() {
 	echo $(($1 * 1000000000 / ($(date +%s%N) - begin)))
 }
 
-# alone prints the median latency of one client that pops 1000 elements.
+# alone prints the median latency of a single client that pops 1000 elements.
 alone() { rate 1000 lpush jobs "$element" >/dev/null && load 1 1 1000 rpop jobs; }
 
-# disk prints the MiB of the node that uses most.
+# disk prints the size of the largest data directory in MiB.
 disk() { du -sm "$dir"/nodes/n? | sort -n | awk 'END { print $1 }'; }
 
 redis-cli -p $((base + 51)) -n 8 set ready yes >/dev/null

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs Redis' own tests of lists and streams against a server that runs already: redis-tests.sh HOST PORT [DB]
+# Runs Redis' own tests of lists and streams against a running server: redis-tests.sh HOST PORT [DB]
 set -uo pipefail
 [ $# -ge 2 ] || {
 	cat >&2 <<END
@@ -31,7 +31,7 @@ done
 mkdir -p "$CACHE/logs"
 cd "$CACHE/redis" || exit
 TERM=dumb tclsh "$here/redis-tests.tcl" "${options[@]}" 2>&1 | tee "$CACHE/logs/redis-tests-$2.log" | awk '
-	reason != "" { print "        " substr(index($0, reason) ? $0 : reason, 1, 200); reason = "" } # which the runner may cut
+	reason != "" { print "        " substr(index($0, reason) ? $0 : reason, 1, 200); reason = "" } # the test runner may truncate the reason
 	wanted { reason = $0; wanted = 0; next }
 	/^Testing / { print $2 }
 	/^\[ok\]: / { passed++; sub(/ \([0-9]+ ms\)$/, ""); print "passed  " substr($0, 7) }

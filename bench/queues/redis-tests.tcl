@@ -1,10 +1,10 @@
-# Starts the tests of Redis, from their repository's folder, with what lets them go on where a server is no Redis inside:
-# DEBUG and BGREWRITEAOF do nothing, refused settings are passed over, and an answer that does not come fails its test alone.
+# Runs the Redis test suite from its repository's directory, adapted to a server that is not Redis:
+# DEBUG and BGREWRITEAOF do nothing, rejected settings are ignored, and a missing reply fails only its own test.
 
 set ::db [expr {[info exists ::env(DB)] ? $::env(DB) : 9}]
 set ::patience 20000 ;# milliseconds
 
-# The tests' own client of Redis is changed as soon as it is read. Each process of theirs begins with this file.
+# Patch the suite's Redis client as soon as it is loaded. Every process of the suite starts with this file.
 set ::this [file normalize [info script]]
 rename source read_file
 proc source {file} {
@@ -31,7 +31,7 @@ proc change_client {} {
             }
         }
         set answer [::redis::send $id $method {*}$args]
-        # Some tests delete the key without waiting until the consumer is blocked, which a single thread lets them do.
+        # Some tests delete the key without waiting until the consumer is blocked, which works only on a single-threaded server.
         if {[string tolower $method] eq "xreadgroup" && $::redis::deferred($id)} {after 200}
         return $answer
     }

@@ -1,4 +1,4 @@
-"""RQ: functions in a queue, with its scheduler for those that are due later."""
+"""Test jobs for RQ, with its scheduler for the delayed job."""
 
 from datetime import timedelta
 

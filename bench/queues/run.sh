@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs queue programs against a Redis address and prints how many of their jobs were done.
-# shellcheck disable=SC2317 # install calls functions by the names of programs
+# Runs job queue libraries against a Redis address and prints how many of their jobs were done.
+# shellcheck disable=SC2317 # install calls each program's function by name
 set -uo pipefail
 programs="celery@5.5 celery rq sidekiq bullmq asynq arq huey dramatiq"
 
@@ -8,18 +8,18 @@ help() {
 	cat <<END
 usage: run.sh [options] URL [program[@version]...]
 
-Has each program put jobs in at URL (redis://HOST:PORT/DB) and a worker of its own do them, one program after the
-other. Without names: $programs.
+Makes each program enqueue jobs at URL (redis://HOST:PORT/DB) and run them with its own worker, one program after the
+other. Default programs: $programs.
 
   --jobs N                 jobs of each program (10)
-  --workers N              worker processes of a Python program, and threads that put its jobs in (1)
+  --workers N              worker processes of a Python program, and threads that enqueue its jobs (1)
   --limit SECONDS          time for each program (150, and one more for every 20 jobs)
-  --patience SECONDS       time without a job done after which the rest counts as lost (100: it takes
+  --patience SECONDS       time without progress after which jobs count as lost (100: it takes
                            BullMQ, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
   --acks-late              Celery acknowledges a job when it is done, not before
-  --visibility-timeout S   seconds after which Celery gives a job that nobody acknowledged to another worker (3600)
+  --visibility-timeout S   seconds after which Celery gives an unacknowledged job to another worker (3600)
 
-Programs are installed in \$CACHE (~/.cache/starling-queues), where their output is, too: logs/NAME.log.
+Programs are installed in \$CACHE (~/.cache/starling-queues), and their output goes to logs/NAME.log there.
 END
 	exit "$1"
 }
@@ -61,7 +61,7 @@ CACHE=${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/starling-queues}
 mkdir -p "$CACHE/logs"
 cd "$(dirname "$0")" || exit
 
-# python installs the packages named and sets the version.
+# python installs the given Python packages and sets the variable version.
 python() {
 	[ -x "$dir/bin/python" ] || python3 -m venv "$dir" || return
 	"$dir/bin/python" -c "import $program" 2>/dev/null || "$dir/bin/pip" install --quiet --disable-pip-version-check "$@" || return
@@ -69,7 +69,7 @@ python() {
 	command=("$dir/bin/python" "${program}_jobs.py")
 }
 
-# sidekiq takes the gem where there is one, such as that of Debian's package ruby-sidekiq.
+# sidekiq uses an installed gem if there is one, for example from Debian's ruby-sidekiq.
 sidekiq() {
 	[ ! -x "$CACHE/ruby/bin/ruby" ] || PATH=$CACHE/ruby/bin:$PATH
 	command -v ruby >/dev/null || { echo "error: Ruby is missing: apt-get install ruby-sidekiq" && return 1; }
@@ -108,7 +108,7 @@ install() {
 	esac
 }
 
-# work runs the command in a process group of its own, which it ends with all workers in it.
+# work runs the command in its own process group, and afterwards kills the group with all its workers.
 work() {
 	set -m
 	timeout --foreground --kill-after=5 "${limit:-$((150 + JOBS / 20))}" "${command[@]}" &
@@ -123,7 +123,7 @@ work() {
 group=''
 trap '[ -z "$group" ] || kill -KILL -- "-$group" 2>/dev/null; exit 130' INT TERM
 
-# first_error prints the first refusal of the server, or else the first error, or else the last line.
+# first_error prints the server's first error reply, or else the first error, or else the last line.
 first_error() {
 	awk '
 		/fails once|FailsOnce|^ *(File|at|from) / || !/[^ ]/ { next }
@@ -151,7 +151,7 @@ for name in ${names:-$programs}; do
 		status=1 seconds=-
 	fi
 	read -r jobs once twice lost < <(awk '/^[0-9]+ jobs: .* never$/ { print $1, $3, $5, $9 }' "$log")
-	if [ -z "$jobs" ]; then # it has not come to its end: what was done until then
+	if [ -z "$jobs" ]; then # the program did not finish, so count the jobs done so far
 		read -r once twice < <(sort "$NOTES" | uniq -c | awk '{ $1 > 1 ? more++ : once++ } END { print once + 0, more + 0 }')
 	fi
 	error=''

@@ -1,14 +1,14 @@
-# Sidekiq: a job class, for the program that puts jobs in and for the worker, which `sidekiq -r` starts with this file.
+# Test jobs for Sidekiq. This file is both the producer and, through `sidekiq -r`, the worker.
 require "sidekiq"
 require "tempfile"
 
 ENV["REDIS_URL"] = ARGV[0] if ARGV.size == 1
 abort "say where Redis is: redis://HOST:PORT" unless ENV["REDIS_URL"]
-ENV["NOTES"] ||= Tempfile.create.path # workers append the number of each job they do
+ENV["NOTES"] ||= Tempfile.create.path # file to which workers append the number of each finished job
 NOTES = ENV["NOTES"]
 QUEUE = ENV["QUEUE"] || "first"
 JOBS = (ENV["JOBS"] || 10).to_i
-PATIENCE = (ENV["PATIENCE"] || 100).to_f # seconds without a job done after which the rest is lost
+PATIENCE = (ENV["PATIENCE"] || 100).to_f # seconds without progress after which the remaining jobs count as lost
 
 Sidekiq.configure_server { |config| config.average_scheduled_poll_interval = 2 }
 
@@ -28,12 +28,12 @@ end
 
 def done = File.readlines(NOTES).map(&:to_i).tally
 
-# Returns once all jobs are done, or nothing has been for so many seconds.
+# Returns once all jobs are done, or none has finished for the given number of seconds.
 def wait(jobs, patience = PATIENCE)
   size, since = 0, Time.now
   while Time.now - since < patience && (jobs - done.keys).any?
     size, since = File.size(NOTES), Time.now if File.size(NOTES) > size
-    sleep 0.2 + JOBS / 50_000.0 # counting many jobs takes the processor from the worker
+    sleep 0.2 + JOBS / 50_000.0 # poll less often in large runs, because counting takes CPU time from the worker
   end
 end
 
@@ -42,10 +42,10 @@ return unless $0 == __FILE__
 Work.perform_async(0)
 worker = spawn(Gem.bin_path("sidekiq", "sidekiq"), "-r", File.expand_path(__FILE__), "-q", QUEUE, "-c", "20")
 begin
-  wait([0], [PATIENCE, 30].min) # the worker waits at an empty queue when the others come
+  wait([0], [PATIENCE, 30].min) # so that the worker is blocked on an empty queue when the other jobs arrive
   abort "error: the worker has not done the first job" if done.empty?
   stored = [0]
-  producers = (1...JOBS).group_by { |job| job % 5 }.values.map do |jobs| # as many as Sidekiq's client has connections
+  producers = (1...JOBS).group_by { |job| job % 5 }.values.map do |jobs| # one thread per connection of Sidekiq's client
     Thread.new do
       jobs.each do |job|
         job == 1 ? Work.perform_in(1, job) : Work.perform_async(job)
@@ -57,7 +57,7 @@ begin
   end
   producers.each(&:join)
   wait(stored)
-  sleep 2 # for those that are done twice
+  sleep 2 # wait for duplicate runs of jobs
   times = done
   once = times.values.count(1)
   puts "#{(stored | times.keys).size} jobs: #{once} once, #{times.size - once} more than once, #{(stored - times.keys).size} never"

@@ -1,4 +1,4 @@
-"""The Python examples share this: the settings of a run, the notes of jobs done, and their count."""
+"""Shared code of the Python jobs: the settings of a run, the log of finished jobs, and the final count."""
 
 import collections
 import concurrent.futures
@@ -14,12 +14,12 @@ URL = os.environ.get("REDIS_URL") or sys.exit("say where Redis is: redis://HOST:
 JOBS = int(os.environ.get("JOBS", 10))
 WORKERS = int(os.environ.get("WORKERS", 1))
 QUEUE = os.environ.get("QUEUE", "first")
-PATIENCE = float(os.environ.get("PATIENCE", 100))  # seconds without a job done after which the rest is lost
+PATIENCE = float(os.environ.get("PATIENCE", 100))  # seconds without progress after which the remaining jobs count as lost
 if "NOTES" not in os.environ:
     os.environ["NOTES"] = tempfile.mkstemp()[1]
-NOTES = os.environ["NOTES"]  # workers append the number of each job they do
+NOTES = os.environ["NOTES"]  # file to which workers append the number of each finished job
 
-DELAYED, RETRIED = 1, 2  # a job to be done a second later, and one that fails at first
+DELAYED, RETRIED = 1, 2  # the job that is delayed by a second, and the job that fails once
 
 
 class FailsOnce(Exception):
@@ -40,18 +40,18 @@ def done():
 
 
 def wait(jobs, patience=PATIENCE):
-    """Return once all jobs are done, or nothing has been for so many seconds."""
+    """Return once all jobs are done, or none has finished for the given number of seconds."""
     size, since = 0, time.monotonic()
     while time.monotonic() - since < patience and not jobs <= done().keys():
         if os.path.getsize(NOTES) > size:
             size, since = os.path.getsize(NOTES), time.monotonic()
-        time.sleep(0.2 + JOBS / 50000)  # counting many jobs takes the processor from the worker
+        time.sleep(0.2 + JOBS / 50000)  # poll less often in large runs, because counting takes CPU time from the worker
 
 
 def run(put, worker, check=lambda: None):
-    """Put the jobs in, have the command `worker` do them, and print the count.
+    """Enqueue the jobs, run them with the command `worker`, and print the count.
 
-    The first job goes ahead, so that the worker waits at an empty queue when the others come.
+    The first job runs on its own, so that the worker is blocked on an empty queue when the others arrive.
     """
     put(0)
     stored = {0}
@@ -61,7 +61,7 @@ def run(put, worker, check=lambda: None):
             try:
                 put(job)
                 stored.add(job)
-            except Exception as error:  # a queue that was refused this job goes on with the next, as a web server would
+            except Exception as error:  # skip a job that could not be enqueued, as a web server would
                 print(f"job {job} was refused: {error!r}", file=sys.stderr)
 
     processes = [subprocess.Popen([os.path.join(os.path.dirname(sys.executable), worker[0]), *worker[1:]]) for _ in range(WORKERS)]
@@ -73,7 +73,7 @@ def run(put, worker, check=lambda: None):
             others.map(store, range(2, WORKERS + 1))
             store(1)
         wait(stored)
-        time.sleep(2)  # for those that are done twice
+        time.sleep(2)  # wait for duplicate runs of jobs
         times = done()
         once = sum(n == 1 for n in times.values())
         lost = len(stored - times.keys())

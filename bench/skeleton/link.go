@@ -107,7 +107,7 @@ func (p *peer) call(request frame, onReply func(value []byte)) {
 func (p *peer) handleReply(_ *link, f frame) error {
 	onReply, ok := p.calls.remove(f.id)
 	if !ok {
-		return fmt.Errorf("%w: nobody asked for answer %d", errFrame, f.id)
+		return fmt.Errorf("%w: unexpected reply %d", errFrame, f.id)
 	}
 	onReply(f.value)
 	return nil

@@ -47,7 +47,7 @@ type Node struct {
 // New opens a node's store. The caller must call Run, which also closes the store.
 func New(cfg Config) (*Node, error) {
 	if len(cfg.Others) != replicas-1 {
-		return nil, fmt.Errorf("the skeleton has %d nodes, so %d others, not %d", replicas, replicas-1, len(cfg.Others))
+		return nil, fmt.Errorf("the skeleton has %d nodes, so it needs %d peer addresses, but got %d", replicas, replicas-1, len(cfg.Others))
 	}
 	s, err := openStore(cfg.Dir)
 	if err != nil {
@@ -131,7 +131,7 @@ func (n *Node) onRequest(from *link, f frame) error {
 		return nil
 	case kindReply:
 	}
-	return fmt.Errorf("%w: no request", errFrame)
+	return fmt.Errorf("%w: expected a request", errFrame)
 }
 
 // Bucket is the only bucket that the skeleton serves.

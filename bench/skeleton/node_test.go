@@ -72,7 +72,7 @@ func waitFor(t *testing.T, what string, is func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(10 * time.Second); !is(); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatal("still not: " + what)
+			t.Fatal("timed out waiting for: " + what)
 		}
 	}
 }
@@ -191,7 +191,7 @@ func TestLostLink(t *testing.T) {
 
 func TestBadConfig(t *testing.T) {
 	if _, err := New(Config{Others: []string{"one"}}); err == nil {
-		t.Error("a node with one other was started")
+		t.Error("New accepted a config with only one peer")
 	}
 }
 

@@ -35,14 +35,14 @@ type load struct {
 func main() {
 	log.SetFlags(0)
 	l := &load{}
-	nodes := flag.String("nodes", "", "addresses of the nodes, with commas; connections are dealt over them")
-	contexts := flag.String("contexts", "", "send write ids and contexts, as the Go client does; this file keeps the contexts")
+	nodes := flag.String("nodes", "", "comma-separated node addresses; connections are assigned round-robin")
+	contexts := flag.String("contexts", "", "send write IDs and context tokens like the Go client, and keep the tokens in this file")
 	flag.Int64Var(&l.requests, "n", 10000, "requests")
 	flag.Int64Var(&l.conns, "conns", 64, "connections")
 	flag.Int64Var(&l.keys, "keys", 100000, "number of keys")
-	flag.IntVar(&l.size, "size", 100, "bytes of a value")
+	flag.IntVar(&l.size, "size", 100, "value size in bytes")
 	flag.IntVar(&l.reads, "reads", 50, "percent of the requests that read")
-	flag.BoolVar(&l.fill, "fill", false, "write every key once, in order; -n and -reads mean nothing")
+	flag.BoolVar(&l.fill, "fill", false, "write every key once, in order; -n and -reads are ignored")
 	flag.Parse()
 	if l.fill {
 		l.requests, l.reads = l.keys, 0
