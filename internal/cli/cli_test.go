@@ -150,17 +150,17 @@ func TestBenchErrors(t *testing.T) {
 	}{
 		{[]string{"bench", "--workload=e"}, "there are none here"},
 		{[]string{"bench", "--workload=z"}, "reads, writes, mix"},
-		{[]string{"bench", "--keys=0"}, "one key or more"},
+		{[]string{"bench", "--keys=0"}, "at least one key"},
 		{[]string{"bench", "--key-size=2"}, "need 6 or more"},
 		{[]string{"bench", "--own=100"}, "use 1 to 99"},
 		{[]string{"bench", "compare", "--only=mysql"}, "use some of echo, skeleton, starling"},
 		{[]string{"bench", "compare", "--rows=scans"}, "use some of reads, writes"},
-		{[]string{"bench", "compare", "--rounds=0"}, "more than 0"},
+		{[]string{"bench", "compare", "--rounds=0"}, "must be positive"},
 		{[]string{"bench", "compare", "--settle=-5s"}, "not be less than 0"},
 		{[]string{"bench", "compare", "--overwrites=-1"}, "not be less than 0"},
 		{[]string{"bench", "--overwrites=-1"}, "not be less than 0"},
 		{[]string{"bench", "growth", "--overwrites=-1"}, "not be less than 0"},
-		{[]string{"bench", "growth", "--rounds=0"}, "more than 0"},
+		{[]string{"bench", "growth", "--rounds=0"}, "must be positive"},
 	} {
 		r := starling(t, "", tt.args...)
 		if r.code != base.ExitUsage || !strings.Contains(r.err, tt.remedy) {
