@@ -96,7 +96,7 @@ func (c *doctorCluster) testNodeDown(t *testing.T) {
 	for _, key := range keys {
 		w.mustSend(http.MethodDelete, "/kv/carts/"+key+"?overwrite=true", "")
 	}
-	c.awaitFindings(t, "FAIL  n3 is down, and deletes wait for it for ")
+	c.awaitFindings(t, "FAIL  n3 is down and has blocked tombstone garbage collection for ")
 	c.restartLast().AwaitReady()
 	c.awaitNoFindings()
 }
@@ -110,8 +110,8 @@ func (c *doctorCluster) testLowResources(t *testing.T) {
 	writeCertificate(t, cert, key, 24*time.Hour)
 	c.restartLast("--tls-cert="+cert, "--tls-key="+key, "--min-free="+c.freeSpaceTimes(t, 0.5)).AwaitReady()
 	c.Prefix = nil
-	c.awaitFindings(t, "WARN  n3 may open 1,024 files, and needs 4,096: LimitNOFILE=65536",
-		"WARN  the certificate of n3 ends in 23 h: write the next one to "+cert,
+	c.awaitFindings(t, "WARN  n3 may open 1,024 files, and needs 4,096: set LimitNOFILE=65536",
+		"WARN  the certificate of n3 expires in 23 h: write a new one to "+cert,
 		"WARN  the disk of n3 is nearly full: ")
 	c.restartLast("--min-free=" + c.freeSpaceTimes(t, 1.3))
 	c.awaitFindings(t, "FAIL  n3 refuses writes: ")
@@ -144,7 +144,7 @@ func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 	})
 	c.restartLast().AwaitReady()
 	c.Program = clustertest.Binary
-	c.awaitFindings(t, "WARN  the clock of n3 is 2m0s ahead: set it", "WARN  writes are slow on n3: a sync of its disk takes 20")
+	c.awaitFindings(t, "WARN  the clock of n3 is 2m0s ahead: correct it", "WARN  writes are slow on n3: an fsync takes 20")
 	c.restartLast().AwaitReady()
 	c.awaitNoFindings()
 }
@@ -197,7 +197,7 @@ func (c *doctorCluster) testWrongSecret(t *testing.T) {
 	}
 	give("6b")
 	c.restartLast("--secret-file=" + file)
-	c.awaitFindings(t, "FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3")
+	c.awaitFindings(t, "FAIL  n3 has a different cluster secret than n1, n2: copy the secret file of n1 to n3")
 	give("5a")
 	c.awaitNoFindings()
 	c.restartLast().AwaitReady()
@@ -210,7 +210,7 @@ func (c *doctorCluster) testLostData(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.restartLast().Wait()
-	c.awaitFindings(t, "FAIL  n3 is down: it came back without its data, and was refused: mount its disk")
+	c.awaitFindings(t, "FAIL  n3 is down: it came back without its data, and was rejected: mount its disk")
 	c.restartLast("--rejoin-empty").AwaitReady()
 	c.awaitNoFindings()
 }
@@ -225,5 +225,5 @@ func (c *doctorCluster) testQuarantine(t *testing.T) {
 	c.MustCLI(c.nodes[0].URL, "cluster", "remove", "n3", "--yes=n3", "--wait")
 	c.restartLast(manualJoin).Wait()
 	c.restartLast(manualJoin).AwaitReady()
-	c.awaitFindings(t, "WARN  n3 has 1 record in quarantine, which wait for a person: starling quarantine")
+	c.awaitFindings(t, "WARN  n3 has 1 record in quarantine, waiting for an operator's decision: starling quarantine")
 }

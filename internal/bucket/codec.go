@@ -63,7 +63,7 @@ func Decode(b []byte) (Table, error) {
 	rd := wire.NewReader(b)
 	v := rd.Byte()
 	if v != tableVersion && v != slotsVersion {
-		return Table{}, fmt.Errorf("decode the table of buckets: version %d is of a later release: upgrade this node", v)
+		return Table{}, fmt.Errorf("decode bucket table: version %d is from a later release: upgrade this node", v)
 	}
 	entries := make(map[string]Entry)
 	last := ""
@@ -79,7 +79,7 @@ func Decode(b []byte) (Table, error) {
 		rd.Fail(wire.ErrBadValue)
 	}
 	if err := rd.Close(); err != nil {
-		return Table{}, fmt.Errorf("decode the table of buckets: %w", err)
+		return Table{}, fmt.Errorf("decode bucket table: %w", err)
 	}
 	return newTable(entries), nil
 }

@@ -62,17 +62,17 @@ func TestDecodeRefusesDamage(t *testing.T) {
 	whole := exampleTable().Append(nil)
 	for name, b := range map[string][]byte{
 		"another version": append([]byte{2}, whole[1:]...),
-		"cut":             whole[:len(whole)-1],
-		"more behind it":  append(append([]byte{}, whole...), 0),
+		"truncated":       whole[:len(whole)-1],
+		"trailing byte":   append(append([]byte{}, whole...), 0),
 		"n=17":            []byte(strings.Replace(string(whole), "\x00\x05\x00\x012", "\x00\x11\x00\x012", 1)),
-		"two of one name": append([]byte{1, 2}, append(whole[2:], whole[2:]...)...),
+		"duplicate name":  append([]byte{1, 2}, append(whole[2:], whole[2:]...)...),
 	} {
 		if got, err := Decode(b); err == nil {
 			t.Errorf("%s: read as %+v", name, got)
 		}
 	}
 	if got, err := Decode(nil); err != nil || got.Digest() != 0 {
-		t.Errorf("nothing: %+v, %v", got, err)
+		t.Errorf("empty input: %+v, %v", got, err)
 	}
 }
 

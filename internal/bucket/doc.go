@@ -4,7 +4,7 @@
 //
 // # Concurrent changes
 //
-// Of two concurrent changes to a bucket, the one with the later hybrid timestamp wins, and the node ID breaks
+// If two changes to a bucket are concurrent, the later hybrid timestamp wins, and the node ID breaks
 // ties. There are three exceptions:
 //
 //   - The first creation decides the conflict policy, because the bucket may already hold keys. A concurrent

@@ -29,7 +29,7 @@ func ParsePolicy(s string) (Policy, error) {
 			return Policy(p), nil
 		}
 	}
-	return 0, fmt.Errorf("policy %q: use siblings, or lww to show the latest value alone", s)
+	return 0, fmt.Errorf("unknown policy %q: use siblings, or lww for last write wins", s)
 }
 
 // String returns the name of the policy.

@@ -25,19 +25,19 @@ const (
 // Errors returned by changes to a table.
 var (
 	// ErrUnknown means that the bucket was never created or has been deleted.
-	ErrUnknown = errors.New("the bucket has no properties of its own: it has the defaults of the cluster")
+	ErrUnknown = errors.New("the bucket has no properties of its own: it uses the cluster's defaults")
 	// ErrRefused is wrapped by the errors for changes that are valid but cannot be made now. Each of them
 	// names a remedy.
-	ErrRefused = errors.New("the bucket stays as it is")
-	ErrPolicy  = fmt.Errorf("%w: one that shows the latest value alone (policy lww) does not go back to siblings; "+
-		"use another one; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
+	ErrRefused = errors.New("the bucket was not changed")
+	ErrPolicy  = fmt.Errorf("%w: the policy cannot be changed from lww (last write wins) back to siblings; "+
+		"use another bucket; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
 	// ErrOldMember rejects a bucket with [kv.GroupSlot] while a member still runs release 0.3.
 	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
 		ErrRefused, kv.GroupSlot, kv.GroupTag)
-	ErrTooManyBuckets = fmt.Errorf("%w: %d buckets at most have properties; delete one, or put its name into the keys of another",
+	ErrTooManyBuckets = fmt.Errorf("%w: at most %d buckets can have properties; delete one, or use a key prefix in an existing bucket",
 		ErrRefused, MaxBuckets)
-	ErrTableTooLarge = fmt.Errorf("%w: the names of all buckets that ever had properties fill their table; "+
-		"use the name of a deleted one again, or put the name into the keys of another", ErrRefused)
+	ErrTableTooLarge = fmt.Errorf("%w: the bucket table is full, because it also keeps the names of deleted buckets; "+
+		"reuse the name of a deleted bucket, or use a key prefix in an existing bucket", ErrRefused)
 )
 
 // Table maps bucket names to their entries. It is immutable: changes return a new Table. The zero Table is

@@ -73,11 +73,11 @@ func TestLaterChangeWins(t *testing.T) {
 	a.put(changeN(5))
 	b.put(changeN(7))
 	if e := mergeTables(a, b); e.N != 7 || e.Last.By != 2 {
-		t.Errorf("n=%d by %v, want that of the node whose clock is ahead", e.N, e.Last.By)
+		t.Errorf("n=%d by %v, want the change of the node whose clock is ahead", e.N, e.Last.By)
 	}
 	a.put(changeN(4))
 	if e := mergeTables(a, b); e.N != 4 {
-		t.Errorf("n=%d, but who has seen a change goes on behind it, whatever the clocks say", e.N)
+		t.Errorf("n=%d, want 4: a causally later change wins despite clock skew", e.N)
 	}
 }
 
@@ -88,7 +88,7 @@ func TestPolicyOfTheFirstCreation(t *testing.T) {
 		a.put(createWith(first))
 		b.put(createWith(1 - first))
 		if e := mergeTables(a, b); e.Policy() != first || e.Last.By != 2 {
-			t.Errorf("policy %v, want %v; the other properties are of %v", e.Policy(), first, e.Last.By)
+			t.Errorf("policy %v, want %v; last change by %v", e.Policy(), first, e.Last.By)
 		}
 	}
 }
@@ -108,7 +108,7 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	a.remove()
 	a.put(createWith(Siblings))
 	if e := mergeTables(a, b); e.Policy() != Siblings || e.Life != 2 {
-		t.Errorf("created anew: policy %v in life %d", e.Policy(), e.Life)
+		t.Errorf("after recreating: policy %v in generation %d", e.Policy(), e.Life)
 	}
 }
 
@@ -120,17 +120,17 @@ func TestDeleteConcurrentWithChange(t *testing.T) {
 	a.remove()
 	b.put(changeN(5))
 	if e := mergeTables(a, b); e.Deleted || e.N != 5 || e.Policy() != LWW {
-		t.Errorf("the later change counts: %+v", e)
+		t.Errorf("want the later change to win: %+v", e)
 	}
 	a.remove()
 	a.put(createWith(Siblings))
 	b.put(changeN(7))
 	if e := mergeTables(a, b); e.N != 0 || e.Policy() != Siblings || !e.Widths.Has(7) {
-		t.Errorf("a new life counts, but for the widths of what was written meanwhile: %+v", e)
+		t.Errorf("want the new generation to win, but keep the concurrent factor: %+v", e)
 	}
 	a.remove()
 	if e := mergeTables(a, b); !e.Deleted || len(a.Names()) != 0 {
-		t.Errorf("still there: %+v", e)
+		t.Errorf("bucket is not deleted: %+v", e)
 	}
 	if _, err := a.Delete("b", 3, 1, begin); !errors.Is(err, ErrUnknown) {
 		t.Errorf("deleted twice: %v", err)
@@ -142,7 +142,7 @@ func TestFactors(t *testing.T) {
 	a.put(changeN(5))
 	b.put(changeN(2))
 	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{2, 3, 5}) {
-		t.Errorf("values may have n %v, want those of both and of the cluster", e.Widths.All())
+		t.Errorf("factors are %v, want both nodes' and the cluster's default", e.Widths.All())
 	}
 	b.remove()
 	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{2, 3, 5}) {
@@ -176,17 +176,17 @@ func TestMigration(t *testing.T) {
 	b.put(changeN(7))
 	b.put(changeN(4))
 	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{4, 7}) {
-		t.Errorf("all were brought to n=4, then there was n=7 for a while: %v", e.Widths.All())
+		t.Errorf("after migrating to n=4 and briefly using n=7, factors are %v", e.Widths.All())
 	}
 	e = mergeTables(a, b)
 	a.migrate(e)
 	b.migrate(e)
 	if e := mergeTables(a, b); len(e.Migrated) != 2 {
-		t.Errorf("both have, and neither knew of the other: %+v", e)
+		t.Errorf("after concurrent migrations: %+v", e)
 	}
 	a.migrate(e)
 	if e := mergeTables(a, b); len(e.Widths.All()) > 1 || len(b.Mixed()) > 0 {
-		t.Errorf("all have: %+v", e)
+		t.Errorf("after all members migrated: %+v", e)
 	}
 }
 
@@ -200,7 +200,7 @@ func TestBounds(t *testing.T) {
 		t.Errorf("one bucket too many: %v", err)
 	}
 	if _, err := full.Put("b0", Change{}, 1, begin); err != nil {
-		t.Errorf("one that is there: %v", err)
+		t.Errorf("existing bucket: %v", err)
 	}
 	clear(entries)
 	for i := range MaxBytes / 100 {
@@ -211,7 +211,7 @@ func TestBounds(t *testing.T) {
 		t.Errorf("one name too many: %v", err)
 	}
 	if _, err := long.Put(strings.Repeat("0", 100), Change{}, 1, begin); err != nil {
-		t.Errorf("a name that is there: %v", err)
+		t.Errorf("existing name: %v", err)
 	}
 }
 

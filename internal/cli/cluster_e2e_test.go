@@ -37,7 +37,7 @@ func TestClusterChanges(t *testing.T) {
 	expect(base.ExitFailure, "no node would be left", "cluster leave n1 --yes")
 	expect(base.ExitFailure, "starling cluster leave n1 --wait", "cluster --only=n2,n3")
 	expect(0, "layout 1 is active", "cluster --only=n1,n2")
-	expect(base.ExitFailure, "no change is under way", "cluster cancel --yes")
+	expect(base.ExitFailure, "no change is in progress", "cluster cancel --yes")
 
 	added := d.begin("add")
 	second := d.next()

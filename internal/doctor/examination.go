@@ -66,7 +66,7 @@ func Examine(s State, now time.Time) []Finding {
 
 // explainNoCluster returns the finding for a node that has not joined a cluster yet.
 func (s State) explainNoCluster() Finding {
-	f := Finding{Level: Fail, Text: s.Node + " is in no cluster yet", Row: NoStart, Remedy: "start the nodes that its seeds name"}
+	f := Finding{Level: Fail, Text: s.Node + " has not joined a cluster yet", Row: NoStart, Remedy: "start its seed nodes"}
 	if self, ok := s.findNode(s.Node); ok && len(self.Problems) > 0 {
 		f.Remedy = strings.TrimPrefix(self.Problems[0], "layout: ")
 	}
@@ -118,13 +118,13 @@ func (e *examination) checkQuorums() {
 	}
 	remedy := "see below"
 	if len(down) > 0 {
-		remedy = fmt.Sprintf("start %s; or, if these run, see to the network of %s", strings.Join(down, ", "), e.Node)
+		remedy = fmt.Sprintf("start %s; or, if they are running, check the network of %s", strings.Join(down, ", "), e.Node)
 	}
 	except := ""
 	if zones := e.findServingZones(); len(zones) > 0 {
 		except = " (local_quorum can still be used in " + strings.Join(zones, ", ") + ")"
 	}
-	e.addf(Fail, RequestsRefused, remedy, "requests are refused in %s of %s partitions: half of the copies or more are away%s",
+	e.addf(Fail, RequestsRefused, remedy, "requests are refused in %s of %s partitions: half or more of their replicas are down%s",
 		humanize.Comma(int64(e.Layout.Copies.Short)), humanize.Comma(int64(len(e.Layout.Partitions))), except)
 }
 
@@ -136,7 +136,7 @@ func (e *examination) checkNode(n schema.Node) {
 	report, reported := e.Repairs[n.Name]
 	if !reported {
 		if why := e.Silent[n.Name]; reached && why != "" {
-			e.addf(Warn, NotReached, "see the log of "+n.Name, "%s does not tell how it is (%s)", n.Name, why)
+			e.addf(Warn, NotReached, "check the log of "+n.Name, "%s did not report its state (%s)", n.Name, why)
 		}
 		return
 	}
@@ -145,7 +145,7 @@ func (e *examination) checkNode(n schema.Node) {
 		e.checkMachine(n.Name, *report.Machine)
 	}
 	if off := fromSeconds(n.ClockOff).Round(time.Second); off != 0 {
-		e.addf(Warn, Clocks, "set it, and have NTP keep it right", "the clock of %s is %s", n.Name, formatOffset(off))
+		e.addf(Warn, Clocks, "correct it, and enable NTP", "the clock of %s is %s", n.Name, formatOffset(off))
 	}
 	e.checkSyncState(n, report, reached)
 	e.checkStartConfirmed(n, report)
@@ -155,7 +155,7 @@ func (e *examination) checkNode(n schema.Node) {
 // checkRebalancing reports a topology change that is making no progress.
 func (e *examination) checkRebalancing() {
 	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && fromSeconds(c.Still) > maxStall {
-		e.addf(Warn, CatchingUp, "starling cluster", "the cluster changes (%s), without progress for %s", c.What, Lasting(fromSeconds(c.Still)))
+		e.addf(Warn, CatchingUp, "starling cluster", "rebalancing (%s) has made no progress for %s", c.What, Lasting(fromSeconds(c.Still)))
 	}
 }
 
@@ -181,10 +181,10 @@ func (e *examination) checkBackup() {
 		most = max(most, 2*last.Time.Sub(*last.Before))
 	}
 	if age > most {
-		e.addf(Warn, Backup, "starling backup create, and see why it was not run", "the last backup is %s old", Lasting(age))
+		e.addf(Warn, Backup, "run starling backup create, and find out why it did not run", "the last backup is %s old", Lasting(age))
 	}
 	if !last.Whole {
-		e.addf(Warn, Backup, "starling backup create, once all members are up", "the last backup lacks what a member alone had that was away")
+		e.addf(Warn, Backup, "run starling backup create when all members are up", "the last backup may be incomplete because a member was down")
 	}
 }
 
@@ -231,10 +231,10 @@ func Homeless(s State) (lines []string) {
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {
-		line := fmt.Sprintf("%s has no homes, and several clients may get the same number: starling bucket set %s --home ends that, "+
-			"for good. No member can go back to release 0.2 afterwards", name, name)
+		line := fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: "+
+			"starling bucket set %s --home fixes that permanently. No member can be downgraded to release 0.2 afterwards", name, name)
 		if why := against[name]; why != "" {
-			line = fmt.Sprintf("%s has no homes, and several clients may get the same number: %s", name, why)
+			line = fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: %s", name, why)
 		}
 		lines = append(lines, line)
 	}

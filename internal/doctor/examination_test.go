@@ -60,7 +60,7 @@ func TestExamine(t *testing.T) {
 			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedRefused})
 		},
-		"FAIL  n3 is down, and deletes wait for it for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)
 			change(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
@@ -76,37 +76,37 @@ func TestExamine(t *testing.T) {
 		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // gossip has not noticed yet
 			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedRefused})
 		},
-		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP, both ways": func(s *State) {
+		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP in both directions": func(s *State) {
 			s.Repairs["n1"].Machine.Deaf = []string{"n2"}
 			s.Repairs["n2"].Machine.Deaf = []string{"n1", "n3"}
 			s.Repairs["n3"].Machine.Deaf = []string{"n2"}
 		},
-		"FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
+		"FAIL  n3 has a different cluster secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
 			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 			unreached(s, 1, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
-		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // n1 is the queried node
+		"FAIL  n1 has a different cluster secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // n1 is the queried node
 			killNode(s, 1)
 			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n2", Why: schema.UnreachedSecret})
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
-		"FAIL  n3 is down: it came back without its data, and was refused: " +
+		"FAIL  n3 is down: it came back without its data, and was rejected: " +
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
 			killNode(s, 2)
 			s.Repairs["n1"].Machine.Usurped = []string{"n3"}
 		},
-		"WARN  the clock of n2 is 2m0s behind: set it, and have NTP keep it right": func(s *State) { s.Nodes[1].ClockOff = -120.2 },
-		"WARN  the certificate of n2 ends in 23 h: write the next one to /etc/starling/cert.pem": func(s *State) {
+		"WARN  the clock of n2 is 2m0s behind: correct it, and enable NTP": func(s *State) { s.Nodes[1].ClockOff = -120.2 },
+		"WARN  the certificate of n2 expires in 23 h: write a new one to /etc/starling/cert.pem": func(s *State) {
 			m := s.Repairs["n2"].Machine
 			m.CertificateFile, m.CertificateEnd = "/etc/starling/cert.pem", now.Add(23*time.Hour+time.Minute)
 		},
-		"FAIL  the certificate of n2 has ended: clients refuse it by HTTPS: write the next one to cert.pem": func(s *State) {
+		"FAIL  the certificate of n2 has expired, so HTTPS clients reject it: write a new one to cert.pem": func(s *State) {
 			m := s.Repairs["n2"].Machine
 			m.CertificateFile, m.CertificateEnd = "cert.pem", now.Add(-time.Second)
 		},
-		"WARN  n3 may open 1,024 files, and needs 4,096: LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536": func(s *State) {
+		"WARN  n3 may open 1,024 files, and needs 4,096: set LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536": func(s *State) {
 			s.Repairs["n3"].Machine.OpenFiles = 1024
 		},
 		"WARN  the disk of n3 is nearly full: 5.0 GB are free, and below 2.0 GB it refuses writes: " + MoreSpace: func(s *State) {
@@ -116,34 +116,34 @@ func TestExamine(t *testing.T) {
 			s.Repairs["n3"].Machine.DiskFree = 1e9
 			s.Nodes[2].Store, s.Nodes[2].Problems = "full", []string{"storage: full, 1000000000 bytes free"}
 		},
-		"WARN  writes are slow on n1: a sync of its disk takes 201.5 ms: give it a faster disk, or one of its own": func(s *State) {
+		"WARN  writes are slow on n1: an fsync takes 201.5 ms: give it a faster or dedicated disk": func(s *State) {
 			s.Repairs["n1"].Machine.Sync = 0.2015
 		},
-		"WARN  n2 is catching up, as its disk was emptied or set back: " +
-			"readers do not count it in 7 of 1,024 partitions: keep the other nodes running": func(s *State) {
+		"WARN  n2 is catching up because its disk was emptied or rolled back: " +
+			"it does not count toward read quorums in 7 of 1,024 partitions: keep the other nodes running": func(s *State) {
 			change(s, "n2", func(r *schema.RepairState) { r.Standing.Fallen, r.Standing.Cause = 7, "set back" })
 		},
-		"WARN  n2 has 2 records in quarantine, which wait for a person: starling quarantine": func(s *State) {
+		"WARN  n2 has 2 records in quarantine, waiting for an operator's decision: starling quarantine": func(s *State) {
 			change(s, "n2", func(r *schema.RepairState) { r.Quarantined = 2 })
 		},
-		"WARN  the last backup is 3 days old: starling backup create, and see why it was not run": func(s *State) {
+		"WARN  the last backup is 3 days old: run starling backup create, and find out why it did not run": func(s *State) {
 			for name := range s.Repairs {
 				change(s, name, func(r *schema.RepairState) {
 					r.Backup = &schema.BackupMade{Time: now.Add(-73 * time.Hour), Whole: true}
 				})
 			}
 		},
-		"WARN  the last backup lacks what a member alone had that was away: starling backup create, once all members are up": func(s *State) {
+		"WARN  the last backup may be incomplete because a member was down: run starling backup create when all members are up": func(s *State) {
 			change(s, "n2", func(r *schema.RepairState) { r.Backup = &schema.BackupMade{Time: now.Add(-time.Hour)} })
 		},
-		"WARN  n1 has not found its replicas equal to all others for 3 h: starling repair": func(s *State) {
+		"WARN  n1 has not completed a clean anti-entropy comparison for 3 h: starling repair": func(s *State) {
 			age := 3 * 3600.0
 			change(s, "n1", func(r *schema.RepairState) { r.OldestClean = &age })
 		},
-		"WARN  n2 has not fetched 7 writes from n1 for 2 h: see the log of n2": func(s *State) {
+		"WARN  n2 has not fetched 7 writes from n1 for 2 h: check the log of n2": func(s *State) {
 			change(s, "n1", func(r *schema.RepairState) { r.Hints = []schema.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
 		},
-		"WARN  the cluster changes (n4 joins), without progress for 5 min: starling cluster": func(s *State) {
+		"WARN  rebalancing (n4 joins) has made no progress for 5 min: starling cluster": func(s *State) {
 			s.Change = &schema.Change{What: "n4 joins", Phase: schema.PhaseCopy, Still: 300}
 		},
 	} {
@@ -173,7 +173,7 @@ func TestWorstFirst(t *testing.T) {
 	found := Examine(s, now)
 	for _, f := range found {
 		if strings.Contains(f.Remedy, "remove") {
-			t.Errorf("the node that was asked may be the one that is cut off: %v", f)
+			t.Errorf("removal is suggested although the queried node may be the partitioned one: %v", f)
 		}
 	}
 	rows := make([]Row, len(found))
@@ -237,9 +237,9 @@ func TestListNonLinearizable(t *testing.T) {
 		"n3": {},
 	}}
 	want := []string{
-		"redis-0 has no homes, and several clients may get the same number: starling bucket set redis-0 --home ends that, for good. " +
-			"No member can go back to release 0.2 afterwards",
-		"redis-1 has no homes, and several clients may get the same number: w=1: no",
+		"redis-0 is not linearizable, so concurrent increments may return the same number: " +
+			"starling bucket set redis-0 --home fixes that permanently. No member can be downgraded to release 0.2 afterwards",
+		"redis-1 is not linearizable, so concurrent increments may return the same number: w=1: no",
 	}
 	if got := Homeless(s); !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)

@@ -51,7 +51,7 @@ func (e *examination) checkReachable(n schema.Node) bool {
 		e.addf(Fail, NotReached, "open the port, or set --advertise-host",
 			"%s cannot be reached by %s at %s", n.Name, strings.Join(c.by, ", "), c.address)
 	case !n.Alive:
-		e.addf(Fail, NotReached, "open its gossip port for TCP and UDP, or set --advertise-host", "%s runs, and gossip does not reach it", n.Name)
+		e.addf(Fail, NotReached, "open its gossip port for TCP and UDP, or set --advertise-host", "%s is running, but gossip cannot reach it", n.Name)
 	default:
 		return true
 	}
@@ -110,7 +110,7 @@ func (e *examination) checkSecrets() {
 		if len(with) == 1 {
 			remedy = "copy the secret file of one to the other"
 		}
-		e.addf(Fail, OtherSecret, remedy, "%s has another secret than %s", name, strings.Join(with, ", "))
+		e.addf(Fail, OtherSecret, remedy, "%s has a different cluster secret than %s", name, strings.Join(with, ", "))
 	})
 }
 
@@ -125,7 +125,7 @@ func (e *examination) checkPacketLoss() {
 		}
 	}
 	e.assignBlame(lost, func(name string, with []string) {
-		e.addf(Warn, NotReached, "open the gossip port for UDP, both ways", "packets are lost between %s and %s", name, strings.Join(with, ", "))
+		e.addf(Warn, NotReached, "open the gossip port for UDP in both directions", "packets are lost between %s and %s", name, strings.Join(with, ", "))
 	})
 }
 
@@ -133,12 +133,12 @@ func (e *examination) checkPacketLoss() {
 func (e *examination) reportDown(n schema.Node) {
 	if e.hasNameConflict(n.Name) {
 		e.addf(Fail, DiskLost, "mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty",
-			"%s is down: it came back without its data, and was refused", n.Name)
+			"%s is down: it came back without its data, and was rejected", n.Name)
 		return
 	}
 	text, row := n.Name+" is down", NodeDown
 	if waiting := e.reapBlockedFor(n.Name); waiting > 0 {
-		text += ", and deletes wait for it for " + Lasting(waiting)
+		text += " and has blocked tombstone garbage collection for " + Lasting(waiting)
 		row = DeletesWait
 	}
 	remedy := "start it"

@@ -30,18 +30,18 @@ func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 		}
 		e.addf(Fail, DiskFull, MoreSpace, "%s", text)
 	case "failed":
-		e.addf(Fail, DiskFailed, "see dmesg there, and restart "+n.Name, "%s takes no more writes: its disk failed", n.Name)
+		e.addf(Fail, DiskFailed, "check dmesg on its host, and restart "+n.Name, "%s takes no more writes: its disk failed", n.Name)
 	case "short of open files":
-		e.addf(Fail, OpenFiles, moreFiles, "%s refuses writes: it has no open files left", n.Name)
+		e.addf(Fail, OpenFiles, moreFiles, "%s refuses writes: it has reached its open file limit", n.Name)
 	}
 	if d := report.Standing.Doubted; d > 0 {
-		e.addf(Warn, DiskFailed, "see dmesg there; other owners have the data", "the disk of %s has lost data in %s",
-			n.Name, english.Plural(d, "range of keys", "ranges of keys"))
+		e.addf(Warn, DiskFailed, "check dmesg on its host; other replicas have the data", "the disk of %s has lost data in %s",
+			n.Name, english.Plural(d, "key range", "key ranges"))
 	}
 }
 
 const (
-	moreFiles = "LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536"
+	moreFiles = "set LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536"
 	// MoreSpace is the remedy for a disk that is full or nearly full.
 	MoreSpace = "free some space, or enlarge the disk"
 )
@@ -57,15 +57,15 @@ func (e *examination) checkMachine(name string, m schema.Machine) {
 			name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskLeast))
 	}
 	if took := fromSeconds(m.Sync); took > slowSync {
-		e.addf(Warn, DiskSlow, "give it a faster disk, or one of its own",
-			"writes are slow on %s: a sync of its disk takes %v", name, formatMillis(took))
+		e.addf(Warn, DiskSlow, "give it a faster or dedicated disk",
+			"writes are slow on %s: an fsync takes %v", name, formatMillis(took))
 	}
 	if left := m.CertificateEnd.Sub(e.now); m.CertificateFile != "" && left < certificateWarning {
-		remedy := "write the next one to " + m.CertificateFile
+		remedy := "write a new one to " + m.CertificateFile
 		if left < 0 {
-			e.addf(Fail, Certificate, remedy, "the certificate of %s has ended: clients refuse it by HTTPS", name)
+			e.addf(Fail, Certificate, remedy, "the certificate of %s has expired, so HTTPS clients reject it", name)
 		} else {
-			e.addf(Warn, Certificate, remedy, "the certificate of %s ends in %s", name, Lasting(left))
+			e.addf(Warn, Certificate, remedy, "the certificate of %s expires in %s", name, Lasting(left))
 		}
 	}
 }
@@ -76,13 +76,13 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 	if s.Registered && s.Fallen > 0 {
 		why := ""
 		if s.Cause == "set back" {
-			why = ", as its disk was emptied or set back"
+			why = " because its disk was emptied or rolled back"
 		}
-		e.addf(Warn, CatchingUp, "keep the other nodes running", "%s is catching up%s: readers do not count it in %s of %s partitions",
+		e.addf(Warn, CatchingUp, "keep the other nodes running", "%s is catching up%s: it does not count toward read quorums in %s of %s partitions",
 			n.Name, why, humanize.Comma(int64(s.Fallen)), humanize.Comma(int64(s.Partitions)))
 	}
 	if report.Quarantined > 0 {
-		e.addf(Warn, Quarantine, "starling quarantine", "%s has %s in quarantine, which wait for a person",
+		e.addf(Warn, Quarantine, "starling quarantine", "%s has %s in quarantine, waiting for an operator's decision",
 			n.Name, english.Plural(int(report.Quarantined), "record", ""))
 	}
 	for _, problem := range n.Problems {
@@ -90,7 +90,7 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 		case "storage", "members": // other checks report these problems
 		case "reached":
 			if reached {
-				e.addf(Fail, NotReached, "", "%s is not reached: %s", n.Name, why)
+				e.addf(Fail, NotReached, "", "%s is unreachable: %s", n.Name, why)
 			}
 		default:
 			e.reportNotReady(n.Name, why)
@@ -105,7 +105,7 @@ func (e *examination) reportNotReady(name, why string) {
 	case e.hasJustStarted(name):
 		e.addf(Warn, NoStart, retrySoon, "%s is starting: %s", name, why)
 	default:
-		e.addf(Fail, NoStart, "see its log", "%s is not ready: %s", name, why)
+		e.addf(Fail, NoStart, "check its log", "%s is not ready: %s", name, why)
 	}
 }
 
@@ -115,7 +115,7 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 	for _, h := range report.Hints {
 		to, known := e.findNode(h.Node)
 		if age := fromSeconds(h.Oldest); known && to.Alive && h.Count > 0 && age > maxHintAge {
-			e.addf(Warn, Hints, "see the log of "+h.Node, "%s has not fetched %s from %s for %s",
+			e.addf(Warn, Hints, "check the log of "+h.Node, "%s has not fetched %s from %s for %s",
 				h.Node, english.Plural(int(h.Count), "write", ""), name, Lasting(age))
 		}
 	}
@@ -125,10 +125,10 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 	}
 	if report.OldestClean != nil && fromSeconds(*report.OldestClean) > maxRepairAge {
 		e.addf(Warn, ReplicasDiffer, "starling repair",
-			"%s has not found its replicas equal to all others for %s", name, Lasting(fromSeconds(*report.OldestClean)))
+			"%s has not completed a clean anti-entropy comparison for %s", name, Lasting(fromSeconds(*report.OldestClean)))
 	}
 	if waiting := fromSeconds(report.Reap.Blocked); waiting > maxReapDelay && len(report.Reap.Missing) > 0 {
-		e.addf(Warn, DeletesWait, "see its log",
-			"deletes on %s wait for %s for %s", name, strings.Join(report.Reap.Missing, ", "), Lasting(waiting))
+		e.addf(Warn, DeletesWait, "check its log",
+			"tombstone garbage collection on %s has been blocked by %s for %s", name, strings.Join(report.Reap.Missing, ", "), Lasting(waiting))
 	}
 }

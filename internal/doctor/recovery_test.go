@@ -39,7 +39,7 @@ func TestExamineRecovery(t *testing.T) {
 			addSuccessor(s)
 			s.Change = replacing
 		}, []string{"WARN  n3 is being replaced by a new node of the same name: keep the other nodes running"}},
-		{"nodes of 0.3 miss the replaced member", func(s *State) {
+		{"nodes of 0.3 still try to reach the replaced member", func(s *State) {
 			s.Repairs["n1"].Machine.Unreached = []schema.Unreached{{Node: "n3", Why: schema.UnreachedSilent}}
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished"}},
@@ -50,7 +50,7 @@ func TestExamineRecovery(t *testing.T) {
 			killNode(s, 2)
 			s.Nodes[2].Gone = true
 		}, []string{"WARN  n3 was removed"}},
-		{"the node that was asked has just started", func(s *State) {
+		{"the queried node has just started", func(s *State) {
 			killNode(s, 1)
 			killNode(s, 2)
 			s.Layout.Copies.Short = 1024
@@ -74,7 +74,7 @@ func TestExamineRecovery(t *testing.T) {
 			killNode(s, 2)
 			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[2].Zone, s.Layout.Copies.Short = "east", "east", "west", 7
 		}, []string{
-			"FAIL  requests are refused in 7 of 1,024 partitions: half of the copies or more are away (local_quorum can still be used in east)",
+			"FAIL  requests are refused in 7 of 1,024 partitions: half or more of their replicas are down (local_quorum can still be used in east)",
 			"FAIL  n3 is down",
 		}},
 		{"a short outage blocks old deletes", func(s *State) {
@@ -82,7 +82,7 @@ func TestExamineRecovery(t *testing.T) {
 			editReport(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
 			})
-		}, []string{"FAIL  n3 is down, and deletes wait for it for 30 s"}},
+		}, []string{"FAIL  n3 is down and has blocked tombstone garbage collection for 30 s"}},
 		{"the member is back after a short outage", func(s *State) {
 			editReport(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}

@@ -43,7 +43,7 @@ type Store interface {
 }
 
 // ErrTooLarge means that the changes of a step do not fit into one transaction.
-var ErrTooMuch = errors.New("too many changes for one step")
+var ErrTooMuch = errors.New("too many changes for one transaction")
 
 // Node provides the cluster state that a [Member] needs. Its methods are called inside store transactions and
 // must not block.
@@ -177,7 +177,7 @@ func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx
 	return reply, nil
 }
 
-var errWrongPartition = errors.New("a reap round names keys of another partition")
+var errWrongPartition = errors.New("garbage collection request has keys of another partition")
 
 // inPartition reports whether all items belong to the request's partition. All layouts of a cluster have the
 // same number of partitions.

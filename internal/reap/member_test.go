@@ -50,18 +50,18 @@ func TestConfirm(t *testing.T) {
 	}{
 		{"nothing there", func(*memberFixture) {}, true, 7},
 		{"the record", func(d *memberFixture) { d.records[d.own] = deleted }, true, 7},
-		{"the record of another actor's", func(d *memberFixture) {
+		{"same record with a different local actor", func(d *memberFixture) {
 			mine := deleted
 			mine.Mine = kv.Mine{Actor: 2, Session: 9}
 			d.records[d.own] = mine
 		}, true, 7},
-		{"the record as a hint", func(d *memberFixture) { d.records[d.hint] = deleted }, true, 7},
+		{"same record as a fallback copy", func(d *memberFixture) { d.records[d.hint] = deleted }, true, 7},
 		{"the record, while a backup is restored", func(d *memberFixture) { d.records[d.own], d.restoring = deleted, true }, false, 6},
-		{"an older one", func(d *memberFixture) { d.records[d.own] = older }, false, 6},
-		{"a newer one", func(d *memberFixture) { d.records[d.own] = newer }, false, 6},
-		{"an older hint", func(d *memberFixture) { d.records[d.own], d.records[d.hint] = deleted, older }, false, 6},
+		{"older record", func(d *memberFixture) { d.records[d.own] = older }, false, 6},
+		{"newer record", func(d *memberFixture) { d.records[d.own] = newer }, false, 6},
+		{"older fallback copy", func(d *memberFixture) { d.records[d.own], d.records[d.hint] = deleted, older }, false, 6},
 		{"the record in quarantine", func(d *memberFixture) { d.records[d.quarantined] = deleted }, false, 6},
-		{"what cannot be read", func(d *memberFixture) { d.damaged[d.own] = true }, false, 6},
+		{"unreadable record", func(d *memberFixture) { d.damaged[d.own] = true }, false, 6},
 		{"a clock that is behind", func(d *memberFixture) { d.clock = func() time.Time { return ago(time.Millisecond) } }, false, 6},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -118,7 +118,7 @@ func TestApply(t *testing.T) {
 	d.records[d.own], d.records[d.hint] = newer, older
 	got, err = d.member.Apply(t.Context(), d.req)
 	if err != nil || !slices.Equal(got.Done, []bool{false}) || len(d.records) != 3 {
-		t.Errorf("what is not equal: %+v, %v, left %v", got, err, d.records)
+		t.Errorf("changed records: %+v, %v, left %v", got, err, d.records)
 	}
 }
 
@@ -153,12 +153,12 @@ func TestRefusals(t *testing.T) {
 		set            func(*memberFixture)
 		confirm, apply Refusal
 	}{
-		{"before", func(*memberFixture) {}, 0, RefusedNumber},
+		{"lower number", func(*memberFixture) {}, 0, RefusedNumber},
 		{"an equal number", func(d *memberFixture) { d.number[1] = 7 }, RefusedNumber, 0},
 		{"a higher number", func(d *memberFixture) { d.number[1] = 8 }, RefusedNumber, 0},
 		{"another view", func(d *memberFixture) { d.req.View++ }, RefusedView, RefusedView},
-		{"not in good standing", func(d *memberFixture) { d.outOfSync = true }, RefusedOutOfSync, RefusedOutOfSync},
-		{"another start of a member", func(d *memberFixture) { d.starts++ }, RefusedStarts, RefusedNumber},
+		{"out of sync", func(d *memberFixture) { d.outOfSync = true }, RefusedOutOfSync, RefusedOutOfSync},
+		{"different start counts", func(d *memberFixture) { d.starts++ }, RefusedStarts, RefusedNumber},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			d := newMemberFixture(t)
@@ -206,39 +206,39 @@ func TestConfirmItems(t *testing.T) {
 		hold func(d *memberFixture, own kv.Key)
 		want bool
 	}{
-		{"an item that has ended", itemOf(value), ended, storeRecords(value, ended), true},
-		{"whose key ends later here", itemOf(value), ended, storeRecords(value, withExpiry(ended, noon.Add(time.Hour), ago(2*time.Hour), 9)), false},
-		{"whose key is not known here", itemOf(value), ended, storeRecords(value, kv.Record{}), false},
-		{"with nothing of it", itemOf(value), ended, storeRecords(kv.Record{}, kv.Record{}), true},
-		{"a tombstone", itemOf(deleted), kv.Record{}, storeRecords(deleted, value), true},
-		{"an own record", ownOf(deleted), kv.Record{}, storeRecords(kv.Record{}, deleted), true},
-		{"with an item", ownOf(deleted), kv.Record{}, storeRecords(value, deleted), false},
-		{"with the hint of an item", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"expired item", itemOf(value), ended, storeRecords(value, ended), true},
+		{"expired item, key expires later on this member", itemOf(value), ended, storeRecords(value, withExpiry(ended, noon.Add(time.Hour), ago(2*time.Hour), 9)), false},
+		{"expired item, key's own record missing", itemOf(value), ended, storeRecords(value, kv.Record{}), false},
+		{"expired item, nothing stored", itemOf(value), ended, storeRecords(kv.Record{}, kv.Record{}), true},
+		{"item tombstone", itemOf(deleted), kv.Record{}, storeRecords(deleted, value), true},
+		{"key tombstone", ownOf(deleted), kv.Record{}, storeRecords(kv.Record{}, deleted), true},
+		{"key tombstone with an item", ownOf(deleted), kv.Record{}, storeRecords(value, deleted), false},
+		{"key tombstone with a fallback copy of an item", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Target: 77, Partition: 1, Key: own.Of(kv.ItemZSet, "ann")}] = value
 		}, false},
-		{"with a receipt", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"key tombstone with a receipt", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemHash, "f").Receipt(id)}] = receiptOf(first)
 		}, false},
-		{"entries of a clock, with an item", ownOf(overwrittenRecord(20, siblingSpec{written: ago(time.Hour)})), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{"dead clock entries with an item", ownOf(overwrittenRecord(20, siblingSpec{written: ago(time.Hour)})), kv.Record{}, storeRecords(value, kv.Record{}), true},
 		{"totals", itemOf(counter), kv.Record{}, storeRecords(counter, kv.Record{}), true},
-		{"of a key that may end here", itemOf(counter), kv.Record{}, storeRecords(counter, ended), false},
-		{"with a receipt for another", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"totals, key has an expiry on this member", itemOf(counter), kv.Record{}, storeRecords(counter, ended), false},
+		{"totals with another counter's receipt", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemSet, "milks").Receipt(id)}] = receiptOf(first)
 		}, true},
-		{"with a receipt for it", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"totals with their own receipt", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemSet, "milk").Receipt(id)}] = receiptOf(first)
 		}, false},
 		{"a receipt", receiptFor(id, receiptOf(first)), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own}] = counter
 			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = receiptOf(first)
 		}, true},
-		{"which is not here", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(value, kv.Record{}), true},
-		{"but what it is for", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(kv.Record{}, counter), false},
-		{"of two attempts", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"receipt and counter both missing", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{"receipt missing, counter present", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(kv.Record{}, counter), false},
+		{"receipt of two attempts, applied", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own}] = counter.Honour(repeated)
 			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated
 		}, true},
-		{"which both count", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
+		{"receipt of two attempts, not applied", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own}] = counter
 			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated
 		}, false},
@@ -249,7 +249,7 @@ func TestConfirmItems(t *testing.T) {
 			key, r := tt.item(own)
 			it, ok := Rules{}.withDefaults().evaluate(subject{key: key, record: r, own: tt.own}, noon)
 			if !ok {
-				t.Fatalf("not worth a round: %+v", it)
+				t.Fatalf("record is not due: %+v", it)
 			}
 			it.Digest = digestOf(key, r)
 			tt.hold(d, own)
@@ -344,7 +344,7 @@ func TestReapItemsFirst(t *testing.T) {
 	mustReap(t, r, Result{})
 	mustReap(t, r, Result{})
 	if h.scans != scans+1 {
-		t.Errorf("%d looks at records of which none is due", h.scans-scans)
+		t.Errorf("%d scans although no record is due, want 1", h.scans-scans)
 	}
 	c.now = c.now.Add(3 * time.Minute)
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
@@ -372,16 +372,16 @@ func TestGoldenMessages(t *testing.T) {
 func TestPlainRequests(t *testing.T) {
 	plain := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: firstDots(1), Fold: true}}
 	for name, change := range map[string]func(*Item){
-		"an item":  func(it *Item) { it.Key = member },
-		"rests":    func(it *Item) { it.OwnDigest = 3 },
-		"counted":  func(it *Item) { it.IsCounter = true },
-		"totals":   func(it *Item) { it.Totals = actorRange(1, 2) },
-		"no other": func(*Item) {},
+		"an item":    func(it *Item) { it.Key = member },
+		"own digest": func(it *Item) { it.OwnDigest = 3 },
+		"counted":    func(it *Item) { it.IsCounter = true },
+		"totals":     func(it *Item) { it.Totals = actorRange(1, 2) },
+		"plain":      func(*Item) {},
 	} {
 		it := plain
 		change(&it)
 		b := Request{Number: 1, Items: []Item{plain, it}}.Append(nil)
-		if want := byte(plainVersion); (b[0] == want) != (name == "no other") {
+		if want := byte(plainVersion); (b[0] == want) != (name == "plain") {
 			t.Errorf("%s: version %d", name, b[0])
 		}
 		got, err := DecodeRequest(b)
@@ -409,6 +409,6 @@ func TestReapReceiptsOfABusyCounter(t *testing.T) {
 	h.onScan = func() { looked++ }
 	mustReap(t, r, Result{Rounds: 2, Confirmed: 310, Reaped: 310})
 	if looked > 2*batchLen {
-		t.Errorf("%d records were looked at", looked)
+		t.Errorf("%d records were scanned", looked)
 	}
 }

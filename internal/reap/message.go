@@ -103,13 +103,13 @@ func (f Refusal) String() string {
 	case 0:
 		return "none"
 	case RefusedView:
-		return "it knows other layouts"
+		return "the member knows different layouts"
 	case RefusedOutOfSync:
-		return "it has not caught up"
+		return "the member has not caught up"
 	case RefusedNumber:
-		return "its reap number does not fit"
+		return "the member's reap number conflicts with the round's"
 	case RefusedStarts:
-		return "it knows of other starts of members"
+		return "the member knows different start counts"
 	}
 	return fmt.Sprintf("refusal %d", uint8(f))
 }
@@ -280,7 +280,7 @@ const maxMillis = 1 << 48
 func readVersion(rd *wire.Reader) byte {
 	v := rd.Byte()
 	if rd.Err() == nil && v != plainVersion && v != itemsVersion {
-		rd.Fail(fmt.Errorf("message version %d is not known", v))
+		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 	return v
 }

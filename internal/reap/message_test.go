@@ -82,7 +82,7 @@ func TestDecodeRefuses(t *testing.T) {
 	for name, b := range map[string][]byte{
 		"nothing":         {},
 		"another version": append([]byte{itemsVersion + 1}, whole[1:]...),
-		"cut":             whole[:len(whole)-1],
+		"truncated":       whole[:len(whole)-1],
 		"trailing":        append(bytes.Clone(whole), 0),
 		"no items":        Request{Number: 1}.Append(nil),
 		"too many items":  Request{Number: 1, Items: items(MaxItems + 1)}.Append(nil),
@@ -105,7 +105,7 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 	late := Request{Number: 1, Items: []Item{{Key: item.Key, Due: time.UnixMilli(maxMillis + 1)}}}
 	if _, err := DecodeRequest(late.Append(nil)); !errors.Is(err, wire.ErrBadValue) {
-		t.Errorf("a time beyond all times: %v", err)
+		t.Errorf("timestamp out of range: %v", err)
 	}
 }
 

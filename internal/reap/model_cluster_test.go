@@ -343,7 +343,7 @@ func (n *modelNode) merge(slot kv.Slot, in slotState) {
 		return
 	}
 	if at.record.Reused(in.record, n.session) {
-		n.failf("%d: a dot of %v was given twice", n.id, slot)
+		n.failf("node %d: a dot of %v was assigned twice", n.id, slot)
 	}
 	n.logf("%d merges %v %v into %v", n.id, slot, in.record.Set, at.record.Set)
 	at.record = at.record.Merge(in.record)

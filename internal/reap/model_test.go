@@ -45,15 +45,15 @@ type flaw string
 
 const (
 	flawNone       flaw = ""
-	flawNotRaised  flaw = "a confirmation leaves the number as it is"
-	flawNotEqual   flaw = "what is no longer equal is reaped"
-	flawAdopted    flaw = "a number that was learnt counts as confirmed"
-	flawOwnOnly    flaw = "hints are not looked at"
-	flawTaken      flaw = "records read under a lower number are taken"
-	flawReadBefore flaw = "a record is read before the number that it is sent with"
-	flawMissing    flaw = "a member is not asked"
-	flawMine       flaw = "an actor goes on after its entry is folded"
-	flawIDs        flaw = "write ids are forgotten while attempts are taken"
+	flawNotRaised  flaw = "confirming does not raise the number"
+	flawNotEqual   flaw = "a record is reaped although it has changed"
+	flawAdopted    flaw = "a learned number counts as a confirmation"
+	flawOwnOnly    flaw = "fallback copies are not checked"
+	flawTaken      flaw = "records read under a lower number are accepted"
+	flawReadBefore flaw = "a record is read before its reap number"
+	flawMissing    flaw = "one member is not asked"
+	flawMine       flaw = "an actor is reused after its clock entry is folded"
+	flawIDs        flaw = "write IDs are forgotten while retries are accepted"
 	flawEarly      flaw = "values are dropped before they expire"
 )
 
@@ -75,7 +75,7 @@ func (n *modelNode) checkVisible(k int) {
 		e := n.eventOf(k, v.Dot)
 		for known := uint64(at.known); known != 0; known &= known - 1 {
 			if f := bits.TrailingZeros64(known); n.events[k][f].seen.has(e) {
-				n.failf("%d shows event %d of key %d, which event %d had seen", n.id, e, k, f)
+				n.failf("node %d shows event %d of key %d, which event %d replaced", n.id, e, k, f)
 			}
 		}
 	}
@@ -119,7 +119,7 @@ func (m *model) compareWithHistory(k int, all kv.Record) {
 		replaced := slices.ContainsFunc(m.events[k], func(e event) bool { return e.seen&attempts != 0 })
 		switch {
 		case replaced && shown[w]:
-			m.failf("write %d of key %d came back", w, k)
+			m.failf("write %d of key %d was resurrected", w, k)
 		case attempts != 0 && !replaced && !expires && !shown[w]:
 			m.failf("write %d of key %d is lost", w, k)
 		}
@@ -159,10 +159,10 @@ func TestModel(t *testing.T) {
 		}
 		reaped, folded, expired, resent = reaped+m.reaped, folded+m.folded, expired+m.expired, resent+m.resent
 	}
-	t.Logf("%d runs: %d records reaped, %d folded, %d rid of expired values, %d messages refused and sent again",
+	t.Logf("%d runs: %d records reaped, %d folded, %d with expired values dropped, %d messages rejected and resent",
 		*runs, reaped, folded, expired, resent)
 	if *runs > 1000 && min(reaped, folded, expired, resent) < *runs/40 {
-		t.Error("the model hardly does what it is for")
+		t.Error("the model rarely exercises garbage collection")
 	}
 }
 
@@ -192,7 +192,7 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 				t.Logf("%d of %d runs", found, most)
 			}
 			if found == 0 {
-				t.Errorf("not found in %d runs", most)
+				t.Errorf("planted bug not detected by any seed up to %d", most)
 			}
 		})
 	}

@@ -16,14 +16,14 @@ import (
 // difference between a record and its twin is a bug.
 
 const (
-	flawNoCut     flaw = "what tells of an end goes in one round"
-	flawOwnFirst  flaw = "a key's own record goes before its items"
-	flawAnyEnd    flaw = "an end that not all members know counts"
-	flawValueEnd  flaw = "a value goes by its own end, though the key has another"
-	flawSlowClock flaw = "what has ended goes while a slow clock may say that it has not"
-	flawByAge     flaw = "receipts go by age alone"
-	flawFoldEarly flaw = "totals become one while there are receipts"
-	flawTakeOver  flaw = "totals that members continue become one, too"
+	flawNoCut     flaw = "an expiry is removed in one round"
+	flawOwnFirst  flaw = "a key's own record is removed before its items"
+	flawAnyEnd    flaw = "items expire by an expiry that not all members know"
+	flawValueEnd  flaw = "a value's TTL overrides the key's expiry"
+	flawSlowClock flaw = "expired data is removed without allowing for clock skew"
+	flawByAge     flaw = "receipts are removed by age, without a round"
+	flawFoldEarly flaw = "totals are combined while receipts exist"
+	flawTakeOver  flaw = "totals that are still in use are combined"
 )
 
 var twinFlaws = []flaw{
@@ -116,7 +116,7 @@ func (n *modelNode) compareTwins(key kv.Key) {
 	now := max(n.latest, toHLC(n.clock()))
 	r, own := n.slots[kv.Slot{Key: key}], n.slots[kv.Slot{Key: key.Own()}]
 	if got, want := readRecord(r.record, own.record, now), readRecord(r.twin, own.twin, now); got != want {
-		n.failf("%d shows %+v of %v, and %+v if nothing is reaped", n.id, got, key, want)
+		n.failf("node %d reads %+v for %v, but %+v without garbage collection", n.id, got, key, want)
 	}
 }
 
@@ -181,7 +181,7 @@ func (n *modelNode) applyOp(d clientOp, again bool) {
 	at, receiptCopy := n.slots[slot], n.slots[receipt]
 	known := len(at.record.Attempts(d.id)) > 0 || !receiptCopy.record.Absent()
 	if twin := len(at.twin.Attempts(d.id)) > 0 || !receiptCopy.twin.Absent(); known != twin {
-		n.failf("%d knows of an attempt at %v: %v, and %v if nothing is reaped", n.id, d.id, known, twin)
+		n.failf("node %d recognizes write %v: %v, but %v without garbage collection", n.id, d.id, known, twin)
 	}
 	if known || !d.id.IsZero() && d.id.Compare(at.record.IDFloor) <= 0 {
 		return
@@ -453,7 +453,7 @@ func TestTwins(t *testing.T) {
 		}
 		reaped, folded, resent = reaped+m.reaped, folded+m.folded+m.expired, resent+m.resent
 	}
-	t.Logf("%d runs: %d records reaped, %d changed, %d messages refused and sent again", most, reaped, folded, resent)
+	t.Logf("%d runs: %d records reaped, %d changed, %d messages rejected and resent", most, reaped, folded, resent)
 }
 
 // TestTwinsFindMistakes checks that the twin model detects the omission of each safety rule.

@@ -123,7 +123,7 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
 		if s.own, err = p.getOwnRecord(key); err != nil {
-			p.err = fmt.Errorf("the own record of %v: %w", key, err)
+			p.err = fmt.Errorf("read the key's own record for %v: %w", key, err)
 			return
 		}
 	}
@@ -296,7 +296,7 @@ func (p *pass) applyRound(ctx context.Context, rd *round) error {
 		switch {
 		case to != p.Self: // a failure on another member is harmless
 		case err != nil:
-			return fmt.Errorf("reap here: %w", err)
+			return fmt.Errorf("apply round locally: %w", err)
 		default:
 			for _, done := range reply.Done {
 				if done {
@@ -369,7 +369,7 @@ func (r *round) handleReply(reply Reply) error {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
 	}
 	if len(reply.Done) != len(r.Items) {
-		return fmt.Errorf("%d answers to %d items", len(reply.Done), len(r.Items))
+		return fmt.Errorf("reply has %d results for %d items", len(reply.Done), len(r.Items))
 	}
 	left := make([]Item, 0, len(r.Items))
 	for i, it := range r.Items {
@@ -393,5 +393,5 @@ type RefusedError struct {
 
 // Error describes the refusal.
 func (e *RefusedError) Error() string {
-	return fmt.Sprintf("refused under reap number %d: %v", e.Number, e.Reason)
+	return fmt.Sprintf("refused at reap number %d: %v", e.Number, e.Reason)
 }

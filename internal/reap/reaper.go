@@ -179,7 +179,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 			return
 		}
 		if err != nil {
-			r.Log.Warn("deletes wait: a round of reaping came to nothing", zap.Int("partition", p), zap.Error(err))
+			r.Log.Warn("tombstone garbage collection failed; will retry", zap.Int("partition", p), zap.Error(err))
 		}
 		all.Oldest = earlierOf(all.Oldest, res.Oldest)
 		all.Missing = append(all.Missing, res.Missing...)

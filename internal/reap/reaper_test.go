@@ -65,7 +65,7 @@ func TestNumbersAreRandom(t *testing.T) {
 		numbers[h.number[1]] = true
 	}
 	if len(numbers) != 2 {
-		t.Errorf("two rounds that know of none have the numbers %v", numbers)
+		t.Errorf("two independent rounds used the numbers %v, want two different ones", numbers)
 	}
 }
 
@@ -148,30 +148,30 @@ func TestReapRefused(t *testing.T) {
 		number  uint64 // the reaper's reap number after the fault is fixed
 	}{
 		{
-			"a call is lost",
+			"a request is lost",
 			func(c *cluster, other *host) {
 				c.before = func(to kv.NodeID, what string) error { return lostAt(to == other.id && what == "confirm") }
 			},
 			func(c *cluster, _ *host) { c.before = func(kv.NodeID, string) error { return nil } }, true, 2,
 		},
 		{
-			"an answer is lost",
+			"a reply is lost",
 			func(c *cluster, other *host) {
 				c.after = func(to kv.NodeID, what string) error { return lostAt(to == other.id && what == "confirm") }
 			},
 			func(c *cluster, _ *host) { c.after = func(kv.NodeID, string) error { return nil } }, true, 2,
 		},
 		{
-			"one is not in good standing",
+			"a member is out of sync",
 			func(_ *cluster, other *host) { other.outOfSync = true }, func(_ *cluster, other *host) { other.outOfSync = false }, true, 2,
 		},
 		{
-			"one knows another view",
+			"a member has a different view",
 			func(c *cluster, other *host) { other.view = viewOf(c.t, 4, partitions) },
 			func(c *cluster, other *host) { other.view = viewOf(c.t, 3, partitions) }, true, 2,
 		},
 		{
-			"numbers grow as fast",
+			"a member's number keeps rising",
 			func(c *cluster, other *host) {
 				c.before = func(kv.NodeID, string) error { other.number[1] += 5; return nil }
 			},
@@ -275,7 +275,7 @@ func TestRescanOnlyWhenNeeded(t *testing.T) {
 			t.Error(err)
 		}
 		if got := h.scans > before; got != want {
-			t.Errorf("looked: %v, want %v", got, want)
+			t.Errorf("scanned = %v, want %v", got, want)
 		}
 	}
 	looks(true)
@@ -322,7 +322,7 @@ func TestRun(t *testing.T) {
 		s := run(3*time.Minute - time.Second)
 		if !s.Oldest.Equal(tombstone.LatestStamp().Time()) || !slices.Equal(s.Missing, []kv.NodeID{absent}) ||
 			s.Rounds != 0 || s.Refused != uint64(3*owned) {
-			t.Errorf("one away: %+v", s)
+			t.Errorf("with one member down: %+v", s)
 		}
 		if blocked := time.Since(s.BlockedSince); blocked > 3*time.Minute || blocked < 2*time.Minute {
 			t.Errorf("blocked for %v after an outage of three minutes", blocked)
@@ -333,7 +333,7 @@ func TestRun(t *testing.T) {
 			t.Errorf("still blocked since %v", s.BlockedSince)
 		}
 		if !s.Oldest.IsZero() || len(s.Missing) > 0 || s.Reaped != uint64(owned) || c.countRecords() != 3*(partitions-owned) {
-			t.Errorf("all there: %+v, %d left", s, c.countRecords())
+			t.Errorf("with all members up: %+v, %d left", s, c.countRecords())
 		}
 	})
 }
@@ -355,7 +355,7 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 			looks = append(looks, h.scans-before)
 		}
 		if want := []int{partitions, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1}; !slices.Equal(looks, want) {
-			t.Errorf("partitions looked at in each minute: %v, want %v", looks, want)
+			t.Errorf("partitions scanned in each minute: %v, want %v", looks, want)
 		}
 	})
 }
@@ -378,7 +378,7 @@ func TestThrottle(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := r.Reap(ctx, 1); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("out of time: %v", err)
+			t.Errorf("after the deadline: %v", err)
 		}
 	})
 }

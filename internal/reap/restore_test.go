@@ -31,22 +31,22 @@ func TestClassifyOld(t *testing.T) {
 		then, now    uint64
 		want         Verdict
 	}{
-		{"the same", value, writtenTimes(2), writtenTimes(2), 5, 5, Drop},
-		{"replaced since", value, writtenTimes(2), writtenTimes(4), 5, 5, Drop},
-		{"replaced since, and something was reaped", value, writtenTimes(2), writtenTimes(4), 5, 9, Drop},
-		{"nobody else has it", value, writtenTimes(2), kv.Record{}, 5, 5, Restore},
-		{"nobody else has it, perhaps because it was reaped", value, writtenTimes(2), kv.Record{}, 5, 6, Keep},
-		{"newer than what others have", value, writtenTimes(3), writtenTimes(2), 5, 5, Restore},
-		{"newer than what others have, perhaps reaped", value, writtenTimes(3), writtenTimes(2), 5, 6, Keep},
+		{"identical", value, writtenTimes(2), writtenTimes(2), 5, 5, Drop},
+		{"overwritten", value, writtenTimes(2), writtenTimes(4), 5, 5, Drop},
+		{"overwritten, after a round", value, writtenTimes(2), writtenTimes(4), 5, 9, Drop},
+		{"missing elsewhere", value, writtenTimes(2), kv.Record{}, 5, 5, Restore},
+		{"missing elsewhere, after a round", value, writtenTimes(2), kv.Record{}, 5, 6, Keep},
+		{"newer than the present record", value, writtenTimes(3), writtenTimes(2), 5, 5, Restore},
+		{"newer than the present record, after a round", value, writtenTimes(3), writtenTimes(2), 5, 6, Keep},
 		{"one sibling of two is new", value, beside, writtenTimes(2), 5, 5, Restore},
-		{"one sibling of two is new, perhaps reaped", value, beside, writtenTimes(2), 5, 6, Keep},
-		{"no number is taken for a lower one", value, writtenTimes(2), kv.Record{}, 6, 5, Keep},
+		{"one sibling of two is new, after a round", value, beside, writtenTimes(2), 5, 6, Keep},
+		{"old number is higher than the present one", value, writtenTimes(2), kv.Record{}, 6, 5, Keep},
 		{"nothing", value, kv.Record{}, kv.Record{}, 5, 6, Drop},
-		{"a delete, and nothing is left to delete", value, deleted, kv.Record{}, 5, 6, Drop},
-		{"a delete that nobody else has seen", value, deleted, writtenTimes(2), 5, 6, Keep},
-		{"a delete that nobody else has seen, and nothing was reaped", value, deleted, writtenTimes(2), 5, 5, Restore},
-		{"a receipt, and nothing was reaped", receipt, writtenTimes(2), kv.Record{}, 5, 5, Restore},
-		{"a receipt that nobody else has, perhaps because it was reaped", receipt, writtenTimes(2), kv.Record{}, 5, 6, Drop},
+		{"tombstone of a missing key", value, deleted, kv.Record{}, 5, 6, Drop},
+		{"unseen tombstone, after a round", value, deleted, writtenTimes(2), 5, 6, Keep},
+		{"unseen tombstone", value, deleted, writtenTimes(2), 5, 5, Restore},
+		{"unseen receipt", receipt, writtenTimes(2), kv.Record{}, 5, 5, Restore},
+		{"unseen receipt, after a round", receipt, writtenTimes(2), kv.Record{}, 5, 6, Drop},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if got := Judge(c.key, c.old, c.present, c.then, c.now); got != c.want {
@@ -56,7 +56,7 @@ func TestClassifyOld(t *testing.T) {
 	}
 }
 
-const flawRestore flaw = "a restore takes no notice of reap numbers"
+const flawRestore flaw = "a restore ignores reap numbers"
 
 // savedRecord is a key's record in a backup, with the reap number from before it was read.
 type savedRecord struct {
@@ -100,7 +100,7 @@ func (n *modelNode) restoreBackup(b savedRecord) {
 	if n.flaw == flawRestore {
 		verdict = Restore
 	}
-	n.logf("%d judges a backup of %v under %d, now %d: %d", n.id, slot.Key, b.number, n.number, verdict)
+	n.logf("%d classifies a backup of %v from number %d, now %d: %d", n.id, slot.Key, b.number, n.number, verdict)
 	if verdict == Restore {
 		n.merge(slot, b.slotState)
 	}

@@ -94,63 +94,63 @@ func TestEvaluate(t *testing.T) {
 			noon,
 		},
 		{
-			"one that a slow clock may show yet", recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Minute - ms)}),
+			"a value that expired within the clock skew", recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Minute - ms)}),
 			kv.Reaping{},
 			time.Time{},
 		},
 		{
-			"one of two", recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute)}, siblingSpec{written: ago(time.Hour), concurrent: true}),
+			"one of two values expired", recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute)}, siblingSpec{written: ago(time.Hour), concurrent: true}),
 			kv.Reaping{Drop: firstDots(1)},
 			ago(time.Minute),
 		},
 		{
-			"and an old tombstone",
+			"an expired value and an old tombstone",
 			recordOf(siblingSpec{written: ago(2 * day), expires: ago(day)}, siblingSpec{deletes: true, written: ago(2 * day), concurrent: true}),
 			kv.Reaping{Drop: firstDots(1, 2)},
 			ago(day - time.Minute),
 		},
 		{
-			"and a young tombstone",
+			"an expired value and a young tombstone",
 			recordOf(siblingSpec{written: ago(2 * day), expires: ago(day)}, siblingSpec{deletes: true, written: ago(time.Hour), concurrent: true}),
 			kv.Reaping{Drop: firstDots(1)},
 			ago(day - time.Minute),
 		},
 		{
-			"two attempts, one of which lives on",
+			"two attempts, only one expired",
 			recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute), id: id},
 				siblingSpec{written: ago(time.Hour), expires: ago(0), id: id, concurrent: true}, siblingSpec{written: ago(time.Hour), concurrent: true}),
 			kv.Reaping{},
 			time.Time{},
 		},
 		{
-			"a tombstone with an id that is refused", recordOf(siblingSpec{deletes: true, written: ago(day), id: id}),
+			"tombstone whose write ID is rejected", recordOf(siblingSpec{deletes: true, written: ago(day), id: id}),
 			kv.Reaping{Drop: firstDots(1), Forget: id.Issued().Add(ms)},
 			ago(time.Minute),
 		},
-		{"with one that is not", recordOf(siblingSpec{deletes: true, written: ago(day), id: young}), kv.Reaping{}, time.Time{}},
+		{"tombstone whose write ID is still accepted", recordOf(siblingSpec{deletes: true, written: ago(day), id: young}), kv.Reaping{}, time.Time{}},
 		{
-			"what the tombstone replaced has one that is not",
+			"deleted value's write ID is still accepted",
 			recordOf(siblingSpec{written: ago(day), id: young}, siblingSpec{deletes: true, written: ago(day)}),
 			kv.Reaping{},
 			time.Time{},
 		},
 		{
-			"one that is not was forgotten",
+			"an accepted write ID is below the floor",
 			recordOf(siblingSpec{written: ago(day), id: young}, siblingSpec{deletes: true, written: ago(day)}).Reaped(kv.Reaping{Forget: noon}),
 			kv.Reaping{},
 			time.Time{},
 		},
 		{"sixteen dead entries", overwrittenRecord(16, siblingSpec{written: ago(10 * time.Second)}), kv.Reaping{Fold: true}, time.Time{}},
-		{"fifteen", overwrittenRecord(15, siblingSpec{written: ago(time.Hour)}), kv.Reaping{}, time.Time{}},
-		{"while it is written", overwrittenRecord(16, siblingSpec{written: ago(9 * time.Second)}), kv.Reaping{}, time.Time{}},
+		{"fifteen dead entries", overwrittenRecord(15, siblingSpec{written: ago(time.Hour)}), kv.Reaping{}, time.Time{}},
+		{"dead entries, written recently", overwrittenRecord(16, siblingSpec{written: ago(9 * time.Second)}), kv.Reaping{}, time.Time{}},
 		{
-			"under an id that is refused", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: id}),
+			"write ID is rejected", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: id}),
 			kv.Reaping{Fold: true, Forget: id.Issued().Add(ms)},
 			ago(time.Minute),
 		},
-		{"under one that is not", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: young}), kv.Reaping{Fold: true}, time.Time{}},
+		{"write ID is still accepted", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: young}), kv.Reaping{Fold: true}, time.Time{}},
 		{
-			"one of two has expired", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), expires: ago(time.Hour), concurrent: true}),
+			"dead entries and an expired value", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), expires: ago(time.Hour), concurrent: true}),
 			kv.Reaping{Drop: firstDots(17), Fold: true},
 			ago(time.Hour - time.Minute),
 		},
@@ -158,7 +158,7 @@ func TestEvaluate(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			got, ok := Rules{}.withDefaults().evaluate(subject{record: tt.record}, noon)
 			if want := len(tt.want.Drop) > 0 || tt.want.Fold; ok != want {
-				t.Fatalf("worth a round: %v", ok)
+				t.Fatalf("due = %v", ok)
 			}
 			if ok && (!reflect.DeepEqual(got.Reaping, tt.want) || !got.Due.Equal(tt.due)) {
 				t.Errorf("%+v, due %v; want %+v, due %v", got.Reaping, got.Due, tt.want, tt.due)
@@ -190,10 +190,10 @@ func TestNextDue(t *testing.T) {
 			now := noon.Add(time.Duration(after) * time.Second)
 			it, ok := rules.evaluate(subject{record: r}, now)
 			if ok && (next.IsZero() || now.Before(next)) {
-				t.Fatalf("worth a round at %v, said to be at %v", now, next)
+				t.Fatalf("due at %v, but nextDue returned %v", now, next)
 			}
 			if ok && it.Due.After(now) {
-				t.Fatalf("judged at %v, due at %v", now, it.Due)
+				t.Fatalf("evaluated at %v, but Item.Due is %v", now, it.Due)
 			}
 		}
 	})
@@ -201,7 +201,7 @@ func TestNextDue(t *testing.T) {
 
 func ExampleRefusal() {
 	fmt.Println(&RefusedError{Reason: RefusedOutOfSync, Number: 7})
-	// Output: refused under reap number 7: it has not caught up
+	// Output: refused at reap number 7: the member has not caught up
 }
 
 var (
@@ -275,39 +275,39 @@ func TestEvaluateItems(t *testing.T) {
 			subject{key: member, record: recordOf(siblingSpec{deletes: true, written: ago(day)}), own: value},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}},
 		},
-		{"an item of a key without end", subject{key: member, record: value, own: value}, want{}},
+		{"item of a key without expiry", subject{key: member, record: value, own: value}, want{}},
 		{
-			"of a key that has ended",
+			"item of an expired key",
 			subject{key: member, record: value, own: ended},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
 		},
 		{
-			"of one whose value has ended",
+			"item of a key whose value has expired",
 			subject{key: member, record: value, own: expiring},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
 		},
 		{
-			"of one that has an end again",
+			"item of a key whose expiry was cleared too late",
 			subject{key: member, record: value, own: again},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
 		},
 		{
-			"of one that has not ended by a slow clock",
+			"item of a key that expired within the clock skew",
 			subject{key: member, record: value, own: expiringAt(ago(time.Minute-ms), ago(3*time.Hour))},
 			want{},
 		},
 		{
-			"written after the end",
+			"item written after the expiry",
 			subject{key: member, record: recordOf(siblingSpec{written: ago(time.Hour)}), own: ended},
 			want{},
 		},
 		{
-			"a young tombstone of before the end",
+			"young tombstone from before the expiry",
 			subject{key: member, record: recordOf(siblingSpec{deletes: true, written: ago(2 * time.Hour)}), own: ended},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
 		},
 		{
-			"before and after",
+			"siblings from before and after the expiry",
 			subject{
 				key: member, own: ended,
 				record: recordOf(siblingSpec{written: ago(2 * time.Hour)}, siblingSpec{written: ago(time.Minute), concurrent: true}),
@@ -315,44 +315,44 @@ func TestEvaluateItems(t *testing.T) {
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
 		},
 		{
-			"under an id that is refused",
+			"write ID is rejected",
 			subject{key: member, record: recordOf(siblingSpec{written: ago(2 * time.Hour), id: late}), own: ended},
 			want{Reaping: kv.Reaping{Drop: firstDots(1), Forget: late.Issued().Add(ms)}, due: ago(time.Minute), rests: true},
 		},
 		{
-			"under one that is not",
+			"write ID is still accepted",
 			subject{key: member, record: recordOf(siblingSpec{written: ago(2 * time.Hour), id: young}), own: ended},
 			want{},
 		},
-		{"an end to come", subject{key: ownKey, record: expiringAt(noon.Add(day), ago(2*day))}, want{}},
+		{"future expiry", subject{key: ownKey, record: expiringAt(noon.Add(day), ago(2*day))}, want{}},
 		{
-			"an end that was",
+			"past expiry",
 			subject{key: ownKey, record: ended},
 			want{Reaping: kv.Reaping{Drop: firstDots(1), Cut: toHLC(hourAgo)}, due: minuteAfter},
 		},
 		{
-			"no end, of old",
+			"expiry cleared long ago",
 			subject{key: ownKey, record: expiringAt(time.Time{}, ago(day))},
 			want{Reaping: kv.Reaping{Drop: firstDots(1), Cut: toHLC(ago(day)) + 1}},
 		},
-		{"no end, of late", subject{key: ownKey, record: expiringAt(time.Time{}, ago(day-ms))}, want{}},
+		{"expiry cleared recently", subject{key: ownKey, record: expiringAt(time.Time{}, ago(day-ms))}, want{}},
 		{
-			"a value whose key ends later",
+			"value whose key expires later",
 			subject{key: ownKey, record: withExpiry(expiring, noon.Add(day), ago(2*time.Hour), 9)},
 			want{},
 		},
 		{
-			"a value whose key ends never",
+			"value whose key never expires",
 			subject{key: ownKey, record: withExpiry(expiring, time.Time{}, ago(2*time.Hour), 9)},
 			want{},
 		},
 		{
-			"a value that was over when the key was said not to end",
+			"value expired before the key's expiry was cleared",
 			subject{key: ownKey, record: expiring.Merge(withExpiry(kv.Record{}, time.Time{}, ago(time.Minute), 9))},
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter},
 		},
 		{
-			"a value whose key ended before it",
+			"key expired before its value",
 			subject{
 				key:    ownKey,
 				record: withExpiry(recordOf(siblingSpec{written: ago(3 * time.Hour), expires: noon.Add(day)}), hourAgo, ago(2*time.Hour), 9),
@@ -360,12 +360,12 @@ func TestEvaluateItems(t *testing.T) {
 			want{Reaping: kv.Reaping{Drop: firstDots(1, 9), Cut: toHLC(hourAgo)}, due: minuteAfter},
 		},
 		{
-			"of two values that are shown the later has ended",
+			"newer of two siblings has expired",
 			subject{key: ownKey, record: twoValues},
 			want{Reaping: kv.Reaping{Drop: firstDots(2)}, due: minuteAfter},
 		},
 		{
-			"of two of which one is shown",
+			"newer of two siblings has expired, last write wins",
 			subject{key: ownKey, record: twoValues, lastWriteWins: true},
 			want{Reaping: kv.Reaping{Drop: firstDots(1, 2), Cut: toHLC(hourAgo)}, due: minuteAfter},
 		},
@@ -375,7 +375,7 @@ func TestEvaluateItems(t *testing.T) {
 			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: ago(time.Minute)},
 		},
 		{
-			"one whose id is not refused",
+			"receipt whose write ID is still accepted",
 			subject{key: ownKey.Receipt(young), record: receiptOf(vclock.Dot{Actor: 7, Counter: 1})},
 			want{},
 		},
@@ -384,20 +384,20 @@ func TestEvaluateItems(t *testing.T) {
 			subject{key: ownKey, record: counterOf(11, hourAgo)},
 			want{Reaping: kv.Reaping{Totals: actorRange(1, 11)}, counted: true},
 		},
-		{"ten", subject{key: ownKey, record: counterOf(10, hourAgo)}, want{counted: true}},
-		{"while they grow", subject{key: ownKey, record: counterOf(11, ago(9*time.Second))}, want{counted: true}},
+		{"ten totals", subject{key: ownKey, record: counterOf(10, hourAgo)}, want{counted: true}},
+		{"totals written recently", subject{key: ownKey, record: counterOf(11, ago(9*time.Second))}, want{counted: true}},
 		{
-			"those of an item",
+			"totals of an item",
 			subject{key: member, record: counterOf(11, hourAgo), own: value},
 			want{Reaping: kv.Reaping{Totals: actorRange(1, 11)}, rests: true, counted: true},
 		},
 		{
-			"those of an item whose key may have ended",
+			"totals of an item whose key may have expired",
 			subject{key: member, record: counterOf(11, hourAgo), own: expiringAt(noon, ago(2*time.Hour))},
 			want{counted: true},
 		},
 		{
-			"a counter that ended",
+			"expired counter",
 			subject{key: member, record: counterOf(2, ago(2*time.Hour)), own: ended},
 			want{Reaping: kv.Reaping{Drop: firstDots(1, 2)}, due: minuteAfter, rests: true, counted: true},
 		},
@@ -405,7 +405,7 @@ func TestEvaluateItems(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			got, ok := Rules{}.withDefaults().evaluate(tt.subject, noon)
 			if want := !reflect.DeepEqual(tt.want.Reaping, kv.Reaping{}); ok != want {
-				t.Fatalf("worth a round: %v, %+v", ok, got)
+				t.Fatalf("due = %v, item %+v", ok, got)
 			}
 			if got.IsCounter != tt.want.counted || ok && (!reflect.DeepEqual(got.Reaping, tt.want.Reaping) || !got.Due.Equal(tt.want.due)) {
 				t.Errorf("%+v, want %+v", got, tt.want)
@@ -415,7 +415,7 @@ func TestEvaluateItems(t *testing.T) {
 				own = digestOf(ownKey, tt.subject.own)
 			}
 			if ok && got.OwnDigest != own {
-				t.Errorf("rests on %x, want %x", got.OwnDigest, own)
+				t.Errorf("OwnDigest = %x, want %x", got.OwnDigest, own)
 			}
 			if left := tt.subject.record.Reaped(got.Reaping); ok && len(left.Live) == 0 && left.Absent() != (got.Cut == 0) {
 				t.Errorf("left: %+v", left)
@@ -442,14 +442,14 @@ func TestNextDueOfItems(t *testing.T) {
 		subject subject
 		want    time.Time
 	}{
-		"an item of a key that ends": {
+		"item of a key with an expiry": {
 			subject{key: member, record: item, own: expiringAt(noon.Add(time.Hour), ago(2*time.Hour))}, noon.Add(time.Hour + time.Minute),
 		},
-		"one written after the end":  {subject{key: member, record: item, own: expiringAt(ago(time.Hour), ago(2*time.Hour))}, time.Time{}},
-		"one of a key without end":   {subject{key: member, record: item, own: item}, time.Time{}},
-		"a receipt":                  {subject{key: ownKey.Receipt(id)}, noon.Add(4 * time.Minute)},
-		"a value that ends no more":  {subject{key: ownKey, record: withExpiry(item, time.Time{}, ago(48*time.Hour), 9)}, time.Time{}},
-		"a counter that is not busy": {subject{key: ownKey, record: counterOf(3, ago(time.Hour))}, time.Time{}},
+		"item written after the expiry":  {subject{key: member, record: item, own: expiringAt(ago(time.Hour), ago(2*time.Hour))}, time.Time{}},
+		"item of a key without expiry":   {subject{key: member, record: item, own: item}, time.Time{}},
+		"a receipt":                      {subject{key: ownKey.Receipt(id)}, noon.Add(4 * time.Minute)},
+		"value whose expiry was cleared": {subject{key: ownKey, record: withExpiry(item, time.Time{}, ago(48*time.Hour), 9)}, time.Time{}},
+		"a counter that is not busy":     {subject{key: ownKey, record: counterOf(3, ago(time.Hour))}, time.Time{}},
 	} {
 		if got := u.nextDue(tt.subject, noon); !got.Equal(tt.want) {
 			t.Errorf("%s: %v, want %v", name, got, tt.want)

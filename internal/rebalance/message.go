@@ -111,7 +111,7 @@ func DecodeReply(b []byte) (Reply, error) {
 	r := wire.NewReader(b)
 	status := r.Bytes(maxPartLen)
 	if r.Err() != nil {
-		return Reply{}, fmt.Errorf("decode the status of a node: %w", r.Err())
+		return Reply{}, fmt.Errorf("decode node status: %w", r.Err())
 	}
 	s, err := DecodeStatus(status)
 	if err != nil {
@@ -137,7 +137,7 @@ func DecodeWord(b []byte) (Word, error) {
 		r.Fail(wire.ErrBadValue)
 	}
 	if err := r.Err(); err != nil {
-		return Word{}, fmt.Errorf("decode what a node says of the layouts: %w", err)
+		return Word{}, fmt.Errorf("decode layout sync message: %w", err)
 	}
 	return w, nil
 }
@@ -196,7 +196,7 @@ func DecodeStatus(b []byte) (Status, error) {
 		s.Progress, err = decodeProgress(progress)
 	}
 	if err != nil {
-		return Status{}, fmt.Errorf("decode the status of a node: %w", err)
+		return Status{}, fmt.Errorf("decode node status: %w", err)
 	}
 	return s, nil
 }

@@ -376,7 +376,7 @@ func TestEveryChangeEnds(t *testing.T) {
 		}
 		for round := 0; !c.hasConverged(); round++ {
 			if round == 100 {
-				t.Fatalf("the change goes on:%v", c)
+				t.Fatalf("the change did not finish:%v", c)
 			}
 			for i, d := range c.nodes {
 				d.runRebalancer()
@@ -388,7 +388,7 @@ func TestEveryChangeEnds(t *testing.T) {
 		}
 		for _, d := range c.nodes[:c.first] {
 			if d.gone && !c.named[d.ID] {
-				t.Fatalf("%s is gone, and nobody ordered it:%v", d.Name, c)
+				t.Fatalf("%s is gone, although no request named it:%v", d.Name, c)
 			}
 		}
 	})

@@ -220,14 +220,14 @@ func (p *planner) checkRequest() {
 		p.refusef("there is no cluster yet: start one node with --bootstrap")
 		return
 	case len(p.View.Heads()) > 1:
-		p.refusef("two layouts that were made apart are becoming one: wait a moment")
+		p.refusef("two concurrently created layouts are being merged: try again shortly")
 		return
 	}
 	p.checkNames()
 	p.checkChangeInProgress()
 	p.checkMajority()
 	if p.Kind == OrderSet && p.Weight == nil && p.Zone == nil {
-		p.invalidf("say what to set: a weight, a zone, or both")
+		p.invalidf("nothing to set: specify a weight, a zone, or both")
 	}
 }
 
@@ -237,18 +237,18 @@ func (p *planner) checkNames() {
 	switch p.Kind {
 	case OrderJoin, OrderLeave, OrderSet, OrderRemove:
 		if count == 0 {
-			p.invalidf("name one node or more")
+			p.invalidf("specify at least one node")
 		}
 	case OrderReplace:
 		if count != 1 && count != 2 {
-			p.invalidf("name two nodes: the one to replace, and the one that takes its place")
+			p.invalidf("specify two nodes: the one to replace, and its replacement")
 		}
 	case OrderCancel, OrderPause, OrderResume:
 		if count > 0 {
-			p.invalidf("this is about the whole change: name no node")
+			p.invalidf("this command applies to the whole change: do not specify a node")
 		}
 	default:
-		p.invalidf("there is no order %q", p.Kind)
+		p.invalidf("unknown kind of change request %q", p.Kind)
 	}
 	for i, name := range p.Nodes {
 		if slices.Contains(p.Nodes[:i], name) {
@@ -266,16 +266,16 @@ func (p *planner) checkName(name string, incoming bool) {
 	_, met := p.findNewcomer(name)
 	switch {
 	case p.Kind == OrderJoin && member && met && !p.Prospect.IsGone(has.ID):
-		p.invalidf("%s is the name of a member, too: starling cluster replace %s has the new node take its place", name, name)
+		p.invalidf("a member is already named %s: run starling cluster replace %s to replace it with the new node", name, name)
 	case !member && !met:
-		p.invalidf("there is no node %s: there are %s", name, strings.Join(p.allNames(), ", "))
+		p.invalidf("there is no node %s: the known nodes are %s", name, strings.Join(p.allNames(), ", "))
 	case incoming && !met:
-		p.invalidf("%s is a member already", name)
+		p.invalidf("%s is already a member", name)
 	case !incoming && !member:
-		p.invalidf("%s is no member: starling cluster join %s makes it one", name, name)
+		p.invalidf("%s is not a member: add it with starling cluster join %s", name, name)
 	case p.Kind == OrderReplace && len(p.Nodes) == 1 && !met:
-		p.invalidf("there is no new node of the name %s: start one with an empty directory and --rejoin-empty, "+
-			"or name the node that takes its place", name)
+		p.invalidf("there is no new node named %s: start one with an empty directory and --rejoin-empty, "+
+			"or specify the replacement node", name)
 	}
 }
 
@@ -287,12 +287,12 @@ func (p *planner) checkChangeInProgress() {
 	switch p.Kind {
 	case OrderJoin, OrderLeave, OrderSet, OrderReplace:
 		if !idle {
-			p.refusef("the change to layout %d is under way, and one runs at a time: wait for its end, "+
-				"or take it back with starling cluster cancel", version)
+			p.refusef("the change to layout %d is still in progress, and only one can run at a time: wait for it, "+
+				"or undo it with starling cluster cancel", version)
 		}
 	case OrderCancel, OrderPause, OrderResume:
 		if idle {
-			p.refusef("no change is under way: layout %d is in force", version)
+			p.refusef("no change is in progress: layout %d is active", version)
 		}
 	case OrderRemove:
 	}
@@ -311,8 +311,8 @@ func (p *planner) checkMajority() {
 		}
 	}
 	if 2*(members-silent) <= members && !p.Minority {
-		p.refusef("%d of %d members answer, and more than half must agree: start the others; "+
-			"or, if they are lost and do not run elsewhere, add --minority", members-silent, members)
+		p.refusef("only %d of %d members respond, and a majority must agree: start the others; "+
+			"or, if they are lost and not running elsewhere, add --minority", members-silent, members)
 	}
 }
 
@@ -320,9 +320,9 @@ func (p *planner) checkMajority() {
 func (p *planner) checkNewcomer(n Node) {
 	switch {
 	case p.Prospect.IsGone(n.ID):
-		p.refusef("%s was a member, or to be one, and never returns under its id: start it again, as a new node", n.Name)
+		p.refusef("%s was dropped from the cluster and cannot rejoin with the same ID: restart it, which makes it a new node", n.Name)
 	case n.Status == nil:
-		p.refusef("%s does not answer: start it, and see its log", n.Name)
+		p.refusef("%s does not respond: start it, or check its log", n.Name)
 	}
 	for _, why := range n.Unreached {
 		p.refusef("%s", why)
@@ -374,8 +374,8 @@ func (p *planner) allNames() []string {
 	return slices.Compact(names)
 }
 
-// DescribeChange describes in words how the membership of next differs from that of l. It returns "" if there
-// is no difference.
+// DescribeChange describes in words how the membership of next differs from that of l, or returns "" if both
+// are equal. Package doctor matches the text for replacements, also from nodes of older releases.
 func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	var join, replaced, leave, lost []string
 	for _, m := range next.Members() {

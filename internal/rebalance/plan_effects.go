@@ -59,7 +59,7 @@ func (p *planner) computeShares(next *ring.Layout) {
 		}
 		s.NextBytes += fetched
 		if s.Answers && fetched > s.Free && p.Kind != OrderCancel {
-			p.refusef("%s has room for %s more, and would fetch %s: make room, or give it less weight",
+			p.refusef("%s has only %s free, but would receive %s: free some space, or lower its weight",
 				m.Name, humanize.Bytes(s.Free), humanize.Bytes(fetched))
 		}
 		p.plan.Shares = append(p.plan.Shares, s)
@@ -83,7 +83,7 @@ func (p *planner) warnOfWait() {
 		}
 	}
 	if len(down) > 0 {
-		p.warnf("%s: the change waits until %s", formatClause(down, "does not answer", "do not answer"),
+		p.warnf("%s: the change waits until %s", formatClause(down, "does not respond", "do not respond"),
 			map[bool]string{true: "it does", false: "they do"}[len(down) == 1])
 	}
 }
@@ -99,7 +99,7 @@ func (p *planner) warnOfLoss() {
 	}
 	for _, name := range p.plan.Lost {
 		if n, _ := p.findMember(name); n.Status != nil {
-			p.warnf("%s is alive: starling cluster leave %s has it hand over what it holds", name, name)
+			p.warnf("%s is alive: use starling cluster leave %s instead, so that it hands off its data", name, name)
 		}
 	}
 	withoutReplica, quorums := 0, 0
@@ -125,7 +125,7 @@ func (p *planner) warnOfLoss() {
 			humanize.Comma(int64(quorums)), humanize.Comma(int64(p.View.Partitions())))
 	}
 	if withoutReplica > 0 {
-		p.warnf("of %s of %s partitions no other owner answers: what nobody else has is lost for good",
+		p.warnf("%s of %s partitions have no other responding replica: data with no other copy is lost permanently",
 			humanize.Comma(int64(withoutReplica)), humanize.Comma(int64(p.View.Partitions())))
 	}
 }
@@ -157,7 +157,7 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 	if len(zones) < n {
 		remedy = fmt.Sprintf("the cluster has %s for %d replicas", english.Plural(len(zones), "zone", ""), n)
 	}
-	p.warnf("%s of %s partitions have replicas that share a zone, and fail together: %s",
+	p.warnf("%s of %s partitions have replicas that share a zone and can fail together: %s",
 		humanize.Comma(int64(sharing)), humanize.Comma(int64(next.Partitions())), remedy)
 }
 
@@ -166,12 +166,12 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 func (p *planner) warnOfSize(next *ring.Layout) {
 	asked := max(p.N, p.Widest)
 	if width := next.Width(); width < asked && width < p.View.Newest().Width() {
-		p.warnf("there are keys with %d replicas, and %s will be left: they have fewer then",
+		p.warnf("there are keys with %d replicas, and %s will be left: those keys will have fewer replicas",
 			asked, english.Plural(width, "node", ""))
 	}
 	const partitionsEach = 1024.0 / 300
 	if each := float64(next.Partitions()) / float64(len(next.Members())); each < partitionsEach {
-		p.warnf("%s share %s partitions, which cannot be dealt evenly: a cluster of this size is better made anew with more",
+		p.warnf("%s share %s partitions, which cannot be distributed evenly: for this size, create a new cluster with more partitions",
 			english.Plural(len(next.Members()), "node", ""), humanize.Comma(int64(next.Partitions())))
 	}
 }

@@ -36,9 +36,9 @@ func (p *planner) refuseIfEmpty(members []ring.Member) (refused bool) {
 		return false
 	}
 	if len(members) > 0 {
-		p.refusef("nobody would own data: give at least one node a weight of 1 or more")
+		p.refusef("no node would own data: give at least one node a weight of 1 or more")
 	} else {
-		p.refusef("no node would be left: have another one join first, or stop the processes to end the cluster")
+		p.refusef("no node would be left: add another node first, or stop the processes to shut down the cluster")
 	}
 	return true
 }
@@ -117,7 +117,7 @@ func (p *planner) planLeave() {
 	members := p.remainingMembers(p.targetLayout(), p.namedIDs()...)
 	for _, name := range p.Nodes {
 		if n, _ := p.findMember(name); n.Status == nil {
-			p.refusef("%s does not answer, and cannot hand over what it holds: start it; "+
+			p.refusef("%s does not respond, so it cannot hand off its data: start it; "+
 				"or, if its disk is lost: starling cluster remove %s", name, name)
 		}
 	}
@@ -140,7 +140,7 @@ func (p *planner) planSet() {
 		}
 	}
 	if !p.membersDiffer(p.targetLayout(), members) {
-		p.refusef("%s had that weight and zone already: there is nothing to change", english.WordSeries(p.Nodes, "and"))
+		p.refusef("the weight and zone of %s already have these values: there is nothing to change", english.WordSeries(p.Nodes, "and"))
 		return
 	}
 	p.proposeMembers(members)
@@ -154,12 +154,12 @@ func (p *planner) planRemove() {
 	before := len(p.remainingMembers(target))
 	p.markLost(p.namedIDs()...)
 	members := p.remainingMembers(target)
-	p.plan.Title = "the change goes on without " + english.WordSeries(p.Nodes, "and")
+	p.plan.Title = "the change continues without " + english.WordSeries(p.Nodes, "and")
 	switch {
 	case len(members) == len(target.Members()): // the removed nodes were already leaving
 	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
 		p.withdrawProposal() // the proposal concerned only the removed nodes
-		p.plan.Title = fmt.Sprintf("layout %d is taken back", target.Version())
+		p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	default:
 		p.proposeMembers(members)
 		p.setResizeTitle(before, len(members))
@@ -182,7 +182,7 @@ func (p *planner) planReplace() {
 	p.checkNewcomer(by)
 	was, is := p.targetLayout().Member(old)
 	if !is {
-		p.refusef("%s is leaving already: have %s join", p.Nodes[0], by.Name)
+		p.refusef("%s is already leaving: add %s with starling cluster join instead", p.Nodes[0], by.Name)
 	}
 	if len(p.refused.Reasons) > 0 {
 		return
@@ -199,9 +199,9 @@ func (p *planner) planReplace() {
 		p.setProposal(p.View.Replace(old, by.ID, p.withCurrentAddresses(members)))
 	}
 	if next := p.newProposal(); next != nil {
-		p.plan.Title = fmt.Sprintf("layout %d: %s takes the place of %s", next.Version(), by.Name, was.Name)
+		p.plan.Title = fmt.Sprintf("layout %d: %s replaces %s", next.Version(), by.Name, was.Name)
 		if by.Name == was.Name {
-			p.plan.Title = fmt.Sprintf("layout %d: a new %s takes the place of the former one", next.Version(), by.Name)
+			p.plan.Title = fmt.Sprintf("layout %d: a new %s replaces the old one", next.Version(), by.Name)
 		}
 	}
 }
@@ -211,7 +211,7 @@ func (p *planner) planReplace() {
 func (p *planner) planCancel() {
 	roots := p.View.Roots()
 	if len(roots) > 1 {
-		p.refusef("two layouts that were made apart are becoming one, which cannot be taken back: wait for its end")
+		p.refusef("two concurrently created layouts are being merged, which cannot be canceled: wait until that finishes")
 		return
 	}
 	root, target := roots[0], p.targetLayout()
@@ -220,7 +220,7 @@ func (p *planner) planCancel() {
 		p.refusef("%s", p.explainNothingToCancel(root))
 		return
 	}
-	p.plan.Title = fmt.Sprintf("layout %d is taken back", target.Version())
+	p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	gone := p.nodesToDrop(root)
 	// A removed member never returns, and must not appear in any later layout.
 	removed := len(stay) < len(root.Members())
@@ -256,9 +256,9 @@ func (p *planner) explainNothingToCancel(root *ring.Layout) string {
 		}
 	}
 	if len(removed) == 0 {
-		return "the change is being taken back already: wait for its end"
+		return "the change is already being canceled: wait until that finishes"
 	}
-	return fmt.Sprintf("%s counts as lost for good, and nothing else is changing: have another node join instead",
+	return fmt.Sprintf("the removal of %s is permanent, and there is no other change to cancel: add a new node instead",
 		english.WordSeries(removed, "and"))
 }
 
@@ -287,16 +287,16 @@ func (p *planner) planPause() {
 	stop := p.Kind == OrderPause
 	switch proposed := p.Prospect.Proposed; {
 	case len(p.View.Active()) > 1:
-		p.refusef("layout %d is in force already, beside the one before: what is left is short, and cannot wait", p.View.Newest().Version())
+		p.refusef("layout %d is already active: the remaining steps are short and cannot be paused", p.View.Newest().Version())
 	case stop == p.Prospect.Paused() && stop:
-		p.refusef("layout %d is paused already: starling cluster resume has it go on", proposed.Version())
+		p.refusef("layout %d is already paused: run starling cluster resume to continue", proposed.Version())
 	case stop == p.Prospect.Paused():
 		p.refusef("layout %d is not paused", proposed.Version())
 	case stop:
-		p.plan.Title = fmt.Sprintf("layout %d waits until you say: starling cluster resume", proposed.Version())
+		p.plan.Title = fmt.Sprintf("layout %d is paused until you run: starling cluster resume", proposed.Version())
 		p.plan.Prospect.Pauses++
 	default:
-		p.plan.Title = fmt.Sprintf("layout %d goes on", proposed.Version())
+		p.plan.Title = fmt.Sprintf("layout %d is resumed", proposed.Version())
 		p.plan.Prospect.Pauses++
 	}
 }

@@ -125,47 +125,47 @@ func TestChangeRequests(t *testing.T) {
 		gone   []kv.NodeID
 		active int
 	}{
-		{"a join", []Order{newRequest(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
-		{"a join cancelled", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"cancelled in force", []Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
+		{"join", []Order{newRequest(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
+		{"join canceled", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"join canceled after adoption", []Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
 		{
-			"cancelled in force, the newcomer dead",
+			"join canceled after adoption, new node down",
 			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
 			"n5", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			3,
 		},
-		{"one leaves", []Order{newRequest(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
-		{"one stays", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
-		{"one is removed", []Order{newRequest(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
+		{"leave", []Order{newRequest(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
+		{"leave canceled", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
+		{"remove", []Order{newRequest(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
 		{"a newcomer is removed", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"one of two newcomers", []Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
-		{"a member during a join", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"one of two new nodes is removed", []Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
+		{"a member is removed during a join", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
 		{
-			"and the join is cancelled",
+			"a member is removed, then the join is canceled",
 			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2"), newRequest(OrderCancel)},
 			"n2", "n1 n3 n4",
 			[]kv.NodeID{2, 5},
 			1,
 		},
-		{"who leaves dies", []Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
+		{"a leaving member is removed", []Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
 		{
-			"who leaves dies late",
+			"a leaving member is removed after adoption",
 			[]Order{newRequest(OrderLeave, "n2"), newRequest("adopt"), newRequest(OrderRemove, "n2")},
 			"", "n1 n3 n4",
 			[]kv.NodeID{2},
 			2,
 		},
 		{
-			"a newcomer dies late",
+			"a new node is removed after adoption",
 			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderRemove, "n5")},
 			"", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			2,
 		},
-		{"one for another", []Order{newRequest(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
-		{"one for a lost one", []Order{newRequest(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
-		{"a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
+		{"replace a live member", []Order{newRequest(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
+		{"replace a lost member", []Order{newRequest(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"set a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
 		{"paused and resumed", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderPause), newRequest(OrderResume)}, "", "n2 n3 n4", nil, 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -200,7 +200,7 @@ func TestReplaceMovesOnlyThatShare(t *testing.T) {
 	if share := k.View.Newest().Replicas(3)[2]; p.Moved != share {
 		t.Errorf("%d replicas move, want %d", p.Moved, share)
 	}
-	if p.Title != "layout 2: n6 takes the place of n2" || !slices.Equal(p.Lost, []string{"n2"}) {
+	if p.Title != "layout 2: n6 replaces n2" || !slices.Equal(p.Lost, []string{"n2"}) {
 		t.Errorf("%+v", p)
 	}
 }
@@ -215,7 +215,7 @@ func TestReplaceByTheSameName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if m, _ := p.Prospect.Proposed.MemberByName("n2"); m.ID != 9 || p.Title != "layout 2: a new n2 takes the place of the former one" {
+	if m, _ := p.Prospect.Proposed.MemberByName("n2"); m.ID != 9 || p.Title != "layout 2: a new n2 replaces the old one" {
 		t.Errorf("%s: %v", p.Title, m)
 	}
 	if got := Difference(k.View.Newest(), p.Prospect.Proposed, p.Prospect.IsGone); got != "n2 is replaced by a new node of its name" {
@@ -246,46 +246,46 @@ func TestRefusals(t *testing.T) {
 		change func(k *Known)
 		want   string
 	}{
-		{"no such node", newRequest(OrderJoin, "n9"), nil, "there are n1, n2, n3, n4"},
-		{"a member joins", newRequest(OrderJoin, "n2"), nil, "n2 is a member already"},
+		{"no such node", newRequest(OrderJoin, "n9"), nil, "the known nodes are n1, n2, n3, n4"},
+		{"a member joins", newRequest(OrderJoin, "n2"), nil, "n2 is already a member"},
 		{
-			"a member's name joins", newRequest(OrderJoin, "n2"),
+			"a node with a member's name joins", newRequest(OrderJoin, "n2"),
 			func(k *Known) { k.nodeNamed("n4").Name = "n2" }, "starling cluster replace n2",
 		},
-		{"a stranger leaves", newRequest(OrderLeave, "n4"), nil, "starling cluster join n4"},
-		{"twice", newRequest(OrderLeave, "n1", "n1"), nil, "named twice"},
-		{"nobody", newRequest(OrderJoin), nil, "name one node or more"},
-		{"half a replacement", newRequest(OrderReplace, "n1"), nil, "no new node of the name n1"},
-		{"several replacements", newRequest(OrderReplace, "n1", "n2", "n4"), nil, "name two nodes"},
-		{"a node to cancel", newRequest(OrderCancel, "n1"), nil, "name no node"},
-		{"an unknown order", newRequest("dance"), nil, `"dance"`},
-		{"nobody is left", newRequest(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
-		{"nobody owns", Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none}, nil, "at least one node a weight"},
-		{"nothing to set", newRequest(OrderSet, "n1"), nil, "say what to set"},
-		{"set already", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
-		{"nothing to cancel", newRequest(OrderCancel), nil, "layout 1 is in force"},
-		{"nothing to pause", newRequest(OrderPause), nil, "no change is under way"},
-		{"the dead leave", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil }, "starling cluster remove n3"},
-		{"a silent newcomer", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil }, "n4 does not answer: start it"},
-		{"a small disk", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has room for 500 MB more"},
+		{"a non-member leaves", newRequest(OrderLeave, "n4"), nil, "starling cluster join n4"},
+		{"duplicate name", newRequest(OrderLeave, "n1", "n1"), nil, "named twice"},
+		{"no names", newRequest(OrderJoin), nil, "specify at least one node"},
+		{"replace without a new node", newRequest(OrderReplace, "n1"), nil, "no new node named n1"},
+		{"replace with three names", newRequest(OrderReplace, "n1", "n2", "n4"), nil, "specify two nodes"},
+		{"cancel with a name", newRequest(OrderCancel, "n1"), nil, "do not specify a node"},
+		{"unknown kind", newRequest("dance"), nil, `"dance"`},
+		{"all members leave", newRequest(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
+		{"all weights are zero", Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none}, nil, "at least one node a weight"},
+		{"nothing to set", newRequest(OrderSet, "n1"), nil, "specify a weight"},
+		{"setting is unchanged", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
+		{"nothing to cancel", newRequest(OrderCancel), nil, "layout 1 is active"},
+		{"nothing to pause", newRequest(OrderPause), nil, "no change is in progress"},
+		{"an unreachable member leaves", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil }, "starling cluster remove n3"},
+		{"the new node does not respond", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil }, "n4 does not respond: start it"},
+		{"the new node's disk is too small", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has only 500 MB free"},
 		{
-			"not reached", newRequest(OrderJoin, "n4"),
+			"a member cannot reach the new node", newRequest(OrderJoin, "n4"),
 			func(k *Known) { k.nodeNamed("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
 		},
-		{"a minority", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members answer"},
-		{"who is gone", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "start it again, as a new node"},
+		{"only a minority responds", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members respond"},
+		{"a gone node joins", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "restart it, which makes it a new node"},
 		{"a second change", newRequest(OrderJoin, "n4"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "starling cluster cancel"},
 		{
 			"paused twice", newRequest(OrderPause),
 			func(k *Known) {
 				*k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterRequest(t, newRequest(OrderPause))
-			}, "paused already",
+			}, "already paused",
 		},
-		{"resumed in vain", newRequest(OrderResume), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused"},
-		{"paused in force", newRequest(OrderPause), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "in force already"},
-		{"the removed return", newRequest(OrderCancel), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "n1 counts as lost for good"},
-		{"a cluster that is none", newRequest(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
-		{"a zone of no node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
+		{"resume without a pause", newRequest(OrderResume), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused"},
+		{"pause after adoption", newRequest(OrderPause), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "already active"},
+		{"cancel a removal", newRequest(OrderCancel), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "removal of n1 is permanent"},
+		{"no cluster", newRequest(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
+		{"set the zone of an unknown node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := newState(t, "n1 n2 n3", "n4")
@@ -324,16 +324,16 @@ func TestWarnings(t *testing.T) {
 	}{
 		{
 			"a member is down", newRequest(OrderJoin, "n5"),
-			func(k *Known) { k.nodeNamed("n2").Status = nil }, "n2 does not answer: the change waits until it does",
+			func(k *Known) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: the change waits until it does",
 		},
-		{"too few for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
-		{"a live one is removed", newRequest(OrderRemove, "n1"), nil, "starling cluster leave n1"},
+		{"too few nodes for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
+		{"a live member is removed", newRequest(OrderRemove, "n1"), nil, "starling cluster leave n1"},
 		{
-			"nobody else has it",
+			"all replicas are removed",
 			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
 			func(k *Known) {
 				k.nodeNamed("n1").Status, k.nodeNamed("n2").Status, k.nodeNamed("n3").Status = nil, nil, nil
-			}, "lost for good",
+			}, "lost permanently",
 		},
 		{
 			"a quorum is lost",
@@ -341,8 +341,8 @@ func TestWarnings(t *testing.T) {
 			func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
 		},
 		{"too few zones", newRequest(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
-		{"more than even", newRequest(OrderJoin, "n5"), nil, ""},
-		{"a leaving one is removed", newRequest(OrderRemove, "n1"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive"},
+		{"plain join", newRequest(OrderJoin, "n5"), nil, ""},
+		{"a leaving member is removed", newRequest(OrderRemove, "n1"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := newState(t, "n1 n2 n3 n4", "n5")
@@ -366,7 +366,7 @@ func TestManyNodes(t *testing.T) {
 	k := newState(t, members.String(), "n300 n301")
 	for names, want := range map[string]bool{"n300": false, "n300 n301": true} {
 		p, err := newRequest(OrderJoin, strings.Fields(names)...).Plan(k)
-		if warned := strings.Contains(strings.Join(p.Warnings, " "), "cannot be dealt evenly"); err != nil || warned != want {
+		if warned := strings.Contains(strings.Join(p.Warnings, " "), "cannot be distributed evenly"); err != nil || warned != want {
 			t.Errorf("%s join: %v, %q", names, err, p.Warnings)
 		}
 	}
@@ -384,10 +384,10 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 	first := basis(newRequest(OrderJoin, "n4"))
 	k.nodeNamed("n1").Status.Bytes *= 2
 	if basis(newRequest(OrderJoin, "n4")) != first {
-		t.Error("more data make the plan another one")
+		t.Error("a change in data size changed the plan's basis")
 	}
 	if basis(newRequest(OrderJoin, "n5")) == first {
-		t.Error("another newcomer makes no difference")
+		t.Error("a different new node did not change the plan's basis")
 	}
 	k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t)
 	var err error
@@ -395,7 +395,7 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	if basis(newRequest(OrderJoin, "n4")) == first {
-		t.Error("a change meanwhile makes no difference")
+		t.Error("a new layout did not change the plan's basis")
 	}
 }
 

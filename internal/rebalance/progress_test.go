@@ -35,7 +35,7 @@ func TestProgress(t *testing.T) {
 	fourth.Behind--
 	s.Statuses[4] = fourth
 	if now = s.computeProgress(blockers, 3); now.Age != time.Hour || now.Still != 0 {
-		t.Errorf("once it came nearer to its end: %+v", now)
+		t.Errorf("after progress was made: %+v", now)
 	}
 
 	want := Status{View: 1, Ahead: 2, Start: 3, Synced: true, Free: 4, Widest: 5, Progress: now}

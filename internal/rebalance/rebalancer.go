@@ -234,7 +234,7 @@ func (s *Steward) advanceChange(ctx context.Context, situation Situation, pendin
 		return pollInterval(len(blockers), progress.Still)
 	}
 	if err := s.takeStep(ctx, step, situation); err != nil {
-		s.Log.Warn("a step of the change of the layout failed; trying again", zap.Stringer("step", step), zap.Error(err))
+		s.Log.Warn("rebalancing step failed; retrying", zap.Stringer("step", step), zap.Error(err))
 		return selfCheckInterval
 	}
 	s.Ask(ctx, pending.Members()) // members reject requests until they learn of the step
@@ -343,7 +343,7 @@ func (s *Steward) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, erro
 func (s *Steward) logStep(step Step, blockers []Blocker, pending ring.View) {
 	if step != Wait {
 		s.blockers = nil
-		s.Log.Info("the layout changes", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
+		s.Log.Info("taking rebalancing step", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
 		return
 	}
 	if slices.Equal(blockers, s.blockers) { // the durations are zero in both lists
@@ -352,7 +352,7 @@ func (s *Steward) logStep(step Step, blockers []Blocker, pending ring.View) {
 	s.blockers = blockers
 	for _, w := range blockers {
 		m, _ := pending.Member(w.Node)
-		s.Log.Info("the change of the layout waits", zap.String("for", cmp.Or(m.Name, "an operator")), zap.Stringer("who", w.Reason))
+		s.Log.Info("rebalancing is waiting", zap.String("for", cmp.Or(m.Name, "an operator")), zap.Stringer("who", w.Reason))
 	}
 }
 
@@ -383,7 +383,7 @@ func (s *Steward) admitNewcomers(ctx context.Context, pending ring.View) time.Du
 		return min(left, time.Second)
 	}
 	if err := s.Layouts.Admit(ctx, newcomers); err != nil {
-		s.Log.Warn("newcomers cannot join", zap.Int("newcomers", len(ids)), zap.Error(err))
+		s.Log.Warn("failed to add new nodes", zap.Int("newcomers", len(ids)), zap.Error(err))
 		s.candidatesSince = time.Now()
 	}
 	return 0

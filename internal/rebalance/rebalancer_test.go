@@ -158,7 +158,7 @@ func TestNewcomersJoinTogether(t *testing.T) {
 				t.Errorf("%v: layout %d, %d active, %d members", id, v.Newest().Version(), len(v.Active()), len(v.Members()))
 			}
 			if h.maxActive != 2 {
-				t.Errorf("%v knew of %d layouts at once: both have to be in force for a while", id, h.maxActive)
+				t.Errorf("%v had at most %d active layouts, want 2", id, h.maxActive)
 			}
 		}
 	})
@@ -170,7 +170,7 @@ func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
 		w.down = []kv.NodeID{2}
 		w.runRebalancers()
 		if v, p := w.nodes[1].Known(); v.Newest().Version() != 1 || p.Proposed != nil {
-			t.Error("a newcomer was taken in")
+			t.Error("a new node was added while a member was down")
 		}
 		w.down = nil
 		w.runRebalancers()
@@ -211,7 +211,7 @@ func TestStaleProposal(t *testing.T) {
 			t.Errorf("%d members, %d layouts, proposed is %v", len(v.Members()), len(v.Active()), p.Proposed != nil)
 		}
 		if most := w.nodes[2].maxActive; most != 2 {
-			t.Errorf("%d layouts were in force at once", most)
+			t.Errorf("%d layouts were active at the same time, want 2", most)
 		}
 	})
 }
@@ -512,7 +512,7 @@ func TestTwoHundredNodesAgree(t *testing.T) {
 		defer back.Stop()
 		took := w.run(t.Context(), w.hasConverged)
 		if took > 30*time.Second {
-			t.Errorf("it took %v until all agreed", took)
+			t.Errorf("convergence took %v, want at most 30 s", took)
 		}
 		all := w.nodesByTraffic()
 		for _, c := range all {
@@ -526,7 +526,7 @@ func TestTwoHundredNodesAgree(t *testing.T) {
 			again += times - 1
 		}
 		if again > 0 || len(w.layouts) > lossyNodes {
-			t.Errorf("%d layouts went to %d nodes, and %d of them again", len(w.layouts), lossyNodes, again)
+			t.Errorf("%d layouts were sent to %d nodes, plus %d duplicates", len(w.layouts), lossyNodes, again)
 		}
 	})
 }

@@ -53,6 +53,7 @@ const (
 	Paused // an operator paused the change; no member is at fault
 )
 
+// reasonTexts are values in the JSON of /cluster, which the CLI of any release matches. They must not change.
 var reasonTexts = [...]string{
 	"does not answer", "", "has yet to hear of it", "has just started", "copies", "hands over", "paused",
 }
@@ -235,7 +236,7 @@ func (s Situation) amendPlan() (Plan, error) {
 }
 
 // errViewChanged aborts a step or plan that was computed from an outdated view.
-var errViewChanged = errors.New("the layouts changed meanwhile: look again with starling cluster")
+var errViewChanged = errors.New("the layout changed in the meantime: check starling cluster and try again")
 
 // applyStep returns the view that results from a step. It fails if now differs from the view in which the
 // step was chosen.

@@ -43,19 +43,19 @@ func TestNext(t *testing.T) {
 		who  string
 		why  Reason
 	}{
-		{"nothing is under way", allReady(stalled), Idle, "", 0},
-		{"the newcomer has its share", allReady(joining), Adopt, "", 0},
-		{"the newcomer copies", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait, "n4", Copying},
+		{"no change in progress", allReady(stalled), Idle, "", 0},
+		{"the new node has copied its data", allReady(joining), Adopt, "", 0},
+		{"the new node is still copying", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait, "n4", Copying},
 		{"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.Ahead = s.View }), Wait, "n2", Differs},
 		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Settled = false }), Wait, "n3", Unsettled},
 		{"an operator paused it", allReady(paused), Wait, "", Paused},
-		{"all have merged under the new layout", allReady(joined), Retire, "", 0},
-		{"an old owner merges", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait, "n1", Copying},
-		{"an old owner has not heard of the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }), Wait, "n1", Differs},
-		{"an old owner is silent", silent, Wait, "n2", Silent},
-		{"who is to leave hands over first", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"who leaves has to hand over", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"who stays may owe", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }), Retire, "", 0},
+		{"all members have caught up", allReady(joined), Retire, "", 0},
+		{"an old replica is still merging", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait, "n1", Copying},
+		{"an old replica does not know the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }), Wait, "n1", Differs},
+		{"an old replica does not respond", silent, Wait, "n2", Silent},
+		{"a leaving member hands off before adoption", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
+		{"a leaving member hands off before retirement", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
+		{"a remaining member may keep fallback records", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }), Retire, "", 0},
 	} {
 		step, blockers := c.s.Next()
 		var want []Blocker
@@ -78,7 +78,7 @@ func TestApply(t *testing.T) {
 		t.Fatalf("adopted %d layouts, %v", len(adopted.Active()), err)
 	}
 	if _, err := s.applyStep(Adopt, adopted); err == nil {
-		t.Error("a step was taken under another view than it was decided for")
+		t.Error("a step was applied to a different view than it was chosen for")
 	}
 	retired, err := Situation{View: adopted}.applyStep(Retire, adopted)
 	if err != nil || len(retired.Active()) != 1 || retired.Newest() != adopted.Newest() {
@@ -104,7 +104,7 @@ func TestJoinOfTwoHeads(t *testing.T) {
 	s := Situation{View: both}
 	step, _ := s.Next()
 	if step != Join {
-		t.Fatalf("next is %v", step)
+		t.Fatalf("next step is %v", step)
 	}
 	merged, err := s.applyStep(step, both)
 	if err != nil {
@@ -139,7 +139,7 @@ func TestCancelComesTooLate(t *testing.T) {
 	s := allReady(k)
 	step, _ := s.Next()
 	if step != Join {
-		t.Fatalf("next is %v: then all owners of a key may be gone", step)
+		t.Fatalf("next step is %v, want join: all replicas of a key may be gone", step)
 	}
 	if k.View, err = s.applyStep(step, both); err != nil {
 		t.Fatal(err)
@@ -148,7 +148,7 @@ func TestCancelComesTooLate(t *testing.T) {
 		t.Errorf("members %v", k.View.Newest().Members())
 	}
 	if step, _ := allReady(k).Next(); step != Retire {
-		t.Errorf("then it is %v", step)
+		t.Errorf("the following step is %v, want retire", step)
 	}
 }
 
@@ -157,11 +157,11 @@ func TestHalfOfTheMembersAreGone(t *testing.T) {
 	gone := []kv.NodeID{idOf("n1"), idOf("n2")}
 	s := Situation{View: newState(t, "n1 n2 n3 n4", "").View, Prospect: ring.Prospect{Gone: gone}}
 	if step, _ := s.Next(); step != Amend {
-		t.Fatalf("next is %v", step)
+		t.Fatalf("next step is %v", step)
 	}
 	p, err := s.amendPlan()
 	if err != nil || len(p.Prospect.Proposed.Members()) != 2 || !slices.Equal(p.Prospect.Gone, gone) {
-		t.Errorf("%v are counted, %v", p.Prospect.Gone, err)
+		t.Errorf("gone nodes in the plan: %v, error: %v", p.Prospect.Gone, err)
 	}
 }
 
@@ -177,7 +177,7 @@ func TestCancelKeepsLeavingMember(t *testing.T) {
 	}
 	k = k.afterAdoption(t)
 	if step, _ := allReady(k).Next(); step != Retire {
-		t.Fatalf("then it is %v", step)
+		t.Fatalf("the following step is %v, want retire", step)
 	}
 	next, err := RetireOlder(k.View)
 	if err != nil || !slices.Equal(Dropped(k.View, next), []kv.NodeID{idOf("n4")}) {
@@ -200,6 +200,6 @@ func TestWithdrawnTooLate(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := plan.Enact(joined); err == nil {
-		t.Error("no layout is left")
+		t.Error("withdrawing the only layout succeeded, want an error")
 	}
 }

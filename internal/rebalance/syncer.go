@@ -34,7 +34,7 @@ const (
 	initialBackoff = 5 * time.Millisecond
 )
 
-var errNotConverged = errors.New("the node and this one do not know the same of the layouts yet")
+var errNotConverged = errors.New("the peer's layouts have not converged with this node's yet")
 
 // Syncer brings the layouts known to this node and to its peers into agreement. Layouts can be large, so
 // nodes first exchange hashes, and a node that lacks a layout requests it only once. A Syncer is safe for

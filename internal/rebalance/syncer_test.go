@@ -27,7 +27,7 @@ func TestSyncMessageRoundTrip(t *testing.T) {
 		}
 		for n := range b {
 			if _, err := DecodeWord(b[:n]); err == nil {
-				t.Errorf("%d of %d bytes were taken for a word", n, len(b))
+				t.Errorf("a message truncated to %d of %d bytes was accepted", n, len(b))
 			}
 		}
 	}
@@ -54,7 +54,7 @@ func TestProposalUpdates(t *testing.T) {
 		asks.Missing = holds.missingLayouts(now.summary())
 		status := now.deltaFor(asks)
 		if size := len(status.Append(nil)); size > len(next.Append(nil)) {
-			t.Errorf("%s: the answer takes %d bytes", name, size)
+			t.Errorf("%s: the reply has %d bytes, more than the layout itself", name, size)
 		}
 		said, err := holds.decodeMessage(status)
 		if err != nil {
@@ -65,7 +65,7 @@ func TestProposalUpdates(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := (layoutState{view, holds.prospect.Merge(said.prospect).Under(view)}); !got.matchesDigests(now.summary()) {
-			t.Errorf("%s: both know different things afterwards", name)
+			t.Errorf("%s: the states still differ after the reply", name)
 		}
 	}
 }
@@ -75,7 +75,7 @@ func TestLayoutIsRequestedOnce(t *testing.T) {
 	now, layout := time.Unix(1, 0), ring.Hash{1}
 	for i, want := range []bool{true, false, true} {
 		if got := c.tryStart(layout, now.Add(time.Duration(i)*layoutRequestTimeout*2/3)); got != want {
-			t.Errorf("ask %d: %v", i, got)
+			t.Errorf("request %d: tryStart = %v", i, got)
 		}
 	}
 }

@@ -27,7 +27,7 @@ func TestGroupByKey(t *testing.T) {
 		t.Errorf("%v, want %v: each key once, in the order of its last change", names, want)
 	}
 	if ann := got[1]; len(ann.records) != 1 || ann.at != 3 || len(ann.digests) != 2 {
-		t.Errorf("%+v: it should have all that was reported", ann)
+		t.Errorf("%+v: want both reports merged", ann)
 	}
 }
 

@@ -117,9 +117,9 @@ const (
 
 var (
 	errTooManyFeeds = &kv.Error{
-		Code: kv.CodeOverloaded, Message: "too many buckets are watched at this node: ask another", RetryAfter: 5 * time.Second,
+		Code: kv.CodeOverloaded, Message: "too many buckets are being watched on this node: try another node", RetryAfter: 5 * time.Second,
 	}
-	errShuttingDown = &kv.Error{Code: kv.CodeNotReady, Message: "the node stops: ask another"}
+	errShuttingDown = &kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: try another node"}
 )
 
 // acquireFeed returns a bucket's feed, starting it if necessary. The caller must call releaseFeed.
@@ -162,4 +162,4 @@ func (w *Watches) removeIfIdle(f *feed) bool {
 }
 
 // errUnavailable means that too few nodes are replying. The operation is retried.
-var errUnavailable = errors.New("too few nodes answer to go on watching")
+var errUnavailable = errors.New("too few nodes are responding to continue the watch")

@@ -180,7 +180,7 @@ func (v *client) checkUpToDate(t *testing.T, c *cluster) {
 	synctest.Wait() // orders the watcher's writes before these reads
 	for name, n := range c.last {
 		if want := strconv.FormatUint(uint64(n.At), 10); v.latest[name] != want {
-			t.Fatalf("the watcher takes %s for %q, and it is %q", name, v.latest[name], want)
+			t.Fatalf("the watcher's value of %s is %q, want %q", name, v.latest[name], want)
 		}
 	}
 }
@@ -336,7 +336,7 @@ func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
 		go v.watch(ctx, w, from, nil)
 		time.Sleep(5 * time.Second)
 		if c.write("later"); v.latest["later"] == "" {
-			t.Error("the dead member keeps the watcher from hearing of the others")
+			t.Error("the dead member blocks events from the other members")
 		}
 		c.setDown(0)
 		time.Sleep(5 * time.Second)

@@ -64,7 +64,7 @@ func DecodeNewsRequest(b []byte) (NewsRequest, error) {
 	rd := wire.NewReader(b)
 	r := NewsRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Wait = time.Duration(rd.Count(0, int(maxWait.Milliseconds()))) * time.Millisecond
-	return r, closeMessage(rd, "question for news")
+	return r, closeMessage(rd, "changes request")
 }
 
 // Append appends the encoding of r.
@@ -77,7 +77,7 @@ func (r NewsReply) Append(dst []byte) []byte {
 func DecodeNewsReply(b []byte) (NewsReply, error) {
 	rd := wire.NewReader(b)
 	r := NewsReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Whole: rd.Bool(), News: readChangeList(rd)}
-	return r, closeMessage(rd, "news")
+	return r, closeMessage(rd, "changes reply")
 }
 
 // Append appends the encoding of r.
@@ -99,7 +99,7 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 	for range rd.Count(minChangeLen-10, maxChanges) {
 		r.Keys = append(r.Keys, kv.ReadKey(rd))
 	}
-	return r, closeMessage(rd, "question for a scan")
+	return r, closeMessage(rd, "scan request")
 }
 
 // Append appends the encoding of r.
@@ -123,7 +123,7 @@ func DecodeScanReply(b []byte) (ScanReply, error) {
 		r.Memory.Forgot[p] = kv.Moment(rd.Uvarint())
 	}
 	r.News = readChangeList(rd)
-	return r, closeMessage(rd, "answer of a scan")
+	return r, closeMessage(rd, "scan reply")
 }
 
 func appendChangeList(dst []byte, news []kv.News) []byte {

@@ -28,7 +28,7 @@ func TestMessages(t *testing.T) {
 	}
 	for i := range b {
 		if _, err := DecodeScanReply(b[:i]); err == nil {
-			t.Errorf("%d of %d bytes pass for all", i, len(b))
+			t.Errorf("a reply truncated to %d of %d bytes was accepted", i, len(b))
 		}
 	}
 }

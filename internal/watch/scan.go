@@ -15,7 +15,7 @@ import (
 )
 
 // errMustReset means that the client may have missed deletes that have since been garbage-collected.
-var errMustReset = errors.New("deletes were forgotten since the cursor was given")
+var errMustReset = errors.New("deletes were garbage-collected after the cursor was issued")
 
 // errNoReply means that none of the nodes in a scan has replied.
 var errNoReply = errors.New("no node replied to the scan")
@@ -109,7 +109,7 @@ func (s *scan) scanNext(ctx context.Context) error {
 	}
 	upto := minLeaf(next)
 	if upto <= s.c.Next {
-		return fmt.Errorf("a scan stands still at leaf %d", upto)
+		return fmt.Errorf("scan makes no progress at leaf %d", upto)
 	}
 	news = slices.DeleteFunc(news, func(n kv.News) bool { return s.leafOf(n.Key) >= upto })
 	return s.sendPages(ctx, groupByKey(news, s.prefix), upto)

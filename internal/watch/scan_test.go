@@ -25,16 +25,16 @@ func TestCheckResume(t *testing.T) {
 		current   []kv.NodeID
 		want      verdict
 	}{
-		{"nothing was told yet", Cursor{}, map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot}, nil, canResume},
-		{"all remember", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept, 2: kept, 3: kept}, nil, canResume},
-		{"a delete was forgotten", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, mustReset},
-		{"it had been told", Cursor{Heard: at(700, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, canResume},
-		{"one was emptied", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: kept, 3: kept}, nil, canResume},
-		{"one came new, and the others are followed", Cursor{Heard: at(0, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept}, []kv.NodeID{2, 3}, canResume},
-		{"all were emptied", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: younger, 3: younger}, nil, mustReset},
-		{"one was emptied, the others are away", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger}, nil, undecided},
+		{"zero cursor", Cursor{}, map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot}, nil, canResume},
+		{"no node has collected a delete", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept, 2: kept, 3: kept}, nil, canResume},
+		{"an undelivered delete was collected", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, mustReset},
+		{"a delivered delete was collected", Cursor{Heard: at(700, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, canResume},
+		{"one node lost its disk", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: kept, 3: kept}, nil, canResume},
+		{"one node is new, and the others need no scan", Cursor{Heard: at(0, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept}, []kv.NodeID{2, 3}, canResume},
+		{"all nodes lost their disks", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: younger, 3: younger}, nil, mustReset},
+		{"one node lost its disk, and the others are down", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger}, nil, undecided},
 		{
-			"cut off during the first list",
+			"disconnected during the first scan",
 			Cursor{Until: at(500, 500, 500), Next: merkle.Leaves / 2},
 			map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot},
 			nil, mustReset,

@@ -58,7 +58,7 @@ func findOption(t *testing.T, all []Option, n, count int) Option {
 	t.Helper()
 	i := slices.IndexFunc(all, func(o Option) bool { return o.N == n && o.Count == count })
 	if i < 0 {
-		t.Fatalf("no option with n=%d and %d answers in %+v", n, count, all)
+		t.Fatalf("no option with n=%d and quorum %d in %+v", n, count, all)
 	}
 	return all[i]
 }
@@ -117,7 +117,7 @@ func TestMissIsWeighedByAge(t *testing.T) {
 	for age, want := range map[time.Duration][2]float64{2 * ms: {0, 0}, 10 * ms: {0.25, 0}, 26 * ms: {0.5, 0.25}, time.Second: {1, 1}} {
 		o := findOption(t, estimateFrom(slices.Concat(writes, []sample{newSurvey(1, old, freshRecord(age), old)})...).ByR, 3, 1)
 		assertNear(t, fmt.Sprint(age), o.Missed.Ratio, want[0], 0.02)
-		assertNear(t, fmt.Sprint(age, ", away"), o.MissedAway.Ratio, want[1], 0.02)
+		assertNear(t, fmt.Sprint(age, ", remote client"), o.MissedAway.Ratio, want[1], 0.02)
 	}
 }
 
@@ -131,8 +131,8 @@ func TestReplacedWriteIsMissed(t *testing.T) {
 
 func TestReapedDeleteIsNotMissed(t *testing.T) {
 	deleted := overwrite(old, kv.KindTombstone, time.Minute)
-	assertNear(t, "reaped here", findOption(t, estimateFrom(newSurvey(1, kv.Record{}, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 0, 0)
-	assertNear(t, "not deleted here", findOption(t, estimateFrom(newSurvey(1, old, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 1, 0)
+	assertNear(t, "tombstone collected on the first replica", findOption(t, estimateFrom(newSurvey(1, kv.Record{}, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 0, 0)
+	assertNear(t, "delete missing on the first replica", findOption(t, estimateFrom(newSurvey(1, old, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 1, 0)
 }
 
 func TestNoneOfNMeansUnderThreeInN(t *testing.T) {
@@ -198,7 +198,7 @@ func TestPeriods(t *testing.T) {
 	back := noon.Add(-48 * time.Hour)
 	l.Add("b", back, newSurvey(1, old).Counts())
 	if got := Estimate(l.Buckets(LastHour, back)); got.Surveyed != 1 {
-		t.Errorf("after the clock was set back: %+v", got.Traffic)
+		t.Errorf("after the clock jumped backward: %+v", got.Traffic)
 	}
 }
 
@@ -224,7 +224,7 @@ func TestBusiestBucketsStayAmongManyIdleOnes(t *testing.T) {
 	}
 	for i, b := range busiest {
 		if b.Bucket != fmt.Sprint("busy", i) || b.Surveyed != rounds {
-			t.Errorf("place %d: %+v", i, b)
+			t.Errorf("rank %d: %+v", i, b)
 		}
 	}
 }
@@ -238,7 +238,7 @@ func TestSamplerIsNotPeriodic(t *testing.T) {
 		}
 	}
 	if due[0]+due[1]+due[2]+due[3] != 1000 || slices.Min(due[:]) < 200 {
-		t.Errorf("samples by the place in a cycle of four requests: %v", due)
+		t.Errorf("samples by position in a cycle of four requests: %v", due)
 	}
 }
 

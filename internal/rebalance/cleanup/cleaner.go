@@ -178,7 +178,7 @@ func (h *Handover) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Recor
 		return nil
 	})
 	if more = errors.Is(err, errFull); err != nil && !more {
-		h.Log.Warn("records that belong to other nodes cannot be read", zap.Uint16("partition", p), zap.Error(err))
+		h.Log.Warn("failed to scan for unowned records", zap.Uint16("partition", p), zap.Error(err))
 	}
 	return last, more
 }
@@ -207,7 +207,7 @@ func (h *Handover) cleanBatch(ctx context.Context, v ring.View, batch []Record) 
 	h.dropped.Add(uint64(dropped))
 	if err := errors.Join(append(errs, err)...); ctx.Err() == nil && (err != nil || len(passed) < len(batch)) {
 		h.failed.Add(1)
-		h.Log.Debug("records stay until their owners hold them", zap.Int("records", len(batch)-dropped), zap.Error(err))
+		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
 	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began), h.Late())))
 }
@@ -239,8 +239,8 @@ func (h *Handover) removeRecords(ctx context.Context, v ring.View, records []Rec
 }
 
 var (
-	errNotConnected = errors.New("an owner is not connected")
-	errReplyLength  = errors.New("an answer is not about the records that were asked for")
+	errNotConnected = errors.New("replica is not connected")
+	errReplyLength  = errors.New("reply has the wrong number of results")
 )
 
 // confirmRecords has a replica fetch the records that it lacks, and returns which records it then has on

@@ -118,10 +118,10 @@ func TestUnownedRecordsAreRemoved(t *testing.T) {
 		owned, _ := w.countRecords() // the cleaner may already have removed unowned records
 		time.Sleep(5 * time.Second)
 		if left, still := w.countRecords(); left != owned || still != 0 {
-			t.Errorf("%d of %d records are left that it owns, and %d others", left, owned, still)
+			t.Errorf("%d of %d owned records remain, and %d unowned ones", left, owned, still)
 		}
 		if s := h.Stats(); s != (Stats{Dropped: w.counted}) || s.Dropped < batchLen {
-			t.Errorf("%+v, and %d were counted before", s, w.counted)
+			t.Errorf("stats are %+v, want %d dropped", s, w.counted)
 		}
 		w.update(func() { w.calls = 0 })
 		time.Sleep(5 * time.Minute)
@@ -143,7 +143,7 @@ func TestReplicaLacksRecords(t *testing.T) {
 		})
 		time.Sleep(10 * time.Second)
 		if _, unowned := w.countRecords(); unowned != 0 {
-			t.Errorf("%d records stay", unowned)
+			t.Errorf("%d unowned records remain", unowned)
 		}
 	})
 }
@@ -151,7 +151,7 @@ func TestReplicaLacksRecords(t *testing.T) {
 // Records stay while one of their replicas is down or full, and do not block the removal of other records.
 func TestReplicaUnavailable(t *testing.T) {
 	for name, is := range map[string]func(p *peer, still bool){
-		"away": func(p *peer, still bool) { p.down = still },
+		"down": func(p *peer, still bool) { p.down = still },
 		"full": func(p *peer, still bool) { p.full = still },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -160,12 +160,12 @@ func TestReplicaUnavailable(t *testing.T) {
 				_, before := w.countRecords()
 				time.Sleep(time.Minute)
 				if _, unowned := w.countRecords(); unowned == 0 || unowned > before/2+before/4 {
-					t.Errorf("%d of %d records stay", unowned, before)
+					t.Errorf("%d of %d unowned records remain", unowned, before)
 				}
 				w.update(func() { is(w.peers[2], false) })
 				time.Sleep(time.Minute)
 				if _, unowned := w.countRecords(); unowned != 0 {
-					t.Errorf("%d records stay", unowned)
+					t.Errorf("%d unowned records remain", unowned)
 				}
 			})
 		})
@@ -203,11 +203,11 @@ func TestRecordChanges(t *testing.T) {
 		})
 		time.Sleep(3 * initialInterval)
 		if _, unowned := w.countRecords(); unowned == 0 {
-			t.Error("records went that had changed")
+			t.Error("records were removed although they had changed")
 		}
 		time.Sleep(time.Minute)
 		if _, unowned := w.countRecords(); unowned != 0 {
-			t.Errorf("%d records stay", unowned)
+			t.Errorf("%d unowned records remain", unowned)
 		}
 	})
 }
@@ -251,7 +251,7 @@ func (w *fakeCluster) Remove(_ context.Context, view uint64, records []Record) (
 		}
 		for _, id := range w.view.Owners(ring.Partition(r.Partition), int(r.NMax)) {
 			if id == self || w.peers[id].synced[r.Key] != r.Digest {
-				w.t.Errorf("%v goes before node %v holds it on its disk", r.Key, id)
+				w.t.Errorf("%v was removed before node %v had it on disk", r.Key, id)
 			}
 		}
 		delete(w.own, r.Key)
@@ -300,7 +300,7 @@ func TestBackoffAfter(t *testing.T) {
 		{time.Hour, highLag, maxBackoff},
 	} {
 		if got := backoffAfter(c.took, c.lag); got != c.want {
-			t.Errorf("%v after %v, timers %v late; want %v", got, c.took, c.lag, c.want)
+			t.Errorf("backoff is %v after a batch of %v with lag %v, want %v", got, c.took, c.lag, c.want)
 		}
 	}
 }
@@ -348,18 +348,18 @@ func TestIsStableMember(t *testing.T) {
 		self kv.NodeID
 		want bool
 	}{
-		"one layout":                        {three, 1, true},
-		"no layout":                         {ring.View{}, 1, false},
-		"no member":                         {three, 4, false},
-		"two layouts":                       {both, 1, false},
-		"a layout is proposed":              {three.Ahead(proposal), 1, false},
-		"a member is gone":                  {three.Ahead(ring.Prospect{Gone: []kv.NodeID{3}}), 1, false},
-		"after the change":                  {retireOlder(t, both), 1, true},
-		"after the change, who left":        {retireOlder(t, both), 3, false},
-		"somebody gone who is not a member": {three.Ahead(ring.Prospect{Gone: []kv.NodeID{9}}), 1, true},
+		"one layout":                           {three, 1, true},
+		"no layout":                            {ring.View{}, 1, false},
+		"not a member":                         {three, 4, false},
+		"two layouts":                          {both, 1, false},
+		"a layout is proposed":                 {three.Ahead(proposal), 1, false},
+		"a member is gone":                     {three.Ahead(ring.Prospect{Gone: []kv.NodeID{3}}), 1, false},
+		"after the change":                     {retireOlder(t, both), 1, true},
+		"the node that left, after the change": {retireOlder(t, both), 3, false},
+		"a non-member is gone":                 {three.Ahead(ring.Prospect{Gone: []kv.NodeID{9}}), 1, true},
 	} {
 		if got := isStableMember(c.view, c.self); got != c.want {
-			t.Errorf("%s: settled is %v", name, got)
+			t.Errorf("%s: isStableMember = %v", name, got)
 		}
 	}
 }
@@ -372,16 +372,16 @@ func TestIsLeaving(t *testing.T) {
 		self kv.NodeID
 		want bool
 	}{
-		"stays":              {both, 1, false},
-		"comes":              {both, 4, false},
-		"leaves":             {both, 3, true},
-		"is to leave":        {three.Ahead(ring.Prospect{Proposed: both.Newest()}), 3, true},
-		"has left":           {retireOlder(t, both), 3, false},
-		"there is no layout": {ring.View{}, 1, false},
-		"nothing changes":    {three, 3, false},
+		"stays":                {both, 1, false},
+		"joins":                {both, 4, false},
+		"leaves":               {both, 3, true},
+		"is proposed to leave": {three.Ahead(ring.Prospect{Proposed: both.Newest()}), 3, true},
+		"has left":             {retireOlder(t, both), 3, false},
+		"there is no layout":   {ring.View{}, 1, false},
+		"nothing changes":      {three, 3, false},
 	} {
 		if got := Leaves(c.view, c.self); got != c.want {
-			t.Errorf("%s: leaves is %v", name, got)
+			t.Errorf("%s: IsLeaving = %v", name, got)
 		}
 	}
 }
@@ -391,11 +391,11 @@ func TestMinOwnedN(t *testing.T) {
 	for p := range ring.Partition(partitions) {
 		for i, id := range v.Owners(p, kv.MaxN) {
 			if got := minOwnedN(v, id, p); int(got) != i+1 {
-				t.Errorf("the owner at place %d owns the records from n_max %d on", i, got)
+				t.Errorf("minOwnedN of replica %d = %d", i, got)
 			}
 		}
 		if got := minOwnedN(v, 4, p); got <= kv.MaxN {
-			t.Errorf("a stranger owns records of n_max %d", got)
+			t.Errorf("a non-member owns records with NMax %d", got)
 		}
 	}
 }
@@ -407,18 +407,18 @@ func TestBallot(t *testing.T) {
 	batch := []Record{{Partition: 0, NMax: 1}, {Partition: 0, NMax: 3}, {Partition: partitions, NMax: 3}}
 	all := groupByReplica(v, batch)
 	if want := []replicaQuery{{first[0], []int{0, 1}}, {first[1], []int{1}}, {first[2], []int{1}}}; !reflect.DeepEqual(all, want) {
-		t.Fatalf("asked are %v, not %v", all, want)
+		t.Fatalf("queries are %v, want %v", all, want)
 	}
 	yes, no := []bool{true, true}, []bool{true, false}
 	for name, c := range map[string]struct {
 		answers [][]bool // one reply per replica; nil if it did not reply
 		want    []Record
 	}{
-		"nobody answers":          {[][]bool{nil, nil, nil}, nil},
-		"all have all":            {[][]bool{yes, yes, yes}, batch[:2]},
-		"the first lacks one":     {[][]bool{no, yes, yes}, batch[:1]},
-		"the last does not say":   {[][]bool{yes, yes, nil}, batch[:1]},
-		"the last lacks a record": {[][]bool{yes, yes, {false}}, batch[:1]},
+		"no replica replies":               {[][]bool{nil, nil, nil}, nil},
+		"all replicas hold all records":    {[][]bool{yes, yes, yes}, batch[:2]},
+		"the first replica lacks a record": {[][]bool{no, yes, yes}, batch[:1]},
+		"the last replica does not reply":  {[][]bool{yes, yes, nil}, batch[:1]},
+		"the last replica lacks a record":  {[][]bool{yes, yes, {false}}, batch[:1]},
 	} {
 		votes := newBallot(all, len(batch))
 		for i, held := range c.answers {
@@ -427,7 +427,7 @@ func TestBallot(t *testing.T) {
 			}
 		}
 		if got := votes.confirmedRecords(batch); !reflect.DeepEqual(got, c.want) {
-			t.Errorf("%s: %v pass, not %v", name, got, c.want)
+			t.Errorf("%s: confirmed %v, want %v", name, got, c.want)
 		}
 	}
 }
