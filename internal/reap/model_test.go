@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -23,7 +24,8 @@ import (
 // The planted bugs that the model must find are injected through the interfaces, without changing the code
 // under test.
 
-var runs = flag.Int("model.runs", 3000, "random runs of the model")
+// The default stays above 1,000 runs, from which TestModel also checks that the model exercises every case.
+var runs = flag.Int("model.runs", max(1200, int(trials.Of(3000))), "random runs of the model")
 
 var firstSeed = flag.Uint64("model.seed", 1, "seed of the model's first run")
 
@@ -174,16 +176,26 @@ func TestModelFindsMistakes(t *testing.T) {
 	})
 }
 
+// detectingSeeds has the first seed that detects each of the rarer planted bugs. Unless TRIALS=all is set, the
+// search starts there instead of at seed 1. An outdated entry only makes the search longer.
+var detectingSeeds = map[flaw]uint64{
+	flawAdopted: 1272, flawTaken: 887, flawReadBefore: 751, flawIDs: 974, flawEarly: 139,
+	flawNoCut: 674, flawOwnFirst: 122, flawAnyEnd: 261, flawValueEnd: 54, flawSlowClock: 2128, flawFoldEarly: 321, flawTakeOver: 199,
+}
+
+// findMistakes fails the test unless some seed detects each of the flaws.
 func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, bool) *model, flaws []flaw) {
 	t.Helper()
 	views := modelViews(t)
 	for _, f := range flaws {
 		t.Run(string(f), func(t *testing.T) {
-			most, found := 20_000, 0
+			first, most, found := uint64(1), 20_000, 0
 			if *rates {
 				most = *runs
+			} else if !trials.All() {
+				first = max(first, detectingSeeds[f])
 			}
-			for seed := uint64(1); seed <= uint64(most) && (found == 0 || *rates); seed++ {
+			for seed := first; seed <= uint64(most) && (found == 0 || *rates); seed++ {
 				if m := run(t, seed, f, views, false); m.violation != "" {
 					found++
 				}
