@@ -60,7 +60,8 @@ func TestExamine(t *testing.T) {
 			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedRefused})
 		},
-		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: " +
+			"start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)
 			change(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}

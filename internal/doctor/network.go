@@ -51,7 +51,8 @@ func (e *examination) checkReachable(n schema.Node) bool {
 		e.addf(Fail, NotReached, "open the port, or set --advertise-host",
 			"%s cannot be reached by %s at %s", n.Name, strings.Join(c.by, ", "), c.address)
 	case !n.Alive:
-		e.addf(Fail, NotReached, "open its gossip port for TCP and UDP, or set --advertise-host", "%s is running, but gossip cannot reach it", n.Name)
+		e.addf(Fail, NotReached, "open its gossip port for TCP and UDP, or set --advertise-host",
+			"%s is running, but gossip cannot reach it", n.Name)
 	default:
 		return true
 	}
@@ -125,7 +126,8 @@ func (e *examination) checkPacketLoss() {
 		}
 	}
 	e.assignBlame(lost, func(name string, with []string) {
-		e.addf(Warn, NotReached, "open the gossip port for UDP in both directions", "packets are lost between %s and %s", name, strings.Join(with, ", "))
+		e.addf(Warn, NotReached, "open the gossip port for UDP in both directions",
+			"packets are lost between %s and %s", name, strings.Join(with, ", "))
 	})
 }
 

@@ -78,7 +78,8 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 		if s.Cause == "set back" {
 			why = " because its disk was emptied or rolled back"
 		}
-		e.addf(Warn, CatchingUp, "keep the other nodes running", "%s is catching up%s: it does not count toward read quorums in %s of %s partitions",
+		e.addf(Warn, CatchingUp, "keep the other nodes running",
+			"%s is catching up%s: it does not count toward read quorums in %s of %s partitions",
 			n.Name, why, humanize.Comma(int64(s.Fallen)), humanize.Comma(int64(s.Partitions)))
 	}
 	if report.Quarantined > 0 {
@@ -101,7 +102,8 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 // reportNotReady reports a failed readiness check that has no finding of its own.
 func (e *examination) reportNotReady(name, why string) {
 	switch {
-	case e.secretMismatch[name] || e.lacksMajority: // It is waiting for the other members, which have their own findings.
+	// The node is waiting for other members, which have their own findings.
+	case e.secretMismatch[name] || e.lacksMajority:
 	case e.hasJustStarted(name):
 		e.addf(Warn, NoStart, retrySoon, "%s is starting: %s", name, why)
 	default:

@@ -87,7 +87,8 @@ func (e *examination) checkReplacement() {
 // isUncontacted reports whether a member seems down only because the queried node has just started and has
 // not been in contact with it yet.
 func (e *examination) isUncontacted(n schema.Node) bool {
-	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.secretMismatch[n.Name] && len(e.complaintsAbout(n.Name).by) == 0
+	return n.Member && !n.Alive && e.hasJustStarted(e.Node) &&
+		!e.isRetiring(n) && !e.secretMismatch[n.Name] && len(e.complaintsAbout(n.Name).by) == 0
 }
 
 // checkUncontacted reports the members for which isUncontacted is true, and returns whether there are any.
@@ -104,7 +105,8 @@ func (e *examination) checkUncontacted() bool {
 // confirmed by an operator.
 func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
-	if !n.Member || report.Standing.Registered || !e.lacksMajority || e.secretMismatch[n.Name] || m == nil || fromSeconds(m.Uptime) < settlingTime {
+	if !n.Member || report.Standing.Registered || !e.lacksMajority || e.secretMismatch[n.Name] ||
+		m == nil || fromSeconds(m.Uptime) < settlingTime {
 		return
 	}
 	down := e.listNames(func(o schema.Node) bool { return o.Member && !o.Alive })

@@ -93,7 +93,9 @@ func TestExamineRecovery(t *testing.T) {
 			editReport(s, "n2", func(r *schema.RepairState) {
 				r.Copies = &schema.CopyState{Lost: []int{2, 3}, LostSince: now.Add(time.Hour)}
 			})
-		}, []string{"FAIL  data was lost in 3 of 1,024 partitions, because all their replicas lost their disks (detected 2026-12-20T12:00:00Z)"}},
+		}, []string{
+			"FAIL  data was lost in 3 of 1,024 partitions, because all their replicas lost their disks (detected 2026-12-20T12:00:00Z)",
+		}},
 	} {
 		s := healthyState()
 		c.edit(&s)

@@ -113,7 +113,8 @@ func (c *stopCheck) checkReplica(n schema.Node) {
 func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	for _, n := range c.Nodes {
 		m := c.Repairs[n.Name].Machine
-		if n.Member && c.replicas[n.Name] && m != nil && slices.ContainsFunc(m.Unreached, func(u schema.Unreached) bool { return u.Node == name }) {
+		if n.Member && c.replicas[n.Name] && m != nil &&
+			slices.ContainsFunc(m.Unreached, func(u schema.Unreached) bool { return u.Node == name }) {
 			by = append(by, n.Name)
 		}
 	}

@@ -15,7 +15,8 @@ import (
 var (
 	deleted = recordOf(siblingSpec{written: ago(50 * time.Hour)}, siblingSpec{deletes: true, written: ago(48 * time.Hour)})
 	older   = recordOf(siblingSpec{written: ago(50 * time.Hour)})
-	newer   = recordOf(siblingSpec{written: ago(50 * time.Hour)}, siblingSpec{deletes: true, written: ago(48 * time.Hour)}, siblingSpec{written: noon})
+	newer   = recordOf(siblingSpec{written: ago(50 * time.Hour)}, siblingSpec{deletes: true, written: ago(48 * time.Hour)},
+		siblingSpec{written: noon})
 )
 
 // memberFixture is one member and a request to garbage-collect one key.
@@ -207,7 +208,10 @@ func TestConfirmItems(t *testing.T) {
 		want bool
 	}{
 		{"expired item", itemOf(value), ended, storeRecords(value, ended), true},
-		{"expired item, key expires later on this member", itemOf(value), ended, storeRecords(value, withExpiry(ended, noon.Add(time.Hour), ago(2*time.Hour), 9)), false},
+		{
+			"expired item, key expires later on this member", itemOf(value), ended,
+			storeRecords(value, withExpiry(ended, noon.Add(time.Hour), ago(2*time.Hour), 9)), false,
+		},
 		{"expired item, key's own record missing", itemOf(value), ended, storeRecords(value, kv.Record{}), false},
 		{"expired item, nothing stored", itemOf(value), ended, storeRecords(kv.Record{}, kv.Record{}), true},
 		{"item tombstone", itemOf(deleted), kv.Record{}, storeRecords(deleted, value), true},
@@ -219,7 +223,11 @@ func TestConfirmItems(t *testing.T) {
 		{"key tombstone with a receipt", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemHash, "f").Receipt(id)}] = receiptOf(first)
 		}, false},
-		{"dead clock entries with an item", ownOf(overwrittenRecord(20, siblingSpec{written: ago(time.Hour)})), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{
+			"dead clock entries with an item", ownOf(overwrittenRecord(20, siblingSpec{written: ago(time.Hour)})),
+			kv.Record{},
+			storeRecords(value, kv.Record{}), true,
+		},
 		{"totals", itemOf(counter), kv.Record{}, storeRecords(counter, kv.Record{}), true},
 		{"totals, key has an expiry on this member", itemOf(counter), kv.Record{}, storeRecords(counter, ended), false},
 		{"totals with another counter's receipt", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {

@@ -28,7 +28,8 @@ func TestReap(t *testing.T) {
 	r, h := c.newReaper(1)
 	keys := keysOf(h.view, 1, 5)
 	c.putAll(1, deleted, keys[0])
-	c.putAll(1, recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Hour)}, siblingSpec{written: ago(time.Hour), concurrent: true}), keys[1])
+	c.putAll(1, recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Hour)},
+		siblingSpec{written: ago(time.Hour), concurrent: true}), keys[1])
 	c.putAll(1, overwrittenRecord(20, siblingSpec{written: ago(time.Hour)}), keys[2])
 	c.putAll(1, older, keys[3])
 	c.putAll(0, deleted, keysOf(h.view, 0, 1)[0])
@@ -185,7 +186,8 @@ func TestReapRefused(t *testing.T) {
 			other := c.hosts[h.id%3]
 			tt.hinder(c, other)
 			got, err := r.Reap(t.Context(), 1)
-			if err == nil || got.Confirmed != 0 || c.countRecords() != 3 || got.Oldest.IsZero() || slices.Contains(got.Missing, other.id) != tt.missing {
+			if err == nil || got.Confirmed != 0 || c.countRecords() != 3 || got.Oldest.IsZero() ||
+				slices.Contains(got.Missing, other.id) != tt.missing {
 				t.Errorf("%+v, %v, %d left", got, err, c.countRecords())
 			}
 			if r.Stats().Refused != 1 {

@@ -99,7 +99,9 @@ func TestEvaluate(t *testing.T) {
 			time.Time{},
 		},
 		{
-			"one of two values expired", recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute)}, siblingSpec{written: ago(time.Hour), concurrent: true}),
+			"one of two values expired",
+			recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute)},
+				siblingSpec{written: ago(time.Hour), concurrent: true}),
 			kv.Reaping{Drop: firstDots(1)},
 			ago(time.Minute),
 		},
@@ -118,7 +120,8 @@ func TestEvaluate(t *testing.T) {
 		{
 			"two attempts, only one expired",
 			recordOf(siblingSpec{written: ago(time.Hour), expires: ago(2 * time.Minute), id: id},
-				siblingSpec{written: ago(time.Hour), expires: ago(0), id: id, concurrent: true}, siblingSpec{written: ago(time.Hour), concurrent: true}),
+				siblingSpec{written: ago(time.Hour), expires: ago(0), id: id, concurrent: true},
+				siblingSpec{written: ago(time.Hour), concurrent: true}),
 			kv.Reaping{},
 			time.Time{},
 		},
@@ -127,7 +130,11 @@ func TestEvaluate(t *testing.T) {
 			kv.Reaping{Drop: firstDots(1), Forget: id.Issued().Add(ms)},
 			ago(time.Minute),
 		},
-		{"tombstone whose write ID is still accepted", recordOf(siblingSpec{deletes: true, written: ago(day), id: young}), kv.Reaping{}, time.Time{}},
+		{
+			"tombstone whose write ID is still accepted", recordOf(siblingSpec{deletes: true, written: ago(day), id: young}),
+			kv.Reaping{},
+			time.Time{},
+		},
 		{
 			"deleted value's write ID is still accepted",
 			recordOf(siblingSpec{written: ago(day), id: young}, siblingSpec{deletes: true, written: ago(day)}),
@@ -148,9 +155,14 @@ func TestEvaluate(t *testing.T) {
 			kv.Reaping{Fold: true, Forget: id.Issued().Add(ms)},
 			ago(time.Minute),
 		},
-		{"write ID is still accepted", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: young}), kv.Reaping{Fold: true}, time.Time{}},
 		{
-			"dead entries and an expired value", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), expires: ago(time.Hour), concurrent: true}),
+			"write ID is still accepted", overwrittenRecord(16, siblingSpec{written: ago(time.Hour), id: young}),
+			kv.Reaping{Fold: true},
+			time.Time{},
+		},
+		{
+			"dead entries and an expired value",
+			overwrittenRecord(16, siblingSpec{written: ago(time.Hour), expires: ago(time.Hour), concurrent: true}),
 			kv.Reaping{Drop: firstDots(17), Fold: true},
 			ago(time.Hour - time.Minute),
 		},
@@ -176,7 +188,10 @@ func TestNextDue(t *testing.T) {
 			return time.Duration(rapid.IntRange(0, most).Draw(t, label)) * time.Second
 		}
 		r := recordOf(rapid.SliceOfN(rapid.Custom(func(t *rapid.T) siblingSpec {
-			d := siblingSpec{written: ago(seconds("written", 60)), deletes: rapid.Bool().Draw(t, "deletes"), concurrent: rapid.Bool().Draw(t, "beside")}
+			d := siblingSpec{
+				written: ago(seconds("written", 60)), deletes: rapid.Bool().Draw(t, "deletes"),
+				concurrent: rapid.Bool().Draw(t, "concurrent"),
+			}
 			if !d.deletes && rapid.Bool().Draw(t, "expires") {
 				d.expires = d.written.Add(seconds("ttl", 60))
 			}
@@ -255,7 +270,8 @@ func TestEvaluateItems(t *testing.T) {
 	ended := expiringAt(hourAgo, ago(3*time.Hour))
 	again, _ := ended.Expire(0, authorAt(ago(time.Minute), 2)) // clearing an expiry that has passed makes it final
 	expiring := recordOf(siblingSpec{written: ago(2 * time.Hour), expires: hourAgo})
-	twoValues := recordOf(siblingSpec{written: ago(3 * time.Hour)}, siblingSpec{written: ago(2 * time.Hour), expires: hourAgo, concurrent: true})
+	twoValues := recordOf(siblingSpec{written: ago(3 * time.Hour)},
+		siblingSpec{written: ago(2 * time.Hour), expires: hourAgo, concurrent: true})
 	late, young := idAt(ago(5*time.Minute)), idAt(ago(3*time.Minute))
 	type want struct {
 		kv.Reaping

@@ -109,7 +109,7 @@ func (p *planner) setResizeTitle(before, after int) {
 }
 
 func describeResize(before, after int) string {
-	return fmt.Sprintf("%s %s %d", english.Plural(before, "member", ""), map[bool]string{true: "becomes", false: "become"}[before == 1], after)
+	return fmt.Sprintf("%s %s %d", english.Plural(before, "member", ""), english.PluralWord(before, "becomes", "become"), after)
 }
 
 func (p *planner) planLeave() {

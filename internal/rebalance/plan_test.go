@@ -127,7 +127,11 @@ func TestChangeRequests(t *testing.T) {
 	}{
 		{"join", []Order{newRequest(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
 		{"join canceled", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"join canceled after adoption", []Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
+		{
+			"join canceled after adoption",
+			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
+			"", "n1 n2 n3 n4", nil, 3,
+		},
 		{
 			"join canceled after adoption, new node down",
 			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
@@ -138,9 +142,27 @@ func TestChangeRequests(t *testing.T) {
 		{"leave", []Order{newRequest(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
 		{"leave canceled", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
 		{"remove", []Order{newRequest(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
-		{"a newcomer is removed", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"one of two new nodes is removed", []Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
-		{"a member is removed during a join", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{
+			"a newcomer is removed",
+			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n5")},
+			"", "n1 n2 n3 n4",
+			[]kv.NodeID{5},
+			1,
+		},
+		{
+			"one of two new nodes is removed",
+			[]Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")},
+			"", "n1 n2 n3 n4 n6",
+			[]kv.NodeID{5},
+			1,
+		},
+		{
+			"a member is removed during a join",
+			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")},
+			"n2", "n1 n3 n4 n5",
+			[]kv.NodeID{2},
+			1,
+		},
 		{
 			"a member is removed, then the join is canceled",
 			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2"), newRequest(OrderCancel)},
@@ -148,7 +170,13 @@ func TestChangeRequests(t *testing.T) {
 			[]kv.NodeID{2, 5},
 			1,
 		},
-		{"a leaving member is removed", []Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
+		{
+			"a leaving member is removed",
+			[]Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")},
+			"", "n1 n3 n4",
+			[]kv.NodeID{2},
+			1,
+		},
 		{
 			"a leaving member is removed after adoption",
 			[]Order{newRequest(OrderLeave, "n2"), newRequest("adopt"), newRequest(OrderRemove, "n2")},
@@ -166,7 +194,11 @@ func TestChangeRequests(t *testing.T) {
 		{"replace a live member", []Order{newRequest(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
 		{"replace a lost member", []Order{newRequest(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
 		{"set a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
-		{"paused and resumed", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderPause), newRequest(OrderResume)}, "", "n2 n3 n4", nil, 1},
+		{
+			"paused and resumed",
+			[]Order{newRequest(OrderLeave, "n1"), newRequest(OrderPause), newRequest(OrderResume)},
+			"", "n2 n3 n4", nil, 1,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := newState(t, "n1 n2 n3 n4", "n5 n6")
@@ -260,30 +292,61 @@ func TestRefusals(t *testing.T) {
 		{"cancel with a name", newRequest(OrderCancel, "n1"), nil, "do not specify a node"},
 		{"unknown kind", newRequest("dance"), nil, `"dance"`},
 		{"all members leave", newRequest(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
-		{"all weights are zero", Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none}, nil, "at least one node a weight"},
+		{
+			"all weights are zero",
+			Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none},
+			nil, "at least one node a weight",
+		},
 		{"nothing to set", newRequest(OrderSet, "n1"), nil, "specify a weight"},
 		{"setting is unchanged", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
 		{"nothing to cancel", newRequest(OrderCancel), nil, "layout 1 is active"},
 		{"nothing to pause", newRequest(OrderPause), nil, "no change is in progress"},
-		{"an unreachable member leaves", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil }, "starling cluster remove n3"},
-		{"the new node does not respond", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil }, "n4 does not respond: start it"},
-		{"the new node's disk is too small", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has only 500 MB free"},
+		{
+			"an unreachable member leaves", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil },
+			"starling cluster remove n3",
+		},
+		{
+			"the new node does not respond", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil },
+			"n4 does not respond: start it",
+		},
+		{
+			"the new node's disk is too small", newRequest(OrderJoin, "n4"),
+			func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has only 500 MB free",
+		},
 		{
 			"a member cannot reach the new node", newRequest(OrderJoin, "n4"),
 			func(k *Known) { k.nodeNamed("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
 		},
-		{"only a minority responds", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members respond"},
-		{"a gone node joins", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "restart it, which makes it a new node"},
-		{"a second change", newRequest(OrderJoin, "n4"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "starling cluster cancel"},
+		{
+			"only a minority responds", newRequest(OrderJoin, "n4"),
+			func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members respond",
+		},
+		{
+			"a gone node joins", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} },
+			"restart it, which makes it a new node",
+		},
+		{
+			"a second change", newRequest(OrderJoin, "n4"),
+			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "starling cluster cancel",
+		},
 		{
 			"paused twice", newRequest(OrderPause),
 			func(k *Known) {
 				*k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterRequest(t, newRequest(OrderPause))
 			}, "already paused",
 		},
-		{"resume without a pause", newRequest(OrderResume), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused"},
-		{"pause after adoption", newRequest(OrderPause), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "already active"},
-		{"cancel a removal", newRequest(OrderCancel), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "removal of n1 is permanent"},
+		{
+			"resume without a pause", newRequest(OrderResume),
+			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused",
+		},
+		{
+			"pause after adoption", newRequest(OrderPause),
+			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "already active",
+		},
+		{
+			"cancel a removal", newRequest(OrderCancel),
+			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "removal of n1 is permanent",
+		},
 		{"no cluster", newRequest(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
 		{"set the zone of an unknown node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
 	} {
@@ -326,7 +389,10 @@ func TestWarnings(t *testing.T) {
 			"a member is down", newRequest(OrderJoin, "n5"),
 			func(k *Known) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: the change waits until it does",
 		},
-		{"too few nodes for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
+		{
+			"too few nodes for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 },
+			"keys with 4 replicas, and 3 nodes will be left",
+		},
 		{"a live member is removed", newRequest(OrderRemove, "n1"), nil, "starling cluster leave n1"},
 		{
 			"all replicas are removed",
@@ -342,7 +408,10 @@ func TestWarnings(t *testing.T) {
 		},
 		{"too few zones", newRequest(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
 		{"plain join", newRequest(OrderJoin, "n5"), nil, ""},
-		{"a leaving member is removed", newRequest(OrderRemove, "n1"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive"},
+		{
+			"a leaving member is removed", newRequest(OrderRemove, "n1"),
+			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := newState(t, "n1 n2 n3 n4", "n5")

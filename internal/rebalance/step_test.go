@@ -45,17 +45,38 @@ func TestNext(t *testing.T) {
 	}{
 		{"no change in progress", allReady(stalled), Idle, "", 0},
 		{"the new node has copied its data", allReady(joining), Adopt, "", 0},
-		{"the new node is still copying", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait, "n4", Copying},
-		{"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.Ahead = s.View }), Wait, "n2", Differs},
+		{
+			"the new node is still copying", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait,
+			"n4", Copying,
+		},
+		{
+			"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.Ahead = s.View }),
+			Wait, "n2", Differs,
+		},
 		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Settled = false }), Wait, "n3", Unsettled},
 		{"an operator paused it", allReady(paused), Wait, "", Paused},
 		{"all members have caught up", allReady(joined), Retire, "", 0},
-		{"an old replica is still merging", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait, "n1", Copying},
-		{"an old replica does not know the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }), Wait, "n1", Differs},
+		{
+			"an old replica is still merging", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait,
+			"n1", Copying,
+		},
+		{
+			"an old replica does not know the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }),
+			Wait, "n1", Differs,
+		},
 		{"an old replica does not respond", silent, Wait, "n2", Silent},
-		{"a leaving member hands off before adoption", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"a leaving member hands off before retirement", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"a remaining member may keep fallback records", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }), Retire, "", 0},
+		{
+			"a leaving member hands off before adoption", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }),
+			Wait, "n4", Owing,
+		},
+		{
+			"a leaving member hands off before retirement", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }),
+			Wait, "n4", Owing,
+		},
+		{
+			"a remaining member may keep fallback records", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }),
+			Retire, "", 0,
+		},
 	} {
 		step, blockers := c.s.Next()
 		var want []Blocker
@@ -93,7 +114,9 @@ func TestApply(t *testing.T) {
 func TestJoinOfTwoHeads(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "n5 n6")
 	one := k.afterRequest(t, newRequest(OrderJoin, "n5")).afterAdoption(t)
-	two, err := k.View.Succeed([]ring.Member{k.nodeNamed("n1").Member, k.nodeNamed("n3").Member, k.nodeNamed("n4").Member, k.nodeNamed("n6").Member})
+	two, err := k.View.Succeed([]ring.Member{
+		k.nodeNamed("n1").Member, k.nodeNamed("n3").Member, k.nodeNamed("n4").Member, k.nodeNamed("n6").Member,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

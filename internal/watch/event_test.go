@@ -18,7 +18,9 @@ func TestGroupByKey(t *testing.T) {
 	item.Key = item.Key.Of(kv.ItemSet, "milk")
 	receipt := newReport("n", 6, 60)
 	receipt.Key = receipt.Key.Of(kv.ItemReceipt, "1")
-	got := groupByKey([]kv.News{newReport("ann", 1, 10), newReport("bob", 2, 20), newReport("ann", 3, 30), newReport("x", 4, 40), item, receipt}, "")
+	got := groupByKey([]kv.News{
+		newReport("ann", 1, 10), newReport("bob", 2, 20), newReport("ann", 3, 30), newReport("x", 4, 40), item, receipt,
+	}, "")
 	names := make([]string, 0, len(got))
 	for _, c := range got {
 		names = append(names, c.key.Name)

@@ -91,7 +91,7 @@ type expiryTracker struct {
 	// seen all changes.
 	unknownFrom int64
 
-	sweep     *sweep        // nil between sweeps
+	sweep     *sweep        // sweep in progress; nil between sweeps
 	sweepTime time.Duration // how long the last sweep took
 }
 
@@ -102,7 +102,7 @@ func newExpiryTracker(store Store, reader Reader, bucket string, queueBytes int)
 
 // sweep is the progress of one pass over the bucket.
 type sweep struct {
-	from  int64  // earlier expiries are already queued or reported
+	from  int64  // expiries before this time are already queued or reported
 	after string // the last key that was listed
 	began time.Time
 }

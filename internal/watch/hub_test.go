@@ -177,7 +177,7 @@ func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func
 
 func (v *client) checkUpToDate(t *testing.T, c *cluster) {
 	t.Helper()
-	synctest.Wait() // orders the watcher's writes before these reads
+	synctest.Wait() // makes the watcher's writes visible to the reads below
 	for name, n := range c.last {
 		if want := strconv.FormatUint(uint64(n.At), 10); v.latest[name] != want {
 			t.Fatalf("the watcher's value of %s is %q, want %q", name, v.latest[name], want)

@@ -91,7 +91,7 @@ func (r ScanRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeScanRequest reads what [ScanRequest.Append] writes.
+// DecodeScanRequest decodes the output of [ScanRequest.Append].
 func DecodeScanRequest(b []byte) (ScanRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScanRequest{Bucket: rd.String(kv.MaxBucketBytes), Prefix: rd.String(kv.MaxKeyBytes), Since: kv.Moment(rd.Uvarint())}
@@ -113,7 +113,7 @@ func (r ScanReply) Append(dst []byte) []byte {
 	return appendChangeList(dst, r.News)
 }
 
-// DecodeScanReply reads what [ScanReply.Append] writes.
+// DecodeScanReply decodes the output of [ScanReply.Append].
 func DecodeScanReply(b []byte) (ScanReply, error) {
 	rd := wire.NewReader(b)
 	r := ScanReply{Next: Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), Until: kv.Moment(rd.Uvarint())}

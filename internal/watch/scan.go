@@ -194,7 +194,9 @@ func (c Cursor) checkResume(
 	return out
 }
 
-func (c Cursor) checkPartition(p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool) verdict {
+func (c Cursor) checkPartition(
+	p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
+) verdict {
 	younger, sure := 0, false
 	for _, o := range owners {
 		m, asked := histories[o]

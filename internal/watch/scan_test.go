@@ -11,7 +11,8 @@ import (
 // In all cases there is one partition, with nodes 1 to 3 as its replicas.
 func TestCheckResume(t *testing.T) {
 	const floor, now = kv.Moment(100), kv.Moment(1000)
-	kept, forgot, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: floor, Forgot: map[uint16]kv.Moment{0: 600}}, RemovalHistory{Floor: now}
+	kept, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: now}
+	forgot := RemovalHistory{Floor: floor, Forgot: map[uint16]kv.Moment{0: 600}}
 	at := func(all ...kv.Moment) (p Positions) {
 		for i, m := range all {
 			p = p.Merge(singlePosition(kv.NodeID(i+1), m))
@@ -26,13 +27,49 @@ func TestCheckResume(t *testing.T) {
 		want      verdict
 	}{
 		{"zero cursor", Cursor{}, map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot}, nil, canResume},
-		{"no node has collected a delete", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept, 2: kept, 3: kept}, nil, canResume},
-		{"an undelivered delete was collected", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, mustReset},
-		{"a delivered delete was collected", Cursor{Heard: at(700, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, canResume},
-		{"one node lost its disk", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: kept, 3: kept}, nil, canResume},
-		{"one node is new, and the others need no scan", Cursor{Heard: at(0, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept}, []kv.NodeID{2, 3}, canResume},
-		{"all nodes lost their disks", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: younger, 3: younger}, nil, mustReset},
-		{"one node lost its disk, and the others are down", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger}, nil, undecided},
+		{
+			"no node has collected a delete",
+			Cursor{Heard: at(500, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: kept, 2: kept, 3: kept},
+			nil, canResume,
+		},
+		{
+			"an undelivered delete was collected",
+			Cursor{Heard: at(500, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept},
+			nil, mustReset,
+		},
+		{
+			"a delivered delete was collected",
+			Cursor{Heard: at(700, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept},
+			nil, canResume,
+		},
+		{
+			"one node lost its disk",
+			Cursor{Heard: at(500, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: younger, 2: kept, 3: kept},
+			nil, canResume,
+		},
+		{
+			"one node is new, and the others need no scan",
+			Cursor{Heard: at(0, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: kept},
+			[]kv.NodeID{2, 3},
+			canResume,
+		},
+		{
+			"all nodes lost their disks",
+			Cursor{Heard: at(500, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: younger, 2: younger, 3: younger},
+			nil, mustReset,
+		},
+		{
+			"one node lost its disk, and the others are down",
+			Cursor{Heard: at(500, 500, 500)},
+			map[kv.NodeID]RemovalHistory{1: younger},
+			nil, undecided,
+		},
 		{
 			"disconnected during the first scan",
 			Cursor{Until: at(500, 500, 500), Next: merkle.Leaves / 2},

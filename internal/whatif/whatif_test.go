@@ -131,8 +131,10 @@ func TestReplacedWriteIsMissed(t *testing.T) {
 
 func TestReapedDeleteIsNotMissed(t *testing.T) {
 	deleted := overwrite(old, kv.KindTombstone, time.Minute)
-	assertNear(t, "tombstone collected on the first replica", findOption(t, estimateFrom(newSurvey(1, kv.Record{}, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 0, 0)
-	assertNear(t, "delete missing on the first replica", findOption(t, estimateFrom(newSurvey(1, old, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 1, 0)
+	assertNear(t, "tombstone collected on the first replica",
+		findOption(t, estimateFrom(newSurvey(1, kv.Record{}, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 0, 0)
+	assertNear(t, "delete missing on the first replica",
+		findOption(t, estimateFrom(newSurvey(1, old, deleted, deleted)).ByR, 3, 1).Missed.Ratio, 1, 0)
 }
 
 func TestNoneOfNMeansUnderThreeInN(t *testing.T) {
@@ -167,7 +169,10 @@ func TestBucketsAreWeighedByTheirOwnWrites(t *testing.T) {
 }
 
 func TestCountsOfNodesAddUp(t *testing.T) {
-	samples := []sample{newSurvey(2, old, freshRecord(20*ms), old), newSurvey(2, old, old, old), newWrite(1, 5*ms, ms, ms), newWrite(1, 50*ms, 60*ms, 70*ms)}
+	samples := []sample{
+		newSurvey(2, old, freshRecord(20*ms), old), newSurvey(2, old, old, old),
+		newWrite(1, 5*ms, ms, ms), newWrite(1, 50*ms, 60*ms, 70*ms),
+	}
 	all := make(Buckets)
 	for _, s := range samples {
 		var l Ledger
