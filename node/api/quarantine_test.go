@@ -133,6 +133,7 @@ func TestResolveQuarantinedRefused(t *testing.T) {
 		{"b/k?hash=0123456789abcdef&n=3", nil, 400, "this route accepts hash"},
 		{"b/k?hash=0123456789abcdef&item=milk", nil, 400, "parameters item_kind and item"},
 		{"b/k?hash=0123456789abcdef&item_kind=set", nil, 400, "parameters item_kind and item"},
+		{"b/k?hash=0123456789abcdef&item_kind=set&item=milk&item=oil", nil, 400, "parameter item is given twice"},
 		{"b/k?hash=0123456789abcdef&item_kind=heap&item=milk", nil, 400, "not known to this version"},
 		{"b/?hash=0123456789abcdef", nil, 400, "the key is empty"},
 		{"b/k?hash=0123456789abcdef", changed, 412, "list it again"},

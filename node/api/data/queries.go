@@ -52,11 +52,11 @@ var (
 		}},
 		{Name: paramLimit, Set: func(p *keyParams, v string) (err error) { p.itemSelection().limit, err = parseLimit(v); return err }},
 	}
-	itemParam = parse.Param[keyParams]{Name: "item", Set: func(p *keyParams, v string) error {
+	itemParam = parse.Param[keyParams]{Name: "item", Repeatable: true, Set: func(p *keyParams, v string) error {
 		p.itemSelection().names = append(p.itemSelection().names, v)
 		return nil
 	}}
-	fieldParam = parse.Param[keyParams]{Name: "field", Set: itemParam.Set}
+	fieldParam = parse.Param[keyParams]{Name: "field", Repeatable: true, Set: itemParam.Set}
 
 	setParams  = slices.Concat(commonParams, pageParams, []parse.Param[keyParams]{itemParam, countParam})
 	hashParams = slices.Concat(commonParams, pageParams, []parse.Param[keyParams]{fieldParam, countParam})

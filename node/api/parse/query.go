@@ -14,6 +14,8 @@ import (
 type Param[T any] struct {
 	Name string
 	Set  func(into *T, value string) error
+	// Repeatable allows the parameter several times in one query. Set is called for each value.
+	Repeatable bool
 }
 
 // Query parses a raw query string into a T. It refuses unknown and repeated parameters, so that a misspelled
@@ -41,7 +43,7 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 		switch {
 		case i < 0:
 			return into, badRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
-		case seen&(1<<i) != 0 && !isRepeatable(name):
+		case seen&(1<<i) != 0 && !known[i].Repeatable:
 			return into, badRequest(fmt.Sprintf("parameter %s is given twice: send it only once", name))
 		}
 		seen |= 1 << i
@@ -51,10 +53,6 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 	}
 	return into, nil
 }
-
-// isRepeatable reports whether a parameter may be given several times. That is true for the parameters that
-// name items of a collection.
-func isRepeatable(name string) bool { return name == "item" || name == "field" }
 
 func indexParam[T any](known []Param[T], name string) int {
 	for i := range known {
