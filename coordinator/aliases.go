@@ -72,7 +72,7 @@ type (
 type (
 	// MemoryBudget reserves memory for the values that a read fetches.
 	Room = read.Room
-	// SharingBudget is an alias for [read.SharingBudget].
+	// SharingBudget is a [MemoryBudget] that lets concurrent requests share one copy of a large value.
 	SharingRoom = read.SharingRoom
 	// Get is a request to read the values of a key.
 	Get = read.Get
@@ -88,7 +88,7 @@ type (
 	Shown = read.Shown
 	// EntryPage holds the visible items of a [Range].
 	Shelf = read.Shelf
-	// Absence is an alias for [read.Absence].
+	// Absence describes the records of a key that has no visible data.
 	Absence = read.Absence
 	// ScoreQuery is a request to read the members of a sorted set by score.
 	ByScore = read.ByScore
@@ -126,7 +126,7 @@ type (
 	Runner = home.Runner
 	// Txn gives a running procedure access to its key.
 	Turn = home.Turn
-	// Effect is an alias for [home.Effect].
+	// Effect is a side effect of a procedure outside the store, such as publishing messages.
 	Effect = home.Effect
 	// KeyState is the state of a key when a procedure first accesses it.
 	Opened = home.Opened

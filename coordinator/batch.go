@@ -40,7 +40,7 @@ type Request struct {
 type batch struct {
 	*Coordinator
 
-	ctx       context.Context //nolint:containedctx // of all requests
+	ctx       context.Context //nolint:containedctx // shared by all requests of the batch
 	fetches   []*nodeFetch    // one for each node that the queries read from
 	unbatched sync.WaitGroup
 }
@@ -56,7 +56,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	defer cancel()
 	b := &batch{Coordinator: c, ctx: ctx}
 	for _, r := range all {
-		if r.Changes && !b.beginMutation(r) || !r.Changes && !b.addQuery(r, len(all)) { //nolint:contextcheck // no request waits for a probe
+		if r.Changes && !b.beginMutation(r) || !r.Changes && !b.addQuery(r, len(all)) { //nolint:contextcheck // probes outlive the request
 			b.runUnbatched(r)
 		}
 	}

@@ -83,7 +83,7 @@ func TestBatchSharesFetches(t *testing.T) {
 			}
 		}
 		if asked := w.countMessages("fetch") - before; asked >= keys {
-			t.Errorf("%d keys took %d questions", keys, asked)
+			t.Errorf("%d keys took %d fetches", keys, asked)
 		}
 	})
 }
@@ -107,7 +107,7 @@ func TestBatchHedgesSlowNode(t *testing.T) {
 			n.setFault(nodeFault{slow: time.Second})
 			begun := time.Now()
 			_, errs := queryEach(w.nodes[0], keys)
-			w.checkWithin(50*time.Millisecond, "a look", errs, begun)
+			w.checkWithin(50*time.Millisecond, "a batch of queries", errs, begun)
 			n.setFault(nodeFault{})
 			w.sleep(time.Minute)
 			for range 10 { // refill the hedge budget for the next round
@@ -115,7 +115,7 @@ func TestBatchHedgesSlowNode(t *testing.T) {
 			}
 		}
 		if after := w.nodes[0].Stats(); after.Hedges == before.Hedges {
-			t.Error("nobody else was asked")
+			t.Error("no request was hedged")
 		}
 	})
 }
@@ -132,7 +132,7 @@ func TestBatchProbesSlowNode(t *testing.T) {
 			w.sleep(time.Second)
 		}
 		if w.nodes[0].Stats().Probes == 0 {
-			t.Error("the slow node was never tried")
+			t.Error("the slow node was never probed")
 		}
 	})
 }
@@ -143,7 +143,7 @@ func TestBatchWithStuckStore(t *testing.T) {
 		w.nodes[0].setFault(nodeFault{queue: time.Minute})
 		begun := time.Now()
 		_, errs := incrementEach(w.nodes[0], 64)
-		w.checkWithin(time.Second, "64 edits", errs, begun)
+		w.checkWithin(time.Second, "64 mutations", errs, begun)
 	})
 }
 
@@ -162,7 +162,7 @@ func TestBatchClearsExpiries(t *testing.T) {
 			}
 			begun := time.Now()
 			_, errs := mutateAll(w.nodes[0], mutations...)
-			w.checkWithin(200*time.Millisecond, "64 edits", errs, begun)
+			w.checkWithin(200*time.Millisecond, "64 mutations", errs, begun)
 		}
 	})
 }
@@ -174,7 +174,7 @@ func TestBatchOnNodeMarkedDown(t *testing.T) {
 		w.nodes[0].setFault(nodeFault{queue: time.Minute})
 		begun := time.Now()
 		_, errs := incrementEach(w.nodes[0], 16)
-		w.checkWithin(100*time.Millisecond, "16 edits", errs, begun)
+		w.checkWithin(100*time.Millisecond, "16 mutations", errs, begun)
 	})
 }
 
@@ -208,7 +208,7 @@ func TestBatchUnderRandomFaults(t *testing.T) {
 		var via [batches]int
 		for b := range batches {
 			for range 2 {
-				faults[b][rapid.IntRange(0, 4).Draw(rt, "ill")] = anyFault(rt, millis)
+				faults[b][rapid.IntRange(0, 4).Draw(rt, "faulty node")] = anyFault(rt, millis)
 			}
 			via[b] = rapid.IntRange(0, 4).Draw(rt, "via")
 		}
@@ -264,7 +264,7 @@ func TestBatchWithSilentHome(t *testing.T) {
 		w.nodes[1].setFault(nodeFault{silent: true})
 		begun := time.Now()
 		done, errs := incrementEach(w.nodes[0], 64)
-		w.checkWithin(time.Second, "64 edits", errs, begun)
+		w.checkWithin(time.Second, "64 mutations", errs, begun)
 		for i := range done {
 			if errs[i] == nil && done[i].Ops[0].Number.Whole != 2 {
 				t.Errorf("key %d counts %v", i, done[i].Ops[0].Number)
@@ -282,6 +282,6 @@ func TestBatchWithStuckHomeStore(t *testing.T) {
 		w.nodes[1].setFault(nodeFault{queue: time.Minute, hangs: true})
 		begun := time.Now()
 		_, errs := incrementEach(w.nodes[0], 64)
-		w.checkWithin(time.Second, "64 edits", errs, begun)
+		w.checkWithin(time.Second, "64 mutations", errs, begun)
 	})
 }

@@ -41,7 +41,7 @@ func TestRequestsUseBucketDefaults(t *testing.T) {
 			t.Errorf("acked by %v", done.Acked)
 		}
 		if done := n.mustPut(Put{Key: kv.Key{Bucket: "other", Name: "k"}, Value: []byte("bread")}); len(done.Acked) > 3 {
-			t.Errorf("in a bucket that nobody made: acked by %v", done.Acked)
+			t.Errorf("in a bucket without properties: acked by %v", done.Acked)
 		}
 		if e := n.putError(put("bread")); e.Code != kv.CodeTooLarge || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, "max_value") {
 			t.Errorf("too large: %v", e)
@@ -82,14 +82,14 @@ func TestLastWriteWins(t *testing.T) {
 		w.nodes[2].setFault(nodeFault{})
 		got := a.checkRead("rice")
 		if got := a.mustGet(Get{Options: Options{R: All}, Floor: got.Token.Floor}); len(got.Token.Seen) != len(got.Token.Floor) {
-			t.Errorf("a reader has seen all that is hidden: %+v", got.Token)
+			t.Errorf("the reader's context does not cover the hidden value: %+v", got.Token)
 		}
 		w.sleep(time.Minute)
 		a.checkRead() // the older value does not reappear when the later one expires
 		a.mustPut(put("milk"))
 		b.mustPut(Put{Key: key, Tombstone: true})
 		if got := a.checkRead(); !got.Deleted {
-			t.Error("a delete without a context deletes")
+			t.Error("a delete without a context did not delete the key")
 		}
 	})
 }
@@ -126,20 +126,20 @@ func TestReadsAfterANewN(t *testing.T) {
 			n.takeReports()
 		}
 		if got := owners[4].mustGet(Get{}); !slices.Equal(valuesOf(got), []string{"milk"}) {
-			t.Errorf("written before: %q", valuesOf(got))
+			t.Errorf("value written before the change: %q", valuesOf(got))
 		}
 		if got := owners[4].mustGet(Get{Options: Options{Hedge: HedgeAll}}); slices.Contains(got.Behind, owners[3].name()) {
-			t.Errorf("behind are %v", got.Behind)
+			t.Errorf("the read reports %v as stale", got.Behind)
 		}
 		missing(owners[0], owners[1])
 		if e := owners[4].readError(Options{}); e.Code != kv.CodeQuorumUnreached {
-			t.Errorf("three others of five cannot know: %v", e)
+			t.Errorf("a read without a quorum for the old n: %v, want quorum_unreached", e)
 		}
 		missing(owners[0], owners[3])
 		owners[1].mustPut(Put{Key: key, Value: []byte("tea"), Overwrite: true})
 		missing(owners[1])
 		if got := owners[3].mustGet(Get{}); !slices.Equal(valuesOf(got), []string{"tea"}) {
-			t.Errorf("written since: %q", valuesOf(got))
+			t.Errorf("value written after the change: %q", valuesOf(got))
 		}
 	})
 }
@@ -162,7 +162,7 @@ func TestWritesAfterANewN(t *testing.T) {
 					continue
 				}
 				if e := n.putError(put("milk")); e.Code != kv.CodeQuorumUnreached || e.Outcome != kv.NotApplied {
-					t.Errorf("n=%d after %d, at owner %d: %v", c.since, c.before, i, e)
+					t.Errorf("n=%d after %d, at replica %d: %v", c.since, c.before, i, e)
 				}
 				n.mustPut(Put{Key: key, Value: []byte("tea"), Overwrite: true, Options: Options{N: c.since}})
 			}

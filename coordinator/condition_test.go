@@ -34,13 +34,13 @@ func TestIfAbsent(t *testing.T) {
 		// A retry with the same write id is not a second write, so it succeeds.
 		again := w.nodes[2].mustPut(withWriteID(withCondition(putOf("a"), absent), id))
 		if again.WriteID != id {
-			t.Errorf("answered id %v", again.WriteID)
+			t.Errorf("the retry returned write id %v", again.WriteID)
 		}
 		got := w.nodes[3].checkRead("a")
 		w.nodes[4].mustPut(Put{Key: key, Tombstone: true, Token: got.Token})
 		w.nodes[0].mustPut(withCondition(putOf("c"), absent))
 		if got := w.nodes[1].checkRead("c"); got.Deleted {
-			t.Error("the tombstone stayed")
+			t.Error("the tombstone was not replaced")
 		}
 	})
 }
@@ -106,7 +106,7 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 		e := owners[1].putError(withWriteID(withCondition(putOf("b"), absent), id))
 		w.checkError(e, kv.CodePrecondition, kv.NotApplied)
 		if e.WriteID != id.String() {
-			t.Errorf("the answer names id %q", e.WriteID)
+			t.Errorf("the error has write id %q", e.WriteID)
 		}
 		for _, f := range []nodeFault{{refused: true}, {silent: true}, {recovering: true}} {
 			owners[2].setFault(f)

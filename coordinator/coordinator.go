@@ -36,7 +36,7 @@ func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
 func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 	found, err := c.List(ctx, List{Bucket: name, Limit: 1})
 	if err == nil && len(found.Keys) == 0 && found.Next != "" {
-		err = errors.New("its keys could not be looked through in time: try again")
+		err = errors.New("checking the bucket for keys timed out: try again")
 	}
 	if err != nil || len(found.Keys) == 0 {
 		return err

@@ -44,11 +44,11 @@ func TestValueAsSiblingOfCounter(t *testing.T) {
 			mustMutate(t, w.nodes[0], add(Item{}, 50))
 			w.sleep(time.Second) // let the write reach all replicas
 			if done := mustPutCart(t, w.nodes[1], Put{Value: []byte(text)}); done.Siblings != 2 {
-				t.Errorf("a write beside a counter tells of %d values", done.Siblings)
+				t.Errorf("a write next to a counter reports %d siblings, want 2", done.Siblings)
 			}
 			checkValues(t, w.nodes[2], "after a put", "50", text)
 			if done := mustMutate(t, w.nodes[2], add(Item{}, 1)); done.Ops[0].Number.Whole != 51 {
-				t.Errorf("50 and 1 are %v", done.Ops[0].Number)
+				t.Errorf("50 + 1 = %v", done.Ops[0].Number)
 			}
 			if got := visibleData(t, w.nodes[1]); got != "51" {
 				t.Errorf("the counter shows %s", got)
@@ -77,11 +77,11 @@ func TestSiblingOfCounterExpires(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		mustMutate(t, w.nodes[0], add(Item{}, 50))
 		mustPutCart(t, w.nodes[1], Put{Value: []byte("80"), TTL: 5 * time.Second})
-		if got := checkValues(t, w.nodes[2], "before the end", "50", "80"); got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
-			t.Errorf("the ends are %d and %d", got.Values[0].Value.Expires, got.Values[1].Value.Expires)
+		if got := checkValues(t, w.nodes[2], "before the expiry", "50", "80"); got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
+			t.Errorf("the expiry times are %d and %d", got.Values[0].Value.Expires, got.Values[1].Value.Expires)
 		}
 		w.sleep(10 * time.Second)
-		checkValues(t, w.nodes[2], "after the end", "50")
+		checkValues(t, w.nodes[2], "after the expiry", "50")
 		mustMutate(t, w.nodes[0], add(Item{}, 1))
 		checkValues(t, w.nodes[1], "later", "51")
 	})

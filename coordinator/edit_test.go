@@ -102,14 +102,14 @@ func TestNoOpMutation(t *testing.T) {
 			begun = time.Now()
 			both := []Edit{e, {Key: numberedKey(2), Ops: e.Ops, Premise: PremiseKind}}
 			if _, errs := mutateAll(w.nodes[1], both...); errors.Join(errs...) != nil {
-				t.Errorf("%+v among others: %v", e, errs)
+				t.Errorf("%+v in a batch: %v", e, errs)
 			}
 			if took := time.Since(begun); took > disk {
-				t.Errorf("%+v among others took %v", e, took)
+				t.Errorf("%+v in a batch took %v", e, took)
 			}
 		}
 		if sent != w.countMessages("store") {
-			t.Error("copies were sent")
+			t.Error("a mutation that changed nothing was replicated")
 		}
 	})
 }
@@ -142,7 +142,7 @@ func TestConcurrentAddSurvivesRemove(t *testing.T) {
 		w.nodes[2].slots[slot] = again
 		w.nodes[2].mu.Unlock()
 		if got := visibleData(t, w.nodes[2]); got != "milk" {
-			t.Errorf("shown is %q, want what was added beside the removal", got)
+			t.Errorf("the set has %q, want the concurrently added member", got)
 		}
 	})
 }
@@ -203,7 +203,7 @@ func TestIncrementOfNonNumber(t *testing.T) {
 			t.Errorf("%v", err)
 		}
 		if got := visibleData(t, w.nodes[2]); got != "name=Ann" {
-			t.Errorf("a refused edit left %q", got)
+			t.Errorf("a refused mutation left %q", got)
 		}
 	})
 }
@@ -240,7 +240,7 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 		})
 	}
 	if holders < worlds*9/10 {
-		t.Errorf("in %d of %d worlds nobody got the lock", worlds-holders, worlds)
+		t.Errorf("in %d of %d runs nobody got the lock", worlds-holders, worlds)
 	}
 }
 
@@ -354,7 +354,7 @@ func TestRangePagesAreComplete(t *testing.T) {
 				break
 			}
 			if len(l.Pages[0].Items) != 40 {
-				t.Errorf("a page has %d items and goes on", len(l.Pages[0].Items))
+				t.Errorf("a page other than the last has %d items, want 40", len(l.Pages[0].Items))
 			}
 		}
 		if !slices.Equal(got, want) {
@@ -369,16 +369,16 @@ func TestItemsExpireWithTheirKey(t *testing.T) {
 		expiry := w.now().UnixMilli() + 1000
 		mustMutate(t, w.nodes[1], Op{Verb: VerbExpire, Ends: expiry})
 		if got := visibleData(t, w.nodes[2]); got != "milk v" {
-			t.Errorf("before its end the key shows %q", got)
+			t.Errorf("before its expiry the key shows %q", got)
 		}
 		w.sleep(1100 * time.Millisecond)
 		if got := visibleData(t, w.nodes[2]); got != "" {
-			t.Errorf("after its end the key shows %q", got)
+			t.Errorf("after its expiry the key shows %q", got)
 		}
 		mustMutate(t, w.nodes[1], set(item("tea"), ""))
 		w.sleep(2 * time.Second)
 		if got := visibleData(t, w.nodes[0]); got != "tea" {
-			t.Errorf("what was written after the end shows as %q", got)
+			t.Errorf("the key shows %q, want the item that was added after the expiry", got)
 		}
 	})
 }

@@ -84,11 +84,11 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 			owners[0].setFault(nodeFault{reject: full})
 			err := incrementKey(owners[sender])
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
-				t.Errorf("sent to owner %d: %v, want overloaded", sender, err)
+				t.Errorf("sent to replica %d: %v, want overloaded", sender, err)
 			}
 			defer time.AfterFunc(200*time.Millisecond, func() { owners[0].setFault(nodeFault{}) }).Stop()
 			if got, _ := addOne.send(owners[sender]); got != 2 || w.termsBegun() != 1 {
-				t.Errorf("sent to owner %d: the second increment returns %d after %d terms", sender, got, w.termsBegun())
+				t.Errorf("sent to replica %d: the second increment returns %d after %d terms", sender, got, w.termsBegun())
 			}
 		})
 	}
@@ -97,11 +97,11 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 // Clients of every live node get their replies within half a second when the home stops or its disk hangs.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	faults := map[string]nodeFault{
-		"stopped":                 {silent: true},
-		"commits hang":            {hangs: true, disk: time.Minute},
-		"the store takes no more": {hangs: true, queue: time.Minute},
+		"stopped":               {silent: true},
+		"commits hang":          {hangs: true, disk: time.Minute},
+		"the store queue hangs": {hangs: true, queue: time.Minute},
 	}
-	commands := map[string]func(*node) error{"increment": incrementKey, "field": incrementField, "program": runProcedure}
+	commands := map[string]func(*node) error{"increment": incrementKey, "field": incrementField, "procedure": runProcedure}
 	for faultName, fault := range faults {
 		for commandName, send := range commands {
 			for _, warm := range []bool{true, false} {
@@ -186,7 +186,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		})
 		got, err := owners[1].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 9 * time.Second}, Key: cart})
 		if took := time.Since(begun); err != nil || string(got) != owners[1].id.String() || took < 4*time.Second {
-			t.Errorf("after %v the program ran at %s: %v", took, got, err)
+			t.Errorf("after %v the procedure ran at %s: %v", took, got, err)
 		}
 	})
 }
@@ -236,7 +236,7 @@ func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 			mutation := Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
 			_, err := owners[sender].Edit(context.Background(), mutation)
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
-				t.Errorf("sent to owner %d: %v", sender, err)
+				t.Errorf("sent to replica %d: %v", sender, err)
 			}
 		})
 	}

@@ -53,7 +53,7 @@ func TestForwardLost(t *testing.T) {
 		}
 		got := w.nodes[0].checkRead("v")
 		if dots := got.Values[0].Value.WriteID; dots != done.WriteID || done.WriteID.IsZero() {
-			t.Errorf("stored under id %v, answered %v", dots, done.WriteID)
+			t.Errorf("stored with write id %v, but the reply has %v", dots, done.WriteID)
 		}
 		if n := w.countMessages("forward"); n < 2 {
 			w.t.Fatalf("%d forwards: nothing was lost", n)
@@ -93,7 +93,7 @@ func TestSlowWriteWithIDIsForwarded(t *testing.T) {
 		w.checkSame("acked", done.Acked, nodeNames(owners[1:]...))
 		w.sleep(2 * time.Minute)
 		if owners[0].record(key).Mine != (kv.Mine{}) {
-			t.Error("the withdrawn update was made after all")
+			t.Error("the withdrawn update was applied")
 		}
 		owners[0].setFault(nodeFault{})
 		owners[1].checkRead("v")
@@ -233,10 +233,10 @@ func TestRecoveringOwner(t *testing.T) {
 		owners[0].setFault(nodeFault{recovering: true})
 		owners[0].mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
 		if n := owners[1].received("fetch") + owners[2].received("fetch"); n != 2 {
-			t.Errorf("%d of the two others were asked", n)
+			t.Errorf("the read contacted %d of the other two replicas, want both", n)
 		}
 		e := owners[0].readError(Options{R: All})
-		w.checkError(e, kv.CodeQuorumUnreached, "", "good standing", owners[0].name())
+		w.checkError(e, kv.CodeQuorumUnreached, "", "not in sync", owners[0].name())
 	})
 }
 
@@ -295,7 +295,7 @@ func TestAllOwnersBusy(t *testing.T) {
 				case tt.heals && err != nil:
 					t.Errorf("%v", err)
 				case !tt.heals && (e == nil || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied):
-					t.Errorf("%v, want a refusal as busy", err)
+					t.Errorf("%v, want an overloaded error", err)
 				}
 			})
 		})
@@ -353,7 +353,7 @@ func TestClocksThatDiffer(t *testing.T) {
 			owners[0].setFault(nodeFault{queue: 10 * time.Millisecond})
 			owners[0].mustPut(putOf("v"))
 			if n := w.countMessages("forward"); n > 0 {
-				t.Errorf("%v: %d writes were handed on", skew, n)
+				t.Errorf("%v: %d writes were forwarded", skew, n)
 			}
 		})
 	}
@@ -409,7 +409,7 @@ func TestRecoveringReplicaDoesNotCoordinate(t *testing.T) {
 				t.Errorf("%s: nobody acknowledged it", name)
 			}
 			if n := owners[0].record(key).Mine; n.Actor != 0 {
-				t.Errorf("%s: the node that is catching up gave the dot", name)
+				t.Errorf("%s: the node that is catching up assigned the dot", name)
 			}
 		}
 	})

@@ -43,7 +43,7 @@ func TestGetReservesMemory(t *testing.T) {
 		w.nodes[4].mustGet(Get{Room: tight, NoValues: true})
 		got := w.nodes[4].mustGet(Get{Room: wide})
 		if len(got.Values) != 3 || !slices.Equal(wide.reserved, []int{all}) || len(tight.reserved) != 1 {
-			t.Errorf("%d values, asked for %v and %v", len(got.Values), tight.reserved, wide.reserved)
+			t.Errorf("%d values, with the reservations %v and %v", len(got.Values), tight.reserved, wide.reserved)
 		}
 	})
 }
@@ -84,9 +84,9 @@ func TestGetMerges(t *testing.T) {
 		owners[0].setFault(nodeFault{})
 		owners[2].setFault(nodeFault{})
 		got := owners[2].checkRead("a", "b")
-		w.checkSame("behind", got.Behind, nodeNames(owners...))
+		w.checkSame("stale replicas", got.Behind, nodeNames(owners...))
 		if n := owners[2].Stats().Behind; n != 3 {
-			t.Errorf("%d counted as behind", n)
+			t.Errorf("%d replies counted as stale, want 3", n)
 		}
 	})
 }
@@ -100,7 +100,7 @@ func TestGetOmitsIdenticalRecords(t *testing.T) {
 		synctest.Wait()
 		owners[1].checkRead("a")
 		if n := w.countMessages("same"); n != 2 {
-			t.Errorf("%d owners said that they hold the same, want 2", n)
+			t.Errorf("%d replicas omitted their record, want 2", n)
 		}
 		owners[2].setFault(nodeFault{refused: true})
 		owners[0].mustPut(putOf("b"))
@@ -108,7 +108,7 @@ func TestGetOmitsIdenticalRecords(t *testing.T) {
 		owners[2].setFault(nodeFault{})
 		owners[2].checkRead("a", "b")
 		if n := w.countMessages("same"); n != 2 {
-			t.Errorf("of two owners that hold more, %d said that they hold the same", n-2)
+			t.Errorf("%d replicas with newer data omitted their record, want 0", n-2)
 		}
 	})
 }
@@ -132,7 +132,7 @@ func TestFloor(t *testing.T) {
 			t.Errorf("took %v", took)
 		}
 		if got := owners[1].mustGet(Get{Options: Options{R: One}}); len(got.Values) > 0 {
-			t.Error("without a floor the first answer will do")
+			t.Error("a read without a floor did not return the first reply")
 		}
 
 		owners[0].setFault(nodeFault{silent: true})
@@ -147,7 +147,7 @@ func TestFloor(t *testing.T) {
 		got = owners[1].mustGet(Get{Floor: done.Token.Floor, Options: Options{R: One}})
 		w.checkSame("values", valuesOf(got), values("v"))
 		if !got.Token.Floor.Dominates(done.Token.Floor) {
-			t.Error("the floor fell")
+			t.Error("the new floor does not include the old one")
 		}
 	})
 }
@@ -171,7 +171,7 @@ func TestFloorMayHaveBeenReaped(t *testing.T) {
 		owners := reaped(w, 3)
 		got := owners[1].mustGet(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}})
 		if got.Token.Floor.Dominates(gone) || got.Token.Reap != 3 {
-			t.Errorf("token %+v: the floor would be asked for again", got.Token)
+			t.Errorf("token %+v: the floor still includes the garbage-collected write", got.Token)
 		}
 		w.checkError(owners[1].getError(Get{Floor: gone, FloorReap: 3, Options: Options{R: One}}), kv.CodeStale, "")
 	})
@@ -357,7 +357,7 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 		before := owners[0].received("fetch")
 		reads(1000)
 		if n := owners[0].received("fetch") - before; n < 100 {
-			t.Errorf("after its recovery it was asked by %d of 1000 reads", n)
+			t.Errorf("only %d of 1000 reads contacted the replica after its recovery", n)
 		}
 		w.sleep(time.Second)
 	})
@@ -371,7 +371,7 @@ func TestSuspectedOwner(t *testing.T) {
 		owners[4].mustPut(withOptions(putOf("v"), Options{W: All}))
 		owners[4].mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
 		if n := owners[0].received("forward") + owners[0].received("fetch"); n > 0 {
-			t.Error("the suspected node was asked first")
+			t.Error("the suspected node was contacted first")
 		}
 		owners[4].checkRead("v")
 	})
@@ -400,7 +400,7 @@ func TestExplain(t *testing.T) {
 			}
 		}
 		if _, err := owners[4].Explain(w.t.Context(), key, 99, 0); err == nil {
-			t.Error("n=99 was taken")
+			t.Error("n=99 was accepted")
 		}
 
 		// With two active layouts, the replicas of both are reported as owners.

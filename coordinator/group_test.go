@@ -104,7 +104,7 @@ func TestLateChangeOfGroup(t *testing.T) {
 			}
 			owners[1].setFault(nodeFault{refused: true, suspected: true})
 			if after := run(owners[2], ""); after != before {
-				t.Errorf("%s was answered, after a repair %s", before, after)
+				t.Errorf("the procedure returned %s, but %s after a repair", before, after)
 			}
 		})
 	}
@@ -135,7 +135,7 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 		owners[0].restart()
 		owners[0].setFault(nodeFault{})
 		if got := run(owners[0], ""); got != "4004" {
-			t.Errorf("4004 was answered, then %s", got)
+			t.Errorf("the former home returned %s, want 4004", got)
 		}
 	})
 }
@@ -157,10 +157,10 @@ func TestFormerHomeServesItsClients(t *testing.T) {
 		run(owners[1], "2")
 		owners[0].setFault(nodeFault{})
 		if got := run(owners[0], "3"); got != "2002" {
-			t.Errorf("2002 was stored, then %s answered", got)
+			t.Errorf("the former home returned %s, want 2002", got)
 		}
 		if got := run(owners[2], ""); got != "3003" {
-			t.Errorf("3003 was stored, then %s answered", got)
+			t.Errorf("the next procedure returned %s, want 3003", got)
 		}
 	})
 }
@@ -188,7 +188,7 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got, err := owners[0].Coordinator.Run(context.Background(), Program{Key: jobs}); string(got) != "3" {
-			t.Errorf("3 was stored, then a program answers %q, %v", got, err)
+			t.Errorf("the procedure returned %q, %v, want 3", got, err)
 		}
 	})
 }

@@ -443,7 +443,7 @@ func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
 			}
 		}
 		if runs != 1 {
-			t.Errorf("the program ran %d times", runs)
+			t.Errorf("the procedure ran %d times", runs)
 		}
 	})
 }
@@ -501,7 +501,7 @@ func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 		w.hasHomes, w.switched = true, home.Clock.Now()
 		_, err := home.Coordinator.Run(context.Background(), procedure)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
-			t.Errorf("the retry returned %v, and the program ran %d times", err, runs)
+			t.Errorf("the retry returned %v, and the procedure ran %d times", err, runs)
 		}
 	})
 }

@@ -79,13 +79,13 @@ func anyScenario(t *rapid.T) scenario {
 			at: millis(2000, "at"), node: rapid.IntRange(0, members+joining-1).Draw(t, "node"), fault: anyFault(t, millis),
 			session: rapid.IntRange(0, 3).Draw(t, "session") == 0, learn: rapid.IntRange(0, 3).Draw(t, "learn") == 0,
 		}
-	}), 0, 12).Draw(t, "weather")
+	}), 0, 12).Draw(t, "events")
 	return s
 }
 
 func anyFault(t *rapid.T, millis func(int, string) time.Duration) nodeFault {
 	var f nodeFault
-	switch rapid.IntRange(0, 11).Draw(t, "trouble") {
+	switch rapid.IntRange(0, 11).Draw(t, "fault") {
 	case 0:
 		f.refused = true
 	case 1:
@@ -268,7 +268,7 @@ func (h *history) check() []string {
 			}
 			for _, u := range r.values {
 				if h.writes[u] != nil && h.writes[u].covers[v] && u != v && !h.tracker.allowsSibling(v, r.r) {
-					h.addViolationf("read %d shows %s beside %s, which had seen it", i, v, u)
+					h.addViolationf("read %d returns %s together with %s, which replaced it", i, v, u)
 				}
 			}
 		}
@@ -346,7 +346,7 @@ func (s scenario) run(t *testing.T) []string {
 		w.close()
 	})
 	if len(h.reads) < 1 {
-		h.addViolationf("nothing could be read in the end")
+		h.addViolationf("no read succeeded, even after the faults ended")
 	}
 	return h.check()
 }
@@ -366,7 +366,7 @@ func TestHistories(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		s := anyScenario(rt)
 		if violations := s.run(t); len(violations) > 0 {
-			rt.Fatalf("%d things are wrong, among them: %s", len(violations), violations[0])
+			rt.Fatalf("%d violations; the first is: %s", len(violations), violations[0])
 		}
 	})
 }

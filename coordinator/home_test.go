@@ -67,7 +67,7 @@ var counterModel = porcupine.Model{
 		}
 		return got == unknownReply || got == reply, next
 	},
-	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
+	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " returns ", output) },
 }
 
 // addTenProcedures runs a batch of procedures. Each adds ten, or only reads if its body is empty. The last
@@ -227,7 +227,7 @@ func checkLinearizable(
 	for _, op := range seen.ops {
 		t.Logf("%d to %d: client %d: %v", op.Call, op.Return, op.ClientId, model.DescribeOperation(op.Input, op.Output))
 	}
-	t.Errorf("seed %d: no single server would have answered so", seed)
+	t.Errorf("seed %d: the history is not linearizable", seed)
 }
 
 // checkTimeout limits the search for a linearization, which takes very long for a few histories.
@@ -255,7 +255,7 @@ var pairModel = porcupine.Model{
 		}
 		return got == unknownReply || got == now, now
 	},
-	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
+	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " returns ", output) },
 }
 
 // A change of two fields is atomic under random faults. Even if it was never acknowledged, one field never
@@ -339,7 +339,7 @@ func (n *node) repairFrom(from *node, only ...kv.Key) {
 	}
 }
 
-var errDisk = errors.New("the disk refuses")
+var errDisk = errors.New("injected disk error")
 
 // A home orders writes without reading other replicas. After the first request for a key, each write takes
 // one round.
@@ -349,12 +349,12 @@ func TestHomeWritesInOneRound(t *testing.T) {
 		owners := w.owners(cart)
 		for i := range 3 {
 			if reply, ok := addOne.send(owners[0]); !ok || reply != i+1 {
-				t.Fatalf("increment %d answers %d, %v", i, reply, ok)
+				t.Fatalf("increment %d returns %d, %v", i, reply, ok)
 			}
 		}
 		synctest.Wait() // let background replication finish
 		if fetched, stored := w.countMessages("fetch"), w.countMessages("store"); fetched > 4 || stored != 6 {
-			t.Errorf("3 increments took %d fetches and %d stores, want those of the first alone, and 2 each", fetched, stored)
+			t.Errorf("3 increments took %d fetches and %d stores, want fetches only for the first, and 2 stores each", fetched, stored)
 		}
 		if reply, ok := addOne.send(owners[4]); !ok || reply != 4 || owners[0].received("forward") != 1 {
 			t.Errorf("through another node: %d, %v, with %d messages to the home", reply, ok, owners[0].received("forward"))
@@ -389,7 +389,7 @@ func TestKeyExpiresDuringProcedure(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := visibleData(t, n); got != "100" || runs != 2 {
-			t.Errorf("after %d runs the key is %q, want 100 after 2: it had ended", runs, got)
+			t.Errorf("after %d runs the key is %q, want 100 after 2 runs, because it expired", runs, got)
 		}
 	})
 }
@@ -411,7 +411,7 @@ func TestLateAttemptKeepsItsReply(t *testing.T) {
 		note(setNew.sendWithID(id, w.nodes[1]))
 		note(addOne.send(n))
 		if want := []int{0, 1, 0, 2, 0, 1, 0, 1}; !slices.Equal(got, want) {
-			t.Errorf("answered %v, want %v", got, want)
+			t.Errorf("got the replies %v, want %v", got, want)
 		}
 	})
 }
@@ -432,7 +432,7 @@ func TestNewHomeLearnsItems(t *testing.T) {
 		mustMutate(t, owners[1], item("b"), item("c"))
 		synctest.Wait()
 		if a := (Item{Kind: kv.ItemHash, Name: "a"}).Of(cart); !hasRecord(owners[2], a) {
-			t.Error("the last owner lacks what the home has learnt")
+			t.Error("the third replica lacks the item that the new home found")
 		}
 	})
 }
@@ -461,7 +461,7 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 		owners[1].setFault(nodeFault{silent: true})
 		owners[2].setFault(nodeFault{silent: true})
 		if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
-			t.Fatal("no quorum has it")
+			t.Fatal("the mutation succeeded without a quorum")
 		}
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		owners[1].setFault(nodeFault{})
@@ -477,7 +477,7 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 		owners[1].setFault(nodeFault{refused: true, suspected: true})
 		got := mustMutate(t, owners[2], add(b))
 		if n := got.Ops[0].Number.Whole; n < 5 {
-			t.Errorf("the fifth increment answers %d", n)
+			t.Errorf("the fifth increment returns %d", n)
 		}
 	})
 }
@@ -510,7 +510,7 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 				owners[0].repairFrom(n)
 			}
 			if ofA := mustMutate(t, owners[1], add(a)).Ops[0].Number.Whole; ofA != ofB {
-				t.Errorf("due at owner %d: the fields were incremented alike, and are %d and %d", next, ofA, ofB)
+				t.Errorf("committed at replica %d: the fields were incremented equally often, but are %d and %d", next, ofA, ofB)
 			}
 		})
 	}
@@ -537,14 +537,14 @@ func TestReplyAndItemAreAtomic(t *testing.T) {
 			owners[1].setFault(nodeFault{silent: true})
 			owners[2].setFault(nodeFault{silent: true})
 			if got := run(owners[0], id, "b"); got != "" {
-				t.Fatalf("answered %q without a quorum", got)
+				t.Fatalf("the procedure returned %q without a quorum", got)
 			}
 			owners[0].setFault(nodeFault{refused: true, suspected: true})
 			owners[1].setFault(nodeFault{})
 			owners[2].setFault(nodeFault{})
 			owners[1].repairFrom(owners[0], c.copied)
 			if again, next := run(owners[1], id, "b"), run(owners[1], kv.WriteID{}, "c"); again != "ab" || next != "abc" {
-				t.Errorf("%d bytes, %v copied: answered %q and %q, want ab and abc", c.size, c.copied, again, next)
+				t.Errorf("%d bytes, %v copied: got %q and %q, want ab and abc", c.size, c.copied, again, next)
 			}
 		})
 	}
@@ -583,10 +583,10 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})
 		begun := time.Now()
 		if got := mustMutate(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
-			t.Error("the home has not learnt the member")
+			t.Error("the home has not caught up with the new member")
 		}
 		if took := time.Since(begun); took > 250*time.Millisecond {
-			t.Errorf("it took %v: a round for each page of members", took)
+			t.Errorf("catching up took %v, as if it read every page of members", took)
 		}
 	})
 }
@@ -610,11 +610,11 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 		kept(owners[1], make([]byte, 1000))
 		w.sleep(w.nodes[0].Defaults.Timeout)
 		if n := kept(owners[2], []byte("small")); n != 2 {
-			t.Errorf("%d answers while the request may come again", n)
+			t.Errorf("%d stored replies while the request may be retried, want 2", n)
 		}
 		w.sleep(2 * w.nodes[0].Defaults.Timeout)
 		if n := kept(owners[2], []byte("small")); n != 1 {
-			t.Errorf("%d answers after the request has ended", n)
+			t.Errorf("%d stored replies after the request has timed out, want 1", n)
 		}
 	})
 }
@@ -668,11 +668,11 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 		sender.Avoid(first.id)
 		for i, at := range []*node{sender, first, sender, first, sender} {
 			if got, ok := addOne.send(at); !ok || got != i+1 {
-				t.Fatalf("increment %d answers %d, %v", i+1, got, ok)
+				t.Fatalf("increment %d returns %d, %v", i+1, got, ok)
 			}
 		}
 		if terms := second.Stats().Homes; terms != 1 || sender.Avoids(first.id) {
-			t.Errorf("the second owner took %d numbers; the sender still avoids the first: %v", terms, sender.Avoids(first.id))
+			t.Errorf("the second replica began %d terms; the sender still avoids the first: %v", terms, sender.Avoids(first.id))
 		}
 	})
 }
@@ -727,12 +727,12 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 			addOne.send(sender)
 		}
 		if kept := len(owners[1].record(cart).Home.Answers); kept > 2 {
-			t.Errorf("the record keeps %d answers for one client: each write stores them all", kept)
+			t.Errorf("the record keeps %d replies for one client, and every write rewrites them all", kept)
 		}
 		owners[0].setFault(nodeFault{})
 		_, _ = owners[0].Forwarded(ctx, late) // the original sender has stopped waiting
 		if got, _ := addOne.send(owners[0]); got != others+2 {
-			t.Errorf("increment %d answers %d", others+2, got)
+			t.Errorf("increment %d returns %d", others+2, got)
 		}
 	})
 }
@@ -748,7 +748,7 @@ func TestRetryAfterReplyWasDropped(t *testing.T) {
 			w.sleep(time.Millisecond)
 			addOne.sendWithID(kv.NewWriteID(time.Now(), w.randUint64), n)
 			if got, _ := addOne.sendWithID(first, n); got != 1 && got != unknownReply {
-				t.Fatalf("after %d other commands the first one answers %d", i-1, got)
+				t.Fatalf("after %d other commands a retry of the first returns %d", i-1, got)
 			}
 			addOne.sendWithID(kv.NewWriteID(time.Now(), w.randUint64), n)
 		}
@@ -773,7 +773,7 @@ func TestCommandInDoubtIsRetried(t *testing.T) {
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
 		done, err := owners[4].Edit(context.Background(), Edit{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
 		if err != nil || done.Ops[0].Number.Whole != 2 {
-			t.Errorf("the second increment answers %+v, %v", done.Ops, err)
+			t.Errorf("the second increment returns %+v, %v", done.Ops, err)
 		}
 	})
 }

@@ -67,7 +67,7 @@ func (n *node) listAll(l List) (string, error) {
 			return strings.TrimSpace(b.String()), nil
 		}
 		if page.Next <= l.After {
-			return "", errors.New("the list does not move on")
+			return "", errors.New("the listing makes no progress")
 		}
 		l.After = page.Next
 	}
@@ -147,8 +147,8 @@ func TestListErrors(t *testing.T) {
 		tells string
 	}{
 		{nodeFault{refused: true}, kv.CodeQuorumUnreached, "n2 (connection refused)"},
-		{nodeFault{silent: true}, kv.CodeTimeout, "n2 (no answer in time)"},
-		{nodeFault{recovering: true}, kv.CodeQuorumUnreached, "n2 (not in good standing"},
+		{nodeFault{silent: true}, kv.CodeTimeout, "n2 (no reply in time)"},
+		{nodeFault{recovering: true}, kv.CodeQuorumUnreached, "n2 (not in sync"},
 	} {
 		runWorld(t, 3, func(w *world) {
 			w.putKeys("b", "a")

@@ -44,7 +44,7 @@ func TestMonotonic(t *testing.T) {
 						}
 						later := len(owners[4].mustGet(Get{Options: Options{R: r}}).Values) > 0
 						if seen && !later {
-							t.Errorf("r=%v, held by %d, without owner %d: seen, and not seen later", r, holder, down)
+							t.Errorf("r=%v, held by %d, without replica %d: a later read misses the value", r, holder, down)
 						}
 						if down < 3 {
 							owners[down].setFault(nodeFault{})
@@ -89,7 +89,7 @@ func TestMonotonicUnreached(t *testing.T) {
 		w.checkError(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "monotonic=true", "r=quorum")
 		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
 		owners[2].setFault(nodeFault{recovering: true})
-		w.checkError(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "good standing", "r=quorum")
+		w.checkError(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "not in sync", "r=quorum")
 	})
 }
 
@@ -104,7 +104,7 @@ func TestMonotonicWider(t *testing.T) {
 		begun := time.Now()
 		w.checkError(owners[0].getError(wide), kv.CodeStale, "", "only 2 replicas", "needs 3", "n=2")
 		if took := time.Since(begun); took > time.Second {
-			t.Errorf("said so after %v", took)
+			t.Errorf("the read failed only after %v", took)
 		}
 		wide.R = Quorum
 		w.checkSame("values", valuesOf(owners[0].mustGet(wide)), values("v"))
@@ -121,7 +121,7 @@ func TestMonotonicAfterReap(t *testing.T) {
 		owners[2].raiseReap(7)
 		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
 		if n := owners[0].reapNumber(); n != 7 {
-			t.Errorf("the holder knows of %d rounds", n)
+			t.Errorf("the holder's reap number is %d, want 7", n)
 		}
 	})
 }

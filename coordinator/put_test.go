@@ -95,7 +95,7 @@ func (w *world) checkError(e *kv.Error, code kv.Code, outcome kv.Outcome, words 
 	}
 	for _, word := range words {
 		if !strings.Contains(e.Message, word) {
-			w.t.Errorf("the message does not name %q: %s", word, e.Message)
+			w.t.Errorf("the message does not contain %q: %s", word, e.Message)
 		}
 	}
 }
@@ -153,7 +153,7 @@ func TestPutOnN(t *testing.T) {
 				w.sleep(time.Millisecond)
 				for i, o := range owners {
 					if held := !o.record(k).Absent(); held != (i < n) {
-						t.Errorf("n=%d w=%d: owner %d holds it: %v", n, count, i, held)
+						t.Errorf("n=%d w=%d: node %d of the preference list holds the key: %v", n, count, i, held)
 					}
 				}
 				if len(done.Acked) < count {
@@ -184,7 +184,7 @@ func TestPutSendsWiderThanItCounts(t *testing.T) {
 		w.checkSame("acked", done.Acked, nodeNames(owners[0]))
 		w.sleep(time.Second)
 		if n := len(owners[4].record(key).Live); n != 2 {
-			t.Errorf("the fifth owner holds %d values, want both", n)
+			t.Errorf("the fifth replica holds %d values, want both", n)
 		}
 	})
 }
@@ -198,7 +198,7 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 			{Options{N: 17}, []string{"n=17", "1 to 16"}},
 			{Options{N: -1}, []string{"n=-1"}},
 			{Options{N: 2, W: quorum.Exactly(3)}, []string{"w=3", "n=2"}},
-			{Options{N: 5, W: quorum.Exactly(4)}, []string{"w=4", "3 owners", "3 members", "at most 3"}},
+			{Options{N: 5, W: quorum.Exactly(4)}, []string{"w=4", "3 replicas", "3 members", "at most 3"}},
 			{Options{W: quorum.Exactly(0)}, []string{"w=0"}},
 			{Options{Timeout: -1}, []string{"timeout"}},
 			{Options{Timeout: time.Hour}, []string{"timeout"}},
@@ -283,12 +283,12 @@ func TestDeleteThenWrite(t *testing.T) {
 		}
 		n.mustPut(Put{Key: key, Value: []byte("new"), Token: got.Token})
 		if got := n.checkRead("new"); got.Deleted {
-			t.Error("the tombstone stayed beside a value that had seen it")
+			t.Error("the tombstone was not replaced by a write whose context covers it")
 		}
 		// A delete does not remove a value that its context does not cover.
 		n.mustPut(Put{Key: key, Tombstone: true, Token: done.Token})
 		if got := n.checkRead("new"); !got.Deleted {
-			t.Error("the tombstone does not show")
+			t.Error("the read does not report the tombstone")
 		}
 	})
 }
@@ -362,7 +362,7 @@ func TestPutExternalValue(t *testing.T) {
 		w.nodes[3].mustPut(Put{Key: key, Value: bigger, Options: Options{W: All}})
 		got := w.nodes[4].mustGet(Get{Options: Options{R: One}})
 		if len(got.Values) != 2 || !slices.ContainsFunc(got.Values, func(v Value) bool { return bytes.Equal(v.Data, big) }) {
-			w.t.Fatal("the values are not what was written")
+			w.t.Fatal("the read does not return the written values")
 		}
 		head := w.nodes[4].mustGet(Get{NoValues: true})
 		if len(head.Values) != 2 || head.Values[0].Data != nil || head.ETag != got.ETag {

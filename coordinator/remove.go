@@ -37,14 +37,14 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, expiry int64) err
 // milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The operations of e are ignored.
 func (c *Coordinator) Expire(ctx context.Context, e Edit, ttl time.Duration) (expiry int64, err error) {
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
-		return 0, message.BadRequest("a time to live is %v to 10 years, not %v", MinTTL, ttl)
+		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	switch {
 	case err != nil:
 		return 0, message.WithOutcome(err, kv.NotApplied)
 	case len(kinds) == 0:
-		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "nothing stands under the key that could end"}
+		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "the key does not exist, so it cannot expire"}
 	}
 	if ttl != 0 {
 		expiry = c.Clock.EndAfter(ttl)
@@ -139,7 +139,7 @@ func (s *clearer) partialError(err error) error {
 	}
 	partial := *e
 	partial.Outcome = kv.Unknown
-	partial.Message = fmt.Sprintf("%d items are removed, repeat the request for the rest: %s", s.removed, e.Message)
+	partial.Message = fmt.Sprintf("%d items were removed; repeat the request to remove the rest: %s", s.removed, e.Message)
 	return &partial
 }
 

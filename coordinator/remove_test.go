@@ -37,12 +37,12 @@ func TestRemovingLastItemClearsExpiry(t *testing.T) {
 		}
 		mustMutate(t, w.nodes[2], remove(item("milk")))
 		if expiry() == 0 {
-			t.Error("the end left with an item that was not the last")
+			t.Error("the expiry was cleared although an item is left")
 		}
 		mustMutate(t, w.nodes[0], remove(Item{Kind: kv.ItemHash, Name: "name"}))
 		mustMutate(t, w.nodes[1], set(item("tea"), ""))
 		if at := expiry(); at != 0 {
-			t.Errorf("what came after the last item ends at %d", at)
+			t.Errorf("an item added to the emptied key inherited the expiry %d", at)
 		}
 		w.sleep(2 * time.Minute)
 		if got := visibleData(t, w.nodes[0]); got != "tea" {
@@ -55,7 +55,7 @@ func TestExpireNeedsData(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		_, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Minute)
 		if codeOf(err) != kv.CodeNotFound || len(w.nodes[0].slots) > 0 {
-			t.Errorf("%v, and %d records are there", err, len(w.nodes[0].slots))
+			t.Errorf("%v, and %d records were stored", err, len(w.nodes[0].slots))
 		}
 		_, err = w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Millisecond)
 		if codeOf(err) != kv.CodeBadRequest {
@@ -89,12 +89,12 @@ func TestClear(t *testing.T) {
 			t.Errorf("it takes %d messages to see that nothing is left", w.countMessages("fetch")-before)
 		}
 		if got := visibleData(t, w.nodes[2]); err != nil || removed != 2700 || got != "name=Ann 7" {
-			t.Errorf("%d of the set removed, %v; left is %q", removed, err, got)
+			t.Errorf("%d of the set removed, %v; the key still has %q", removed, err, got)
 		}
 		for _, want := range []int{2, 0} { // a second Clear removes nothing
 			removed, err = w.nodes[2].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, 0)
 			if got := visibleData(t, w.nodes[0]); err != nil || removed != want || got != "" {
-				t.Errorf("%d removed, want %d, %v; left is %q", removed, want, err, got)
+				t.Errorf("%d removed, want %d, %v; the key still has %q", removed, want, err, got)
 			}
 		}
 	})
@@ -109,7 +109,7 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 			id := kv.NewWriteID(w.now().Add(-time.Minute), w.randUint64)
 			_, err := w.nodes[1].Edit(context.Background(), Edit{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
 			if got := visibleData(t, w.nodes[2]); err != nil || (got == "") != first {
-				t.Errorf("first %v: %v, left is %q", first, err, got)
+				t.Errorf("first %v: %v, the key still has %q", first, err, got)
 			}
 		}
 	})
@@ -132,7 +132,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 		w.sleep(2 * time.Second)
 		bob, err := take("bob")
 		if err != nil {
-			t.Fatalf("after the end of the first: %v", err)
+			t.Fatalf("after the first lock expired: %v", err)
 		}
 		for _, held := range []struct {
 			Edited
@@ -142,7 +142,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := visibleData(t, w.nodes[2]); got != held.left {
-				t.Errorf("left is %q, want %q", got, held.left)
+				t.Errorf("the key has %q, want %q", got, held.left)
 			}
 		}
 	})
@@ -177,7 +177,7 @@ func TestCountersShowAsValues(t *testing.T) {
 		}
 		expiry, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Hour)
 		if got := read(); err != nil || got.Values[0].Value.Expires != expiry {
-			t.Errorf("told to end at %d, %v, it shows %d", expiry, err, got.Values[0].Value.Expires)
+			t.Errorf("Expire returned %d, %v, but the read shows %d", expiry, err, got.Values[0].Value.Expires)
 		}
 	})
 }
@@ -263,16 +263,16 @@ func TestMutationsUseBucketProperties(t *testing.T) {
 			t.Errorf("too large: %v", err)
 		}
 		if err := mutation(set(field, "Ann")); err != nil || expiry() != time.Minute {
-			t.Errorf("%v, it ends in %v", err, expiry())
+			t.Errorf("%v, the key expires in %v", err, expiry())
 		}
 		w.sleep(20 * time.Second)
 		if err := mutation(set(field, "Bob"), add(Item{}, 1)); err != nil || expiry() != 40*time.Second {
-			t.Errorf("after another write: %v, it ends in %v", err, expiry())
+			t.Errorf("after another write: %v, the key expires in %v", err, expiry())
 		}
 		w.sleep(time.Minute)
 		lock := Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true}
 		if err := mutation(lock); err != nil || expiry() != time.Minute {
-			t.Errorf("a lock: %v, it ends in %v", err, expiry())
+			t.Errorf("a lock: %v, the key expires in %v", err, expiry())
 		}
 		if _, err := w.nodes[2].Expire(context.Background(), Edit{Key: key}, 0); err != nil {
 			t.Fatal(err)
@@ -282,7 +282,7 @@ func TestMutationsUseBucketProperties(t *testing.T) {
 		}
 		w.sleep(time.Hour)
 		if got, err := w.nodes[1].Look(context.Background(), Look{Key: key}); err != nil || !got.Own.There || got.Ends != 0 {
-			t.Errorf("told to stay: %+v, %v", got, err)
+			t.Errorf("after removing the expiry: %+v, %v", got, err)
 		}
 	})
 }

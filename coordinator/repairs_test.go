@@ -32,7 +32,7 @@ func TestMissed(t *testing.T) {
 		"reply lost":   {loseReply: true},
 		"disk refuses": {reject: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}},
 		"slow":         {slow: time.Second},
-		"well":         {},
+		"healthy":      {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runWorld(t, 5, func(w *world) {
@@ -45,7 +45,7 @@ func TestMissed(t *testing.T) {
 					if wrong != (nodeFault{}) && wrong.slow == 0 {
 						want = owners[2:3]
 					}
-					w.checkSame("told", owners[0].takeReports(), w.missedBy(want...))
+					w.checkSame("reports", owners[0].takeReports(), w.missedBy(want...))
 				}
 			})
 		})
@@ -61,12 +61,12 @@ func TestMissedByFailures(t *testing.T) {
 		owners[2].setFault(nodeFault{silent: true})
 		w.checkError(owners[0].putError(putOf("v")), kv.CodeTimeout, kv.Unknown)
 		synctest.Wait()
-		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[1:3]...))
+		w.checkSame("reports", owners[0].takeReports(), w.missedBy(owners[1:3]...))
 		owners[1].setFault(nodeFault{refused: true})
 		owners[2].setFault(nodeFault{refused: true})
 		w.checkError(owners[0].putError(putOf("v")), kv.CodeQuorumUnreached, kv.NotApplied)
 		synctest.Wait()
-		w.checkSame("told", owners[0].takeReports(), nil)
+		w.checkSame("reports", owners[0].takeReports(), nil)
 	})
 }
 
@@ -77,7 +77,7 @@ func TestMissedWhileDown(t *testing.T) {
 		w.takeDown(owners[2])
 		owners[0].mustPut(putOf("v"))
 		synctest.Wait()
-		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[2]))
+		w.checkSame("reports", owners[0].takeReports(), w.missedBy(owners[2]))
 	})
 }
 
@@ -90,9 +90,9 @@ func TestMissedAfterTheCommit(t *testing.T) {
 		owners[2].setFault(nodeFault{refused: true})
 		owners[0].mustPut(withOptions(putOf("v"), Options{W: One}))
 		w.sleep(99 * time.Millisecond)
-		w.checkSame("told before", owners[0].takeReports(), nil)
+		w.checkSame("reports before the commit", owners[0].takeReports(), nil)
 		w.sleep(2 * time.Millisecond)
-		w.checkSame("told after", owners[0].takeReports(), w.missedBy(owners[2]))
+		w.checkSame("reports after the commit", owners[0].takeReports(), w.missedBy(owners[2]))
 		synctest.Wait()
 	})
 }
@@ -107,7 +107,7 @@ func TestMissedByFallbackCoordinator(t *testing.T) {
 		}
 		owners[3].mustPut(sloppyPut("v", One))
 		w.sleep(3 * time.Second)
-		w.checkSame("told", owners[3].takeReports(), w.missedBy(owners[1:3]...))
+		w.checkSame("reports", owners[3].takeReports(), w.missedBy(owners[1:3]...))
 	})
 }
 
@@ -122,10 +122,10 @@ func TestReadReportsStaleReplicas(t *testing.T) {
 		synctest.Wait()
 		owners[0].takeReports()
 		owners[0].mustGet(Get{Options: Options{R: All}})
-		w.checkSame("told", owners[0].takeReports(), values("b/k differs of 3"))
+		w.checkSame("reports", owners[0].takeReports(), values("b/k differs of 3"))
 		owners[0].mustPut(withOptions(putOf("w"), Options{W: All}))
 		owners[0].mustGet(Get{Options: Options{R: All}})
-		w.checkSame("told", owners[0].takeReports(), nil)
+		w.checkSame("reports", owners[0].takeReports(), nil)
 	})
 }
 
@@ -161,7 +161,7 @@ func TestStoreAfterReap(t *testing.T) {
 			}
 		}
 		if owners[0].reapNumber() != 8 {
-			t.Errorf("learnt of round %d", owners[0].reapNumber())
+			t.Errorf("the coordinator's reap number is %d, want 8", owners[0].reapNumber())
 		}
 	})
 }
@@ -183,7 +183,7 @@ func TestStoreReapedWrite(t *testing.T) {
 		e := owners[0].putError(putOf("v"))
 		w.checkError(e, kv.CodeQuorumUnreached, kv.Unknown, "no longer found")
 		synctest.Wait()
-		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[1:]...))
+		w.checkSame("reports", owners[0].takeReports(), w.missedBy(owners[1:]...))
 	})
 }
 
@@ -227,7 +227,7 @@ func TestConditionAfterReap(t *testing.T) {
 			owners[0].mustPut(p)
 			w.checkSame("values", valuesOf(owners[0].mustGet(Get{})), values("w"))
 			if a, b := owners[1].reapNumber(), owners[2].reapNumber(); max(a, b) != 7 || missing && a != 0 {
-				t.Errorf("recovering %v, they know of %d and %d rounds", missing, a, b)
+				t.Errorf("recovering %v, the reap numbers are %d and %d", missing, a, b)
 			}
 		})
 	}

@@ -52,7 +52,7 @@ func TestProceduresAreSerialized(t *testing.T) {
 		}
 		all.Wait()
 		if got := visibleData(t, w.nodes[0]); got != "50" {
-			t.Errorf("50 programs have counted to %s", got)
+			t.Errorf("50 procedures counted to %s", got)
 		}
 	})
 }
@@ -106,10 +106,10 @@ func TestProceduresUnderFaults(t *testing.T) {
 			shown, err := w.nodes[0].Look(context.Background(), Look{Key: cart, Options: Options{R: All}})
 			n, _ := strconv.Atoi(string(shown.Own.Data))
 			if err != nil || n < done || n > done+doubt {
-				t.Errorf("seed %d: %d programs were answered, %d may have run, and the count is %d, %v", seed, done, doubt, n, err)
+				t.Errorf("seed %d: %d procedures succeeded, %d may have run, and the count is %d, %v", seed, done, doubt, n, err)
 			}
 			if done == 0 {
-				t.Errorf("seed %d: none was answered", seed)
+				t.Errorf("seed %d: no procedure succeeded", seed)
 			}
 		})
 	}
@@ -124,7 +124,7 @@ func TestProcedureSeesOtherWrites(t *testing.T) {
 				return nil, err
 			}
 			if runs++; runs == 1 { // a plain write arrives during the first run
-				mustMutate(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // it is another client's
+				mustMutate(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // the write belongs to another client
 			}
 			return got.Data, tx.Edit(ctx, []Op{set(Item{}, string(got.Data)+"!")}, Seen{Stamps: []kv.HLC{got.Stamp}})
 		}
@@ -133,7 +133,7 @@ func TestProcedureSeesOtherWrites(t *testing.T) {
 			t.Errorf("%q after %d runs, %v", reply, runs, err)
 		}
 		if got := visibleData(t, w.nodes[2]); got != "7!" {
-			t.Errorf("shown is %s", got)
+			t.Errorf("the key has %s", got)
 		}
 	})
 }
@@ -144,9 +144,9 @@ func TestProcedureFailsOver(t *testing.T) {
 		reply int // the size of the procedure's reply in bytes
 		lost  nodeFault
 	}{
-		"the answer is lost":          {8, nodeFault{loseReply: true}},
-		"the owner is silent":         {8, nodeFault{silent: true}},
-		"the answer is lost and long": {home.MaxReceiptBytes, nodeFault{loseReply: true}},
+		"the reply is lost":     {8, nodeFault{loseReply: true}},
+		"the replica is silent": {8, nodeFault{silent: true}},
+		"a long reply is lost":  {home.MaxReceiptBytes, nodeFault{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runWorld(t, 5, func(w *world) {
@@ -223,7 +223,7 @@ func TestExclusiveProcedures(t *testing.T) {
 			}
 			all.Wait()
 			if len(mine) > 1 || len(mine) == 1 && visibleData(t, w.nodes[0]) != mine[0] {
-				t.Errorf("seed %d: it belongs to %v, and shows %s", seed, mine, visibleData(t, w.nodes[0]))
+				t.Errorf("seed %d: the writes %v succeeded, and the key has %s", seed, mine, visibleData(t, w.nodes[0]))
 			}
 		})
 	}
@@ -279,7 +279,7 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 		var first sync.WaitGroup
 		first.Go(func() {
 			if _, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte("hang")}); err == nil {
-				t.Error("the program ended")
+				t.Error("the hanging procedure succeeded")
 			}
 		})
 		<-hangs
@@ -379,7 +379,7 @@ func TestProceduresAreBatched(t *testing.T) {
 		}
 		all.Wait()
 		if got, rounds := visibleData(t, n), w.countMessages("store")/2; got != "1000" || rounds > 20 {
-			t.Errorf("100 programs have added up to %s in %d rounds", got, rounds)
+			t.Errorf("100 procedures added up to %s in %d rounds", got, rounds)
 		}
 	})
 }
@@ -401,7 +401,7 @@ func TestAttemptsAreNotStoredTogether(t *testing.T) {
 		}
 		all.Wait()
 		if got := visibleData(t, n); got != "60" {
-			t.Errorf("6 programs, one of them sent three times, have added up to %s", got)
+			t.Errorf("6 procedures, one of them sent three times, added up to %s", got)
 		}
 	})
 }

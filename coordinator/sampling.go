@@ -12,7 +12,7 @@ type ForClients struct{ *Coordinator }
 // Get calls [Coordinator.Get], and samples the read if a sample is due.
 func (c ForClients) Get(ctx context.Context, g Get) (Got, error) {
 	if !g.Exact && c.Sampling.Reads.Due() {
-		c.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // no request waits for a survey
+		c.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // the sample outlives the request
 	}
 	return c.Coordinator.Get(ctx, g)
 }

@@ -51,7 +51,7 @@ func TestSurveyAsksAllOwners(t *testing.T) {
 		}
 		got := w.estimate()
 		if got.Surveyed != 5 || o[1].received("fetch") != 5 {
-			t.Fatalf("%d surveys, %d calls of the second owner", got.Surveyed, o[1].received("fetch"))
+			t.Fatalf("%d surveys, %d calls to the second replica", got.Surveyed, o[1].received("fetch"))
 		}
 		one, two, three := got.ByR[0], got.ByR[1], got.ByR[2]
 		if !one.Now || one.P99 > 0.001 || math.Abs(two.P50-0.01) > 0.002 || two.Failed.Ratio != 0 || three.Failed.Ratio != 1 {
@@ -129,7 +129,7 @@ func TestFailedWritesCount(t *testing.T) {
 		failed        []float64
 	}{
 		"one is silent":          {third: nodeFault{silent: true}, failed: []float64{0, 0, 1}},
-		"refused before they go": {nodeFault{refused: true}, nodeFault{refused: true}, []float64{0, 1, 1}},
+		"two refuse connections": {nodeFault{refused: true}, nodeFault{refused: true}, []float64{0, 1, 1}},
 	} {
 		runWorld(t, 3, func(w *world) {
 			o := w.owners(key)

@@ -20,7 +20,7 @@ func TestFallbackNode(t *testing.T) {
 		w.checkSame("acked", done.Acked, nodeNames(owners[0], owners[2]))
 		w.checkSame("hinted", done.Hinted, values(owners[3].name()+" for "+owners[1].name()))
 		if len(owners[3].fallbackRecord(key, owners[1].id).Live) != 1 || !owners[3].record(key).Absent() {
-			t.Error("the hint is not where it belongs")
+			t.Error("the fallback node does not hold the record under the replica's id")
 		}
 		for _, o := range owners[:3] {
 			o.setFault(nodeFault{refused: true})

@@ -37,10 +37,10 @@ func TestSurvey(t *testing.T) {
 		owners[2].setFault(nodeFault{recovering: true, slow: 100 * time.Millisecond})
 		for _, via := range []*node{owners[0], owners[4]} {
 			replies, from := via.mustSurvey(3)
-			w.checkSame("asked", from, sortedNames(owners[:3]...))
+			w.checkSame("replicas that replied", from, sortedNames(owners[:3]...))
 			for _, r := range replies {
 				if o := w.node(r.From); r.Standing != (o != owners[2]) || r.Reap != 7 || !r.Record.Covers(o.record(key)) {
-					t.Errorf("%s told %+v", o.name(), r)
+					t.Errorf("%s replied %+v", o.name(), r)
 				}
 			}
 		}
@@ -48,7 +48,7 @@ func TestSurvey(t *testing.T) {
 		owners[1].setFault(nodeFault{silent: true})
 		begun := time.Now()
 		_, from := owners[4].mustSurvey(3)
-		w.checkSame("asked", from, sortedNames(owners[2]))
+		w.checkSame("replicas that replied", from, sortedNames(owners[2]))
 		if took := time.Since(begun); took > fanout.MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
@@ -70,7 +70,7 @@ func TestSurveyOfTwoLayouts(t *testing.T) {
 			all = append(all, w.node(id))
 		}
 		_, from := owners[0].mustSurvey(3)
-		w.checkSame("asked", from, sortedNames(all...))
+		w.checkSame("replicas that replied", from, sortedNames(all...))
 	})
 }
 
@@ -91,7 +91,7 @@ func TestMonotonicRetriesReachableReplica(t *testing.T) {
 		time.AfterFunc(100*time.Millisecond, func() { owners[1].setFault(nodeFault{slow: 20 * time.Millisecond}) })
 		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
 		if owners[1].record(key).Absent() {
-			t.Error("only one holds it")
+			t.Error("the second replica does not hold the value")
 		}
 	})
 }

@@ -16,14 +16,14 @@ func TestContextSeenElsewhere(t *testing.T) {
 		write  Options
 		after  func(w *world, owners []*node)
 	}{
-		{name: "an owner", write: one},
-		{name: "an owner with a newer view", write: one, after: func(w *world, owners []*node) { owners[0].mustLearn(w.addLayout(5)) }},
+		{name: "a replica", write: one},
+		{name: "a replica with a newer view", write: one, after: func(w *world, owners []*node) { owners[0].mustLearn(w.addLayout(5)) }},
 		{
-			name: "an owner for a larger n", first: 3, write: Options{N: 4, W: One},
+			name: "a replica for a larger n", first: 3, write: Options{N: 4, W: One},
 			before: func(_ *world, owners []*node) { refuseConnections(owners[:3]) },
 		},
 		{
-			name: "a stand-in", first: 4, write: Options{W: One, Sloppy: true},
+			name: "a fallback node", first: 4, write: Options{W: One, Sloppy: true},
 			before: func(_ *world, owners []*node) { refuseConnections(owners[:4]) },
 		},
 	} {

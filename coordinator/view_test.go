@@ -50,12 +50,12 @@ func TestViewsThatDiffer(t *testing.T) {
 		// 4 receives the client's first request.
 		knows func(i int) bool
 	}{
-		{"the node that is asked is behind", func(i int) bool { return i != 4 }},
-		{"only the node that is asked knows", func(i int) bool { return i == 4 }},
-		{"the first owner is behind", func(i int) bool { return i != 0 }},
-		{"only the first owner knows", func(i int) bool { return i == 0 }},
-		{"the second owner is behind", func(i int) bool { return i != 1 }},
-		{"only the second owner knows", func(i int) bool { return i == 1 }},
+		{"the contacted node is behind", func(i int) bool { return i != 4 }},
+		{"only the contacted node knows", func(i int) bool { return i == 4 }},
+		{"the first replica is behind", func(i int) bool { return i != 0 }},
+		{"only the first replica knows", func(i int) bool { return i == 0 }},
+		{"the second replica is behind", func(i int) bool { return i != 1 }},
+		{"only the second replica knows", func(i int) bool { return i == 1 }},
 		{"nobody knows", func(int) bool { return false }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -77,7 +77,7 @@ func TestViewsThatDiffer(t *testing.T) {
 					}
 					for _, o := range owners[:3] {
 						if tt.name != "nobody knows" && o.View().Digest() != v.Digest() {
-							t.Errorf("%s was not taught", o.name())
+							t.Errorf("%s did not learn the new view", o.name())
 						}
 						if rec := o.record(key); len(rec.Live) != 1 {
 							t.Errorf("%s holds %d values", o.name(), len(rec.Live))
@@ -149,13 +149,13 @@ func TestFewerMembersThanN(t *testing.T) {
 					if p.Condition.IsZero() {
 						via.mustPut(withOptions(p, Options{W: count}))
 					} else if e := via.putError(withOptions(p, Options{W: count})); e.N != 3 || e.W != count.Of(size) {
-						t.Errorf("%v of %d owners: %+v", count, size, e)
+						t.Errorf("%v of %d replicas: %+v", count, size, e)
 					}
 				}
 				w.checkSame("values", valuesOf(via.mustGet(Get{Options: Options{R: count}})), values("v"))
 				w.checkSame("values", valuesOf(via.mustGet(monotonic(count))), values("v"))
 				if n := via.record(key).NMax; n != 3 {
-					t.Errorf("the record is for %d owners", n)
+					t.Errorf("the record has n=%d, want 3", n)
 				}
 				if size == 3 {
 					return
@@ -245,7 +245,7 @@ func TestLayoutChangesUnderAWrite(t *testing.T) {
 		}
 		got := w.nodes[7].checkRead(big)
 		if len(got.Values[0].Dot.String()) == 0 || got.Values[0].Dot != done.Dot {
-			t.Errorf("dot %v, answered %v", got.Values[0].Dot, done.Dot)
+			t.Errorf("the read has dot %v, but the write returned %v", got.Values[0].Dot, done.Dot)
 		}
 	})
 }
@@ -307,11 +307,11 @@ func TestForwardedToTheWrongNode(t *testing.T) {
 			Put:   withOptions(putOf("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
 		}
 		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
-			t.Errorf("at a stranger: %v", err)
+			t.Errorf("at a node that is not a replica: %v", err)
 		}
 		req.StandInFor = owners[3].id
 		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
-			t.Errorf("in place of a stranger: %v", err)
+			t.Errorf("as a fallback for a node that is not a replica: %v", err)
 		}
 		req.StandInFor, req.Put.W = 0, quorum.Exactly(4)
 		_, err := owners[0].Forwarded(w.t.Context(), req)

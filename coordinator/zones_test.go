@@ -57,7 +57,7 @@ func TestReadsStayInTheirZone(t *testing.T) {
 		}
 		read(100)
 		if mine := mate.received("fetch"); mine != 100 || w.countMessages("fetch") != 200 {
-			t.Errorf("%d of 100 reads asked the node of the same zone, with %d messages in all", mine, w.countMessages("fetch"))
+			t.Errorf("%d of 100 reads contacted the node of the same zone, with %d messages in all", mine, w.countMessages("fetch"))
 		}
 		mate.setFault(nodeFault{silent: true})
 		if took := read(50); took > fanout.HedgeCap+time.Millisecond {
@@ -129,8 +129,8 @@ func TestNoLocalQuorum(t *testing.T) {
 		w.setZones("abc")
 		outsider := w.owners(key)[2]
 		o := Options{N: 2, R: LocalQuorum, W: LocalQuorum}
-		w.checkError(outsider.getError(Get{Options: o}), kv.CodeBadRequest, "", "none of the 2 owners", "r=quorum")
-		w.checkError(outsider.putError(withOptions(putOf("v"), o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 owners", "w=quorum")
+		w.checkError(outsider.getError(Get{Options: o}), kv.CodeBadRequest, "", "none of the 2 replicas", "r=quorum")
+		w.checkError(outsider.putError(withOptions(putOf("v"), o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 replicas", "w=quorum")
 	})
 }
 
@@ -198,7 +198,7 @@ func TestNewMembersAreAskedLast(t *testing.T) {
 			w.nodes[0].mustGet(Get{Key: asked, Options: Options{N: 3, R: quorum.Exactly(2)}})
 		}
 		if n := newcomer.received("fetch"); n > 0 {
-			t.Errorf("%d of 100 reads asked the newcomer", n)
+			t.Errorf("%d of 100 reads contacted the new member", n)
 		}
 	})
 }

@@ -183,7 +183,7 @@ func DecodePutDone(b []byte) (PutDone, error) {
 	d.WriteID = readWriteID(rd)
 	d.Acked, d.Hinted = readStrings(rd), readStrings(rd)
 	ReadOpsDone(rd, &d)
-	return d, closeMessage(rd, "answer to a forwarded write")
+	return d, closeMessage(rd, "reply to a forwarded write")
 }
 
 // readAnyDot is like [vclock.ReadDot] but accepts the zero dot. The result of a mutation carries the zero
@@ -316,7 +316,7 @@ func appendStrings(dst []byte, list []string) []byte {
 }
 
 func readStrings(rd *wire.Reader) []string {
-	var list []string //nolint:prealloc // nil is the form of none
+	var list []string //nolint:prealloc // an empty list must be nil
 	for range rd.Count(1, maxListItems) {
 		list = append(list, rd.String(maxTextBytes))
 	}
@@ -349,7 +349,7 @@ func AppendFence(dst []byte, f Fence) []byte {
 // ReadFence reads what [AppendFence] writes.
 func ReadFence(rd *wire.Reader) Fence {
 	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-		rd.Fail(fmt.Errorf("message version %d is not known", v))
+		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 	return Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
 }
@@ -385,5 +385,5 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	r.Clock, r.Program.Options = kv.HLC(rd.Uint64()), readOptions(rd)
 	r.Program.Body, r.Program.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
 	r.Trip = readRetryInfo(rd)
-	return r, closeExtensible(rd, "program")
+	return r, closeExtensible(rd, "run request")
 }

@@ -184,7 +184,7 @@ func anyCondition(t *rapid.T) Condition {
 }
 
 func anyList[T any](t *rapid.T, item func(*rapid.T) T) []T {
-	var list []T //nolint:prealloc // nil is the form of none
+	var list []T //nolint:prealloc // an empty list must be nil
 	for range rapid.IntRange(0, 3).Draw(t, "items") {
 		list = append(list, item(t))
 	}
@@ -200,7 +200,7 @@ func anyMeta(t *rapid.T) []kv.Meta {
 var anyMessage = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{
-			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "stand-in"),
+			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "fallback"),
 			Reap: rapid.Uint64().Draw(t, "reap"),
 		}
 	},
@@ -221,7 +221,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 	},
 	"value-request": func(t *rapid.T) encodable {
 		return ValueRequest{
-			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "stand-in"), Dot: anyDot(t),
+			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "fallback"), Dot: anyDot(t),
 			Length: rapid.Uint64().Draw(t, "length"), Checksum: rapid.Uint64().Draw(t, "checksum"),
 		}
 	},
@@ -264,7 +264,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 					t.Fatalf("%d of %d bytes decode to %+v", cut-6, len(b)-6, got)
 				}
 				if got, err := decoders[name](append(b[6:], 0)); err == nil {
-					t.Fatalf("one byte more decodes to %+v", got)
+					t.Fatalf("a message with a trailing byte decodes to %+v", got)
 				}
 			})
 		})
@@ -289,7 +289,7 @@ func TestForwardCarriesFactors(t *testing.T) {
 func TestMalformedForwardIsRejected(t *testing.T) {
 	good, ok := goldenMessages()["forward-request"].(ForwardRequest)
 	if !ok {
-		t.Fatal("no golden forward")
+		t.Fatal("the golden forward-request is missing")
 	}
 	bad := func(change func(*ForwardRequest)) []byte {
 		r := good
@@ -354,7 +354,7 @@ func TestErrorsRoundTrip(t *testing.T) {
 			t.Errorf("%s: %v (not run: %v)", tt.name, got, NotRun(got))
 		}
 		if text := got.Error(); text == "" {
-			t.Errorf("%s: no text", tt.name)
+			t.Errorf("%s: the error has no text", tt.name)
 		}
 	}
 	for name, b := range map[string][]byte{
@@ -404,11 +404,11 @@ func FuzzError(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		err := DecodeError(b)
 		if err == nil {
-			t.Fatal("no error")
+			t.Fatal("DecodeError returned nil")
 		}
 		again := DecodeError(AppendError(nil, err))
 		if NotRun(err) && !NotRun(again) {
-			t.Errorf("%v is not run, and passed on as %v", err, again)
+			t.Errorf("%v loses its not-run mark when it is encoded again: %v", err, again)
 		}
 	})
 }

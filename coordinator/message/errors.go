@@ -29,10 +29,10 @@ func NotRun(err error) bool {
 }
 
 // ErrNotOwner is returned by a node that was sent a key of which it is not a replica.
-var ErrNotOwner = errors.New("the node does not own the key")
+var ErrNotOwner = errors.New("the node is not a replica of the key")
 
 // ErrOutdated matches the error of a call that the other node's release does not support.
-var ErrOutdated = errors.New("the node runs a release that does not know this")
+var ErrOutdated = errors.New("the node runs an older release that does not support this request")
 
 // ErrOverloaded matches the error of a call that did not run because too many calls to the node are in
 // flight.
@@ -43,7 +43,7 @@ var ErrOverloaded = errors.New("the node is overloaded")
 type StaleViewError struct{ View ring.View }
 
 // Error implements the error interface.
-func (e *StaleViewError) Error() string { return "the replica knows another set of layouts" }
+func (e *StaleViewError) Error() string { return "the replica has a different view of the cluster" }
 
 // MissingBlobsError is returned by a replica, remote or local, that would have to store a sibling without its
 // external value (a large value that is kept outside the record). Nothing was stored.
@@ -51,7 +51,7 @@ type MissingBlobsError struct{ Dots []vclock.Dot }
 
 // Error implements the error interface.
 func (e *MissingBlobsError) Error() string {
-	return fmt.Sprintf("%d values were not sent along", len(e.Dots))
+	return fmt.Sprintf("the request lacks %d external values", len(e.Dots))
 }
 
 // StaleReapError is returned by a replica that knows a later round of tombstone garbage collection (reaping)
@@ -61,7 +61,7 @@ type StaleReapError struct{ Number uint64 }
 
 // Error implements the error interface.
 func (e *StaleReapError) Error() string {
-	return fmt.Sprintf("the record was read before reap round %d", e.Number)
+	return fmt.Sprintf("the record was read before garbage collection round %d", e.Number)
 }
 
 // StaleHomeError is returned by a replica that knows a later epoch of the key's partition, which means that
@@ -137,7 +137,7 @@ func DecodeError(b []byte) error {
 	case errorStale:
 		v, err := ring.DecodeView(rd.Rest())
 		if err != nil {
-			return fmt.Errorf("stale view: %w", err)
+			return fmt.Errorf("decode the replica's view: %w", err)
 		}
 		return MarkNotRun(&StaleViewError{View: v})
 	case errorNotOwner:
@@ -147,13 +147,13 @@ func DecodeError(b []byte) error {
 	case errorHome:
 		home := &StaleHomeError{Number: rd.Uvarint()}
 		if err := rd.Close(); err != nil {
-			return fmt.Errorf("stale number of a home: %w", err)
+			return fmt.Errorf("decode the epoch of a later home: %w", err)
 		}
 		return MarkNotRun(home)
 	case errorReap:
 		reap := &StaleReapError{Number: rd.Uvarint()}
 		if err := rd.Close(); err != nil {
-			return fmt.Errorf("stale reap number: %w", err)
+			return fmt.Errorf("decode the replica's reap number: %w", err)
 		}
 		return MarkNotRun(reap)
 	case errorBlobs:
@@ -162,7 +162,7 @@ func DecodeError(b []byte) error {
 			missing.Dots = append(missing.Dots, vclock.ReadDot(rd))
 		}
 		if err := rd.Close(); err != nil {
-			return fmt.Errorf("missing values: %w", err)
+			return fmt.Errorf("decode the list of missing values: %w", err)
 		}
 		return MarkNotRun(missing)
 	case errorClient:
@@ -176,11 +176,11 @@ func decodeClientError(rd *wire.Reader) error {
 	pause := rd.Uvarint()
 	e := new(kv.Error)
 	if err := cmp.Or(rd.Err(), json.Unmarshal(rd.Rest(), e)); err != nil {
-		return fmt.Errorf("undecodable error of a peer: %w", err)
+		return fmt.Errorf("decode the error of a peer: %w", err)
 	}
 	e.RetryAfter = time.Duration(min(pause, uint64(MaxTimeout/time.Millisecond))) * time.Millisecond
 	return e
 }
 
 // Error implements the error interface.
-func (e *BesideError) Error() string { return "another value stands beside it" }
+func (e *BesideError) Error() string { return "the exclusive value has a concurrent sibling" }

@@ -187,5 +187,5 @@ func readEach[M any](b []byte, decode func([]byte) (M, error)) ([]M, error) {
 			return nil, err
 		}
 	}
-	return all, closeMessage(rd, "several messages")
+	return all, closeMessage(rd, "message batch")
 }

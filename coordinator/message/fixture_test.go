@@ -95,4 +95,4 @@ func goldenCases() map[string]goldenCase {
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-var update = flag.Bool("update", false, "write what the scripts in testdata print now")
+var update = flag.Bool("update", false, "rewrite the golden files in testdata with the current output")

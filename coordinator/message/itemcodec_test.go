@@ -96,7 +96,7 @@ func TestItemMessagesRoundTrip(t *testing.T) {
 					t.Fatalf("%+v, %v\nwant\n%+v", got, err, m)
 				}
 				if got, err := decoders[name](append(b, 0)); err == nil {
-					t.Fatalf("one byte more decodes to %+v", got)
+					t.Fatalf("a message with a trailing byte decodes to %+v", got)
 				}
 			})
 		})

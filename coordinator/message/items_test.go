@@ -28,10 +28,10 @@ func TestShouldCount(t *testing.T) {
 		{"an item", Under{IfNone: true, Items: one}, kv.Record{}, Found{Items: []kv.Record{value}}, false},
 		{"an empty range", Under{IfNone: true, Ranges: ranges}, value, Found{Pages: []Page{{}}}, true},
 		{"a range", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false},
-		{"a range that is alike", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
+		{"a range with a matching digest", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
 	} {
 		if got := tt.query.Counted(tt.own.Shows(0), &tt.found); got != tt.want {
-			t.Errorf("%s: counted is %v", tt.name, got)
+			t.Errorf("%s: ShouldCount = %v", tt.name, got)
 		}
 	}
 }

@@ -28,7 +28,7 @@ type LeaseRequest struct {
 }
 
 // ErrLeased is returned by a replica that has granted the key's lease to another node.
-var ErrLeased = errors.New("another node runs a program on the key")
+var ErrLeased = errors.New("another node is running a procedure on the key")
 
 // LeaseTable holds the leases that one replica has granted. It is safe for concurrent use. The zero value
 // grants leases immediately.

@@ -35,13 +35,13 @@ func TestLeases(t *testing.T) {
 		{acquire(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
 	} {
 		if tt.got != tt.want {
-			t.Errorf("answer %d: %v", i, tt.got)
+			t.Errorf("case %d: the request succeeded: %v, want the opposite", i, tt.got)
 		}
 	}
 	for i := range 10_000 {
 		_ = l.Answer(LeaseRequest{Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, ID: 1, Holder: 1}, now.Add(time.Duration(i)*time.Second))
 	}
 	if len(l.granted) > 200 {
-		t.Errorf("%d leases are kept", len(l.granted))
+		t.Errorf("the table keeps %d leases, want expired ones dropped", len(l.granted))
 	}
 }

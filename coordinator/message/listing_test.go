@@ -41,7 +41,7 @@ func TestListMessages(t *testing.T) {
 		{More: true}, {Names: []NameState{{Name: "b"}, {Name: "a"}}}, {Names: []NameState{{Name: "a"}, {Name: "a"}}}, {Names: []NameState{{}}},
 	} {
 		if _, err := DecodeListReply(bad.Append(nil)); err == nil {
-			t.Errorf("%+v decodes", bad)
+			t.Errorf("the invalid reply %+v was decoded without an error", bad)
 		}
 	}
 }

@@ -59,11 +59,11 @@ func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) erro
 	e := &kv.Error{Outcome: kv.NotApplied}
 	switch {
 	case p == PremiseKind && len(kinds) > 0 && !slices.Contains(kinds, wanted):
-		e.Code, e.Message = kv.CodeWrongKind, fmt.Sprintf("%v holds another kind of data", key)
+		e.Code, e.Message = kv.CodeWrongKind, fmt.Sprintf("%v holds a different kind of data", key)
 	case p == PremiseSome && len(kinds) == 0:
-		e.Code, e.Message = kv.CodeNotFound, fmt.Sprintf("nothing stands under %v", key)
+		e.Code, e.Message = kv.CodeNotFound, fmt.Sprintf("%v does not exist", key)
 	case p == PremiseValue && slices.ContainsFunc(kinds, func(k kv.ItemKind) bool { return k != 0 }):
-		e.Code, e.Message = kv.CodePrecondition, fmt.Sprintf("items stand under %v", key)
+		e.Code, e.Message = kv.CodePrecondition, fmt.Sprintf("%v holds a collection, not only a value", key)
 	default:
 		return nil
 	}
@@ -137,4 +137,4 @@ type ItemSum struct {
 }
 
 // ErrChanged reports that a key has changed since a procedure read it, so the procedure must run again.
-var ErrChanged = errors.New("the key was changed while a program ran on it")
+var ErrChanged = errors.New("the key changed while a procedure was running on it")

@@ -16,7 +16,7 @@ func TestHedgeText(t *testing.T) {
 	}
 	for _, text := range []string{"", "on", "Auto"} {
 		if got, err := ParseHedge(text); err == nil {
-			t.Errorf("%q reads as %v", text, got)
+			t.Errorf("%q parses as %v, want an error", text, got)
 		}
 	}
 }

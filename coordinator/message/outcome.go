@@ -103,7 +103,7 @@ func MarkInDoubt(err error, doubt bool) error {
 	unknown := *e
 	unknown.Outcome = kv.Unknown
 	if doubt {
-		unknown.Message += "; an attempt may have been applied: repeat the write under the same write id, or read the key"
+		unknown.Message += "; an attempt may have been applied: retry the write with the same write id, or read the key"
 	}
 	return &unknown
 }
@@ -121,7 +121,7 @@ func FinishError(err error, p Put, need int) error {
 	} else {
 		*e = kv.Error{Code: kv.CodeInternal, Message: err.Error()}
 		if errors.Is(err, context.DeadlineExceeded) {
-			e.Code, e.Message = kv.CodeTimeout, "the request was not finished in time"
+			e.Code, e.Message = kv.CodeTimeout, "the request timed out"
 		}
 		if NotRun(err) {
 			e.Outcome = kv.NotApplied

@@ -109,8 +109,8 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	if b.MaxValue > 0 && size > b.MaxValue {
 		return p, &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("a value has at most %d bytes in bucket %s, this one has %d: part it over several keys, "+
-				"or raise max_value of the bucket", b.MaxValue, p.Key.Bucket, size),
+			Message: fmt.Sprintf("the limit for a value is %d bytes in bucket %s, but this one has %d: split it across several keys, "+
+				"or raise the bucket's max_value", b.MaxValue, p.Key.Bucket, size),
 		}
 	}
 	if p.TTL == 0 && !p.Tombstone {
@@ -135,10 +135,10 @@ func (p Put) PreReadCount() quorum.Count {
 // complete a write. n is the cluster's default.
 func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	if n = b.Wide(n); p.N != n {
-		return BadRequest("n=%d: a bucket with homes has one n for all keys, and here that is %d: leave n out", p.N, n)
+		return BadRequest("n=%d is not allowed: all keys of this bucket use n=%d because it has home=true: omit n", p.N, n)
 	}
 	if p.Sloppy || !p.W.Overlaps(p.W, p.N) || p.W.ByZone() {
-		return BadRequest("w=%v: in a bucket with homes a quorum stores each write: leave w out, or ask for more, and without sloppy", p.W)
+		return BadRequest("w=%v: a bucket with home=true needs a strict majority of all replicas: use w=quorum or more, without sloppy", p.W)
 	}
 	return nil
 }
@@ -149,22 +149,22 @@ func (p Put) Validate() error {
 	if p.Tombstone && p.Condition.IfMatchAny && !p.Overwrite && len(p.Token.Seen) == 0 {
 		return &kv.Error{
 			Code: kv.CodeContextRequired, Outcome: kv.NotApplied,
-			Message: "If-Match: * does not say what is to be deleted: send the context of a read, name the value by its tag, " +
-				"or overwrite whatever is there",
+			Message: "If-Match: * does not identify the values to delete: send the context of a read, match the value's tag (ETag), " +
+				"or use overwrite to delete all values",
 		}
 	}
 	if p.Tombstone && len(p.Value) > 0 {
-		return BadRequest("a delete carries no value")
+		return BadRequest("a delete must not have a value")
 	}
 	if err := p.checkTTL(); err != nil {
 		return err
 	}
 	if !isSortedMeta(p.Meta) || len(p.Meta) > maxListItems {
-		return BadRequest("metadata: give at most %d fields, sorted by name, each name once", maxListItems)
+		return BadRequest("invalid metadata: send at most %d fields, sorted by name and without duplicates", maxListItems)
 	}
 	long := func(s string) bool { return len(s) > maxTextBytes }
 	if long(p.ContentType) || slices.ContainsFunc(p.Meta, func(m kv.Meta) bool { return long(m.Name) || long(m.Value) }) {
-		return BadRequest("a content type, and a name or value of metadata, has at most %d bytes", maxTextBytes)
+		return BadRequest("the content type or a metadata name or value is too long: the limit is %d bytes", maxTextBytes)
 	}
 	return nil
 }
@@ -173,7 +173,7 @@ func (p Put) Validate() error {
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
 	if exclusive && !p.W.Overlaps(p.W, p.N) {
-		return BadRequest("with w=%v and n=%d several writers at once could succeed, and exclusive=true asks for one: use w=quorum", p.W, p.N)
+		return BadRequest("with w=%v and n=%d, several concurrent writes with exclusive=true could succeed: use w=quorum", p.W, p.N)
 	}
 	return nil
 }
@@ -182,9 +182,9 @@ func (p Put) checkTTL() error {
 	switch {
 	case p.TTL == 0:
 	case p.Tombstone:
-		return BadRequest("a delete does not expire: give a time to live to values only")
+		return BadRequest("a delete cannot have a TTL: omit the TTL")
 	case p.TTL < MinTTL || p.TTL > MaxTTL:
-		return BadRequest("a time to live is %v to 10 years, not %v", MinTTL, p.TTL)
+		return BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, p.TTL)
 	}
 	return nil
 }

@@ -30,15 +30,15 @@ func TestCount(t *testing.T) {
 			}
 		}
 		if again, err := ParseCount(c.String()); err != nil || again != c {
-			t.Errorf("%s prints as %s, which reads as %v, %v", tt.text, c, again, err)
+			t.Errorf("%s prints as %s, which parses as %v, %v", tt.text, c, again, err)
 		}
 	}
 	if (Count{}).Of(5) != 3 || (Count{}).String() != "quorum" {
-		t.Error("without a default, a count is a quorum")
+		t.Error("the zero Count does not behave as a quorum")
 	}
 	for _, text := range []string{"", "0", "-1", "17", "two", "1.5", "ALL", " 1", "99999999999999999999"} {
 		if c, err := ParseCount(text); err == nil {
-			t.Errorf("%q reads as %v", text, c)
+			t.Errorf("%q parses as %v, want an error", text, c)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
 	if v.Newest() == nil {
 		return Plan{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-			Message: "this node knows no layout yet: it waits for the cluster to be bootstrapped, or to be joined to one",
+			Message: "this node has no layout yet: wait until the cluster is bootstrapped, or join the node to a cluster",
 		}
 	}
 	return NewPartitionPlan(v, v.Partition(key.Hash()), n), nil
@@ -98,12 +98,12 @@ func (p Plan) CheckCount(what string, c Count) error {
 	}
 	switch count, owners := c.number, len(p.Groups[0]); {
 	case count < 1:
-		return invalidCount("%s=%d: ask for at least one answer", what, count)
+		return invalidCount("%s=%d is too low: use at least 1", what, count)
 	case count > p.N:
-		return invalidCount("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, count, p.N, what)
+		return invalidCount("%s=%d requires more replies than n=%d has replicas: lower %s or raise n", what, count, p.N, what)
 	case count > owners:
-		return invalidCount("%s=%d cannot be reached: n=%d has only %d owners in a cluster of %d members: "+
-			"lower %s to at most %d, or ask for a quorum of the owners that there are with %s=quorum",
+		return invalidCount("%s=%d cannot be reached: n=%d has only %d replicas in a cluster of %d members: "+
+			"lower %s to at most %d, or use %s=quorum for a majority of the existing replicas",
 			what, count, p.N, owners, len(p.View.Newest().Members()), what, owners, what)
 	}
 	return nil

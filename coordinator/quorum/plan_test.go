@@ -28,7 +28,7 @@ func TestPlan(t *testing.T) {
 			}
 			all = append(all, p.Groups[i]...)
 			if need := Quorum.Of(len(p.Groups[i])); p.RepliesNeeded(Quorum) < need || p.RepliesNeeded(All) < len(p.Groups[i]) {
-				t.Fatalf("a quorum is %d, and not %d", p.RepliesNeeded(Quorum), need)
+				t.Fatalf("a quorum needs %d replies, want at least %d", p.RepliesNeeded(Quorum), need)
 			}
 		}
 		owners, fallbacks := p.Owners(n), p.Fallbacks()
@@ -37,17 +37,17 @@ func TestPlan(t *testing.T) {
 		}
 		for _, id := range all {
 			if !slices.Contains(owners, id) || !p.Owns(id) {
-				t.Fatalf("%v is an owner, and not among %v", id, owners)
+				t.Fatalf("replica %v is missing from %v", id, owners)
 			}
 		}
 		for _, id := range owners {
 			if !slices.Contains(all, id) {
-				t.Fatalf("%v owns nothing", id)
+				t.Fatalf("%v is listed but is not a replica in any layout", id)
 			}
 		}
 		for _, id := range fallbacks {
 			if p.Owns(id) || p.IsDown(id) {
-				t.Fatalf("%v cannot stand in", id)
+				t.Fatalf("fallback node %v is a replica or is down", id)
 			}
 		}
 		if !slices.Equal(owners[:len(p.Groups[0])], p.Groups[0]) {
@@ -64,7 +64,7 @@ func TestPlan(t *testing.T) {
 		clear(owners)
 		clear(fallbacks)
 		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {
-			t.Fatal("the layout was changed")
+			t.Fatal("modifying the plan's slices changed the layout")
 		}
 	})
 }
@@ -88,8 +88,8 @@ func TestPlanNames(t *testing.T) {
 		t.Errorf("acked %v, hinted %v, failed %v", acked, hinted, failed)
 	}
 	tally.MarkSilent([]kv.NodeID{1, 3, 99})
-	if failed := p.listFailures(tally, tally.Owners()); len(failed) != 2 || failed[0] != want[0] || failed[1].Reason != "no answer in time" {
-		t.Errorf("after the time was up: %v", failed)
+	if failed := p.listFailures(tally, tally.Owners()); len(failed) != 2 || failed[0] != want[0] || failed[1].Reason != "no reply in time" {
+		t.Errorf("failures after the timeout: %v", failed)
 	}
 	if FormatFailures(nil) != "none" || FormatFailures(want[:1]) != "n3 (disk_full: the disk is full)" {
 		t.Errorf("%q", FormatFailures(want))

@@ -107,9 +107,9 @@ func (t *Tally) MarkSilent(asked []kv.NodeID) {
 
 // The reasons why a replica does not count, other than an error that it has returned.
 var (
-	ErrNoReply   = errors.New("no answer in time")
+	ErrNoReply   = errors.New("no reply in time")
 	ErrTakenDown = errors.New("taken down by the operator")
-	ErrNotInSync = errors.New("not in good standing: it has just started, or is still catching up")
+	ErrNotInSync = errors.New("not in sync: it has just started, or is still catching up")
 )
 
 // Progress is the state of a tally.

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var update = flag.Bool("update", false, "write what the scripts in testdata print now")
+var update = flag.Bool("update", false, "rewrite the golden files in testdata with the current output")
 
 // modelTally is a naive reference implementation of Tally. It keeps every reply, and computes its state by
 // trying every possible outcome of the outstanding replies.
@@ -127,7 +127,7 @@ func TestTallyMatchesModel(t *testing.T) {
 				d.replies = append(d.replies, fmt.Sprintf("%d for %d", by, owner))
 			}
 			if got := tally.Progress(); (got == Reached) != d.isReached(d.replies) || (got == Lost) != d.isLost() {
-				t.Fatalf("%v of %v, said %q: %d", d.need, d.groups, d.replies, got)
+				t.Fatalf("%v of %v after the replies %q: progress %d differs from the model", d.need, d.groups, d.replies, got)
 			}
 		}
 	})
@@ -172,7 +172,7 @@ func TestTalliesOverlap(t *testing.T) {
 			overlaps = overlaps || wrote[id]
 		}
 		if !overlaps {
-			t.Fatalf("r=%v and w=%v do not meet in %d members", r, w, len(members))
+			t.Fatalf("r=%v and w=%v do not overlap in %d members", r, w, len(members))
 		}
 	})
 }
@@ -270,7 +270,7 @@ func parseNode(t *testing.T, name string) kv.NodeID {
 	t.Helper()
 	n, err := strconv.Atoi(strings.TrimPrefix(name, "n"))
 	if err != nil {
-		t.Fatalf("%q is no node", name)
+		t.Fatalf("%q is not a node name", name)
 	}
 	return kv.NodeID(n)
 }

@@ -39,7 +39,7 @@ func TestQuorumsOverlapAcrossFactors(t *testing.T) {
 			}
 		}
 		if read.Progress() != Reached || write.Progress() != Lost {
-			t.Fatal("the write needs none of those who answered the read")
+			t.Fatal("a write can succeed without any replica that replied to the read")
 		}
 	})
 }

@@ -10,7 +10,7 @@ import (
 // checkZone rejects a local quorum in a zone that has no replica of the key.
 func (p Plan) checkZone(what string, c Count) error {
 	if c.zone == "" {
-		return invalidCount("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
+		return invalidCount("%s=local_quorum: the contacted node has no zone: send the request to a member that was started with --zone, "+
 			"or use %s=quorum", what, what)
 	}
 	for i, l := range p.View.Active() {
@@ -18,8 +18,8 @@ func (p Plan) checkZone(what string, c Count) error {
 			return nil
 		}
 	}
-	return invalidCount("%s=local_quorum: none of the %d owners of the key is in zone %s, that of the node you asked: "+
-		"ask a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
+	return invalidCount("%s=local_quorum: none of the %d replicas of the key is in the contacted node's zone %s: "+
+		"send the request to a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
 }
 
 // NewTally returns a tally for c among the replicas of the key.
@@ -44,9 +44,9 @@ func (p Plan) NewTally(c Count) *Tally {
 			group, label := inZone(l, owners, zone), "in zone "+zone+" "
 			switch {
 			case len(group) == 0:
-				group, label = owners, "of all owners "
+				group, label = owners, "of all replicas "
 			case zone == "":
-				label = "outside of zones "
+				label = "among nodes without a zone "
 			}
 			t.groups, t.labels = append(t.groups, group), append(t.labels, label)
 			needed += neededIn(Quorum, group)

@@ -65,7 +65,7 @@ func TestZoneQuorums(t *testing.T) {
 		{"abc", EachQuorum, "a1 b1 c1", 3, ""},
 		{"aaa", EachQuorum, "a2 a3", 2, ""},
 		{"...", EachQuorum, "x2 x3", 2, ""},
-		{"aa.", EachQuorum, "a1 a2", 3, "outside of zones 0 of 1 needed"},
+		{"aa.", EachQuorum, "a1 a2", 3, "among nodes without a zone 0 of 1 needed"},
 		{"aaabbb", localQuorum("a"), "a1 a3", 2, ""},
 		{"aaabbb", localQuorum("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
 		{"aab", localQuorum("b"), "b1", 1, ""},
@@ -76,7 +76,7 @@ func TestZoneQuorums(t *testing.T) {
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
 		// Zone b has replicas only in the new layout, so the old layout requires a majority of all its
 		// replicas.
-		{"aaa aaabbb", localQuorum("b"), "b1 b2", 2, "of all owners 0 of 2 needed"},
+		{"aaa aaabbb", localQuorum("b"), "b1 b2", 2, "of all replicas 0 of 2 needed"},
 		{"aaa aaabbb", localQuorum("b"), "b1 b2 a1 a3", 2, ""},
 	} {
 		p := zonedPlan(t, strings.Fields(tt.layouts)...)
@@ -115,7 +115,7 @@ func TestZoneQuorumsOverlap(t *testing.T) {
 		wrote, read := collect(pair[0], "wrote"), collect(pair[1], "read")
 		for i, g := range p.Groups {
 			if !slices.ContainsFunc(g, func(id kv.NodeID) bool { return wrote[id] && read[id] }) {
-				rt.Fatalf("%v and %v do not meet in layout %d: %v, %v", pair[0], pair[1], i, wrote, read)
+				rt.Fatalf("%v and %v do not overlap in layout %d: %v, %v", pair[0], pair[1], i, wrote, read)
 			}
 		}
 	})

@@ -26,6 +26,6 @@ func TestJournalKeepsOneEntryForEachItem(t *testing.T) {
 	}
 	buf.Undo()
 	if got, err := buf.Look(t.Context(), coordinator.Look{Key: key}); err != nil || string(got.Own.Data) != "kept" {
-		t.Errorf("after Undo the value is %q, %v", got.Own.Data, err)
+		t.Errorf("after the rollback the value is %q, %v", got.Own.Data, err)
 	}
 }

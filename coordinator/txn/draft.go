@@ -149,7 +149,7 @@ const (
 
 var errTooLargeToClear = &kv.Error{
 	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: "the key is too large to be removed atomically: delete it with a DEL of its own, outside of scripts and transactions",
+	Message: "the key is too large to be removed atomically: delete it with a separate DEL, outside scripts and transactions",
 }
 
 // New returns an empty write buffer for a key, which reads the stored records from source.
@@ -158,15 +158,15 @@ func New(source Source, key kv.Key, clock *kv.Clock) *Draft {
 }
 
 // errOtherKey is returned when a procedure on a single key accesses a different key.
-var errOtherKey = badRequest("a script changes and reads the one key that it is given in KEYS: " + useGroup +
-	", or keep what belongs together as fields of one hash")
+var errOtherKey = badRequest("a script can access only the one key that it is given in KEYS: " + useGroup +
+	", or store related data as fields of one hash")
 
 const useGroup = "use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8)"
 
-var errNoList = badRequest("a script sees the keys that it names, and cannot list others")
+var errNoList = badRequest("a script can access only the keys that it names, and cannot list keys")
 
 func errOtherGroup(key kv.Key) error {
-	return badRequest(fmt.Sprintf("%v is in another group than the first key: %s, or put the same {tag} into the names", key, useGroup))
+	return badRequest(fmt.Sprintf("%v is in another group than the first key: %s, or put the same {tag} in all key names", key, useGroup))
 }
 
 func badRequest(reason string) error {
@@ -222,7 +222,7 @@ func (buf *Draft) loadItems(ctx context.Context, items []kv.Item) error {
 			continue
 		}
 		if !slices.Contains(itemKinds, i.Kind) {
-			return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf("items of kind %d are not known", i.Kind)}
+			return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf("unknown item kind %d", i.Kind)}
 		}
 		c := &buf.kinds[i.Kind]
 		if _, known := c.known[i.Name]; !known && c.complete {

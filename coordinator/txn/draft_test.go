@@ -267,7 +267,7 @@ func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 		separate, buffered := newFakeSource(), newFakeSource()
 		separate.home = rapid.Bool().Draw(t, "home")
 		buffered.home = separate.home
-		for range rapid.IntRange(1, 3).Draw(t, "programs") {
+		for range rapid.IntRange(1, 3).Draw(t, "procedures") {
 			buf, commits := buffered.newBuffer(), buffered.commits
 			for range rapid.IntRange(1, 15).Draw(t, "steps") {
 				if rapid.IntRange(0, 3).Draw(t, "undone") == 0 { // operations that are rolled back must leave no trace
@@ -280,17 +280,17 @@ func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 				single := separate.newBuffer()
 				want := step(single)
 				if err := single.Commit(context.Background()); err != nil {
-					t.Fatalf("one step: %v", err)
+					t.Fatalf("commit of a single operation: %v", err)
 				}
 				if got := step(buf); got != want {
-					t.Fatalf("a step answers\n%s, alone\n%s", got, want)
+					t.Fatalf("the buffered operation returned\n%s\nbut committed separately it returned\n%s", got, want)
 				}
 			}
 			if err := buf.Commit(context.Background()); err != nil || buffered.commits > commits+1 {
-				t.Fatalf("%d edits, %v", buffered.commits-commits, err)
+				t.Fatalf("%d commits, want at most one: %v", buffered.commits-commits, err)
 			}
 			if got, want := buffered.dump(), separate.dump(); got != want {
-				t.Fatalf("one step leaves\n%s\nmany\n%s", got, want)
+				t.Fatalf("one commit leaves\n%s\nbut separate commits leave\n%s", got, want)
 			}
 		}
 	})
@@ -306,11 +306,11 @@ func TestBucketTTL(t *testing.T) {
 		ops  []kv.Op
 		want time.Duration // the expected TTL; 0 for no expiry
 	}{
-		"a value":              {[]kv.Op{set}, time.Hour},
-		"an item":              {[]kv.Op{add}, time.Hour},
-		"a value that stays":   {[]kv.Op{set, persist}, 0},
-		"an item that stays":   {[]kv.Op{add, persist, add}, 0},
-		"a value, told to end": {[]kv.Op{set, {Verb: kv.VerbExpire, Ends: noon.Add(time.Minute).UnixMilli()}}, time.Minute},
+		"a value":                     {[]kv.Op{set}, time.Hour},
+		"an item":                     {[]kv.Op{add}, time.Hour},
+		"a value made persistent":     {[]kv.Op{set, persist}, 0},
+		"an item made persistent":     {[]kv.Op{add, persist, add}, 0},
+		"a value with its own expiry": {[]kv.Op{set, {Verb: kv.VerbExpire, Ends: noon.Add(time.Minute).UnixMilli()}}, time.Minute},
 	} {
 		c := newFakeSource()
 		c.ttl = time.Hour
@@ -326,10 +326,10 @@ func TestBucketTTL(t *testing.T) {
 		}
 		got, err := buf.Look(t.Context(), coordinator.Look{Key: key})
 		if err != nil || got.Ends != want {
-			t.Errorf("%s: the program is told %d, want %d, %v", name, got.Ends, want, err)
+			t.Errorf("%s: the procedure sees the expiry %d, want %d, %v", name, got.Ends, want, err)
 		}
 		if err := buf.Commit(t.Context()); err != nil || c.records[kv.Item{}].End() != want {
-			t.Errorf("%s: the key ends at %d, want %d, %v", name, c.records[kv.Item{}].End(), want, err)
+			t.Errorf("%s: the key expires at %d, want %d, %v", name, c.records[kv.Item{}].End(), want, err)
 		}
 	}
 }
@@ -387,14 +387,14 @@ func TestConcurrentWriteIsSerialized(t *testing.T) {
 		buf = serial.newBuffer()
 		for i, step := range steps {
 			if got := step(buf); got != results[i] {
-				t.Fatalf("step %d answered\n%s, and after the other write it answers\n%s", i, results[i], got)
+				t.Fatalf("operation %d returned\n%s\nbut after the concurrent write it returns\n%s", i, results[i], got)
 			}
 		}
 		if err := buf.Commit(context.Background()); err != nil {
 			t.Fatal(err)
 		}
 		if got, want := concurrent.dump(), serial.dump(); got != want {
-			t.Fatalf("the program leaves\n%s\nand after the other write\n%s", got, want)
+			t.Fatalf("the procedure leaves\n%s\nbut after the concurrent write it leaves\n%s", got, want)
 		}
 	})
 }
@@ -459,7 +459,7 @@ func TestOtherKeysAreRefused(t *testing.T) {
 		t.Errorf("another key: %v", err)
 	}
 	if _, err := buf.List(t.Context(), coordinator.List{}); err == nil {
-		t.Error("a list of keys was given")
+		t.Error("List succeeded, want an error")
 	}
 }
 
@@ -481,11 +481,11 @@ func TestLargeCollections(t *testing.T) {
 		t.Errorf("%d fields, %v", n, err)
 	}
 	if c.itemReads > 2 {
-		t.Errorf("%d looks to change two fields", c.itemReads)
+		t.Errorf("changing two fields took %d reads", c.itemReads)
 	}
 	got, err := buf.Look(t.Context(), coordinator.Look{Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemHash, From: "000005", Limit: 3}}})
 	if err != nil || len(got.Pages[0].Items) != 3 || got.Pages[0].Items[2].Name != "000008" {
-		t.Errorf("a range around what was removed: %v, %v", got.Pages, err)
+		t.Errorf("a range around the removed field: %v, %v", got.Pages, err)
 	}
 	if n, err := buf.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash); n != fields || err != nil {
 		t.Errorf("%d fields were removed, %v", n, err)

@@ -71,7 +71,7 @@ func (buf *Draft) readRange(ctx context.Context, r coordinator.Range) (out coord
 }
 
 // loadRangePage loads the first page of a range into the buffer. It returns the sorted names of the visible
-// items in that page, and the name at which the range continues, or "" at its end.
+// items in that page, and the name at which the range continues, or "" if it is complete.
 func (buf *Draft) loadRangePage(ctx context.Context, c *collection, r coordinator.Range) (names []string, rest string, err error) {
 	buf.dependOnAbsence(c)
 	if !c.complete {

@@ -72,7 +72,7 @@ func parseBucketCount(name, text string, n int, fallback quorum.Count) (quorum.C
 		return c, message.BadRequest("%s=%v", name, err)
 	}
 	if c.IsNumber() && c.Number() > n {
-		return c, message.BadRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", name, c.Number(), n, name)
+		return c, message.BadRequest("%s=%d requires more replies than n=%d has replicas: lower %s or raise n", name, c.Number(), n, name)
 	}
 	return c, nil
 }

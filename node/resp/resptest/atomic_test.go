@@ -230,7 +230,7 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	}
 	c.expect(t, "SET name v", "OK")
 	c.expect(t, "RENAME name x:{name}", "ERR these keys are not in one group.*")
-	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script changes and reads the one key.*")
+	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script can access only the one key.*")
 	if status, _ := request(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
 		t.Error("the database has a second bucket:", status)
 	}
