@@ -844,3 +844,6 @@ func (n *node) mayHold(key kv.Key, owner kv.NodeID, width int) bool {
 	v := n.View()
 	return v.Owns(owner, v.Partition(key.Hash()), width)
 }
+
+// encodable is a message that can be sent between nodes.
+type encodable interface{ Append(dst []byte) []byte }

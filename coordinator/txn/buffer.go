@@ -74,7 +74,8 @@ type undoEntry struct {
 // existed reports whether the item was visible before the procedure ran, and exists whether it is visible
 // with the buffered writes.
 func (i *item) existed() bool { return i.stored.Shows(0) }
-func (i *item) exists() bool  { return i.current.Shows(0) }
+
+func (i *item) exists() bool { return i.current.Shows(0) }
 
 func (i *item) toEntry(name string) coordinator.Shown {
 	s, _ := coordinator.ShownOf(name, i.current, bucket.LWW, 0)
