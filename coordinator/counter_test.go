@@ -77,7 +77,8 @@ func TestSiblingOfCounterExpires(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		mustMutate(t, w.nodes[0], add(Item{}, 50))
 		mustPutCart(t, w.nodes[1], Put{Value: []byte("80"), TTL: 5 * time.Second})
-		if got := checkValues(t, w.nodes[2], "before the expiry", "50", "80"); got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
+		got := checkValues(t, w.nodes[2], "before the expiry", "50", "80")
+		if got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
 			t.Errorf("the expiry times are %d and %d", got.Values[0].Value.Expires, got.Values[1].Value.Expires)
 		}
 		w.sleep(10 * time.Second)

@@ -99,7 +99,8 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 			return known && w.wasReachable(h)
 		}
 		if i := slices.IndexFunc(k.holders, reachable); i >= 0 {
-			w.violations = append(w.violations, fmt.Sprintf("n%d covers %s without its write id, although n%d knew the id and was reachable", at, name, k.holders[i].node))
+			w.violations = append(w.violations,
+				fmt.Sprintf("n%d covers %s without its write id, although n%d knew the id and was reachable", at, name, k.holders[i].node))
 		}
 		w.covered[name] = dotInfo{k.id, slices.Clone(k.holders)}
 	}

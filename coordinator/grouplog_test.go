@@ -518,7 +518,8 @@ func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = replica.Forwarded(context.Background(), message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Trip: &message.Trip{}})
+		req := message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Trip: &message.Trip{}}
+		_, err = replica.Forwarded(context.Background(), req)
 		if message.ConsequenceOf(err) != message.Harmless || !replica.record(cart).Absent() {
 			t.Errorf("got %v, and the replica holds %v", err, replica.record(cart))
 		}

@@ -123,7 +123,9 @@ func (c command) sendWithID(id kv.WriteID, n *node) (reply int, ok bool) {
 		other := cart
 		other.Name += "'"
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		all, errs := mutateAll(n, Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one}, Edit{Key: other, Premise: PremiseKind, Ops: one})
+		all, errs := mutateAll(n,
+			Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one},
+			Edit{Key: other, Premise: PremiseKind, Ops: one})
 		done, err = all[0], errs[0]
 	case getExact:
 		var got Got
@@ -460,7 +462,8 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 		synctest.Wait() // let background replication finish
 		owners[1].setFault(nodeFault{silent: true})
 		owners[2].setFault(nodeFault{silent: true})
-		if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
+		both := Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}
+		if _, err := owners[0].Edit(context.Background(), both); err == nil {
 			t.Fatal("the mutation succeeded without a quorum")
 		}
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
@@ -496,7 +499,8 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 			owners[3-next].setFault(nodeFault{silent: true})
 			owners[next].setFault(nodeFault{slow: 10 * time.Millisecond})
 			time.AfterFunc(5*time.Millisecond, func() { owners[next].setFault(nodeFault{silent: true}) })
-			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err != nil {
+			both := Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}
+			if _, err := owners[0].Edit(context.Background(), both); err != nil {
 				t.Fatal(err)
 			}
 			w.sleep(3 * time.Second) // the round that would apply the fields fails

@@ -396,7 +396,7 @@ func TestInvalidMutations(t *testing.T) {
 			"sloppy":               {Ops: []Op{set(item("a"), "")}, Options: Options{Sloppy: true}},
 			"at least 1 byte":      {Ops: []Op{set(item(""), "")}},
 			"expiry on the key":    {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},
-			"no number":            {Ops: []Op{set(Item{Kind: kv.ItemZSet, Name: "a"}, "much")}},
+			"not a number":         {Ops: []Op{set(Item{Kind: kv.ItemZSet, Name: "a"}, "much")}},
 			"written by":           {Ops: []Op{set(Item{Kind: kv.ItemReceipt, Name: "a"}, "")}},
 		} {
 			e.Key = cart

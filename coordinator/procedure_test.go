@@ -288,7 +288,8 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 		reply, err := owners[1].Coordinator.Run(context.Background(), Program{
 			Options: Options{Timeout: 5 * time.Second}, Key: cart, Body: []byte("x"),
 		})
-		if took := time.Since(begun); string(reply) != "x" || err != nil || took < message.LeaseTime/2 || took > message.LeaseTime+time.Second {
+		took := time.Since(begun)
+		if string(reply) != "x" || err != nil || took < message.LeaseTime/2 || took > message.LeaseTime+time.Second {
 			t.Errorf("%q, %v after %v", reply, err, took)
 		}
 		first.Wait()

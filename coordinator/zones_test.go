@@ -111,7 +111,8 @@ func TestZonesInRequests(t *testing.T) {
 			w.checkSame("values", valuesOf(n.mustGet(Get{Options: o})), values("w"))
 			n.mustPut(Put{Key: key, Value: []byte("v"), Options: o, Overwrite: true, Condition: Condition{IfMatchAny: true}})
 			w.checkError(n.getError(Get{Options: each}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed, missing", "connection refused")
-			w.checkError(n.putError(withOptions(putOf("x"), each)), kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
+			e := n.putError(withOptions(putOf("x"), each))
+			w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
 		}
 	})
 }

@@ -84,7 +84,9 @@ func goldenCases() map[string]goldenCase {
 			WriteID: id, Acked: []string{"n1"}, Ops: []OpDone{{Was: true, Number: kv.Number{Whole: 4}}}, Ends: 1_700_000_000_000,
 			Kinds: []kv.ItemKind{0, kv.ItemHash},
 		}, DecodePutDone),
-		"fetch-by-home": newGoldenCase(FetchByHome{FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed}}, DecodeFetchByHome),
+		"fetch-by-home": newGoldenCase(FetchByHome{
+			FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed},
+		}, DecodeFetchByHome),
 		"store-by-home": newGoldenCase(StoreByHome{StoreRequest: storeByHome}, DecodeStoreByHome),
 		"batch-request": newGoldenCase(FetchRequests{
 			{FetchRequest: FetchRequest{Fence: fence, Key: key, Known: 0xfeed}}, {FetchRequest: items(Under{Items: []Item{item}})},

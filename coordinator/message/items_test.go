@@ -27,8 +27,11 @@ func TestShouldCount(t *testing.T) {
 		{"a value, but no item", Under{IfNone: true, Items: one}, value, Found{Items: []kv.Record{deleted}}, true},
 		{"an item", Under{IfNone: true, Items: one}, kv.Record{}, Found{Items: []kv.Record{value}}, false},
 		{"an empty range", Under{IfNone: true, Ranges: ranges}, value, Found{Pages: []Page{{}}}, true},
-		{"a range", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false},
-		{"a range with a matching digest", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
+		{
+			"a range", Under{IfNone: true, Ranges: ranges}, kv.Record{},
+			Found{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false,
+		},
+		{"a digest match", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
 	} {
 		if got := tt.query.Counted(tt.own.Shows(0), &tt.found); got != tt.want {
 			t.Errorf("%s: ShouldCount = %v", tt.name, got)

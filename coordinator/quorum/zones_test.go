@@ -110,7 +110,8 @@ func TestZoneQuorumsOverlap(t *testing.T) {
 			return counted
 		}
 		zone := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(rt, "zone")
-		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, localQuorum(zone)}, {localQuorum(zone), localQuorum(zone)}}
+		local := localQuorum(zone)
+		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, local}, {local, local}}
 		pair := rapid.SampledFrom(pairs).Draw(rt, "counts")
 		wrote, read := collect(pair[0], "wrote"), collect(pair[1], "read")
 		for i, g := range p.Groups {

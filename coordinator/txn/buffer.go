@@ -186,7 +186,9 @@ func (buf *Draft) open(ctx context.Context, key kv.Key) error {
 	if err != nil {
 		return err
 	}
-	buf.author = kv.Author{Stamp: buf.clock.Stamp(), Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.Home}
+	buf.author = kv.Author{
+		Stamp: buf.clock.Stamp(), Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.Home,
+	}
 	buf.author.Over = got.Own.Over(buf.author.Stamp)
 	own := buf.author.Lives(kv.Item{}, got.Own)
 	buf.opened, buf.own = true, item{stored: own, current: own}
