@@ -641,7 +641,7 @@ func TestRivalHomesComeToRest(t *testing.T) {
 		var clients sync.WaitGroup
 		var failed atomic.Int64
 		end := time.Now().Add(4 * time.Second)
-		for i := range 40 {
+		for i := range trials.Of(40) {
 			clients.Go(func() {
 				for time.Now().Before(end) {
 					if got, ok := addOne.send(owners[i%5]); !ok || got == unknownReply {

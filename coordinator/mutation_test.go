@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -247,7 +248,7 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 // A second attempt with the same write id, which a node sends when a replica is slow, never lets a second
 // client get the lock.
 func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
-	for seed := range uint64(300) {
+	for seed := range trials.Of(300) {
 		runWorldSeed(t, 3, seed, func(w *world) {
 			for _, n := range w.nodes {
 				n.setFault(nodeFault{slow: jitter(w.randUint64()), disk: jitter(w.randUint64())})

@@ -10,13 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
 // For every member of a sorted set, one replica has missed the last change. Reads by score still return each
 // member once with its current score, for any page size and coordinator.
 func TestByScoreWithOwnersBehind(t *testing.T) {
-	for seed := range uint64(10) {
+	for seed := range trials.Of(10) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 3))
 			runWorld(t, 3, func(w *world) {
