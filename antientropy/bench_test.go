@@ -30,18 +30,18 @@ type healthyNode struct{}
 
 func (healthyNode) Registered() bool { return true }
 
-func (healthyNode) Sources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)     { return nil, 0 }
-func (healthyNode) Merged(uint16, kv.NodeID, uint64, uint64) error        { return nil }
-func (healthyNode) Heed(context.Context, kv.NodeID, []uint16) error       { return nil }
-func (healthyNode) CheckLeaf(uint16, uint8) error                         { return nil }
-func (healthyNode) Patrol(time.Duration, func(uint16, uint8)) error       { return nil }
-func (healthyNode) RebuildLeaf(_ uint16, _ uint8, done func(error)) error { done(nil); return nil }
+func (healthyNode) PendingSources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)  { return nil, 0 }
+func (healthyNode) RecordMerge(uint16, kv.NodeID, uint64, uint64) error       { return nil }
+func (healthyNode) CopyHomeEpochs(context.Context, kv.NodeID, []uint16) error { return nil }
+func (healthyNode) CheckLeaf(uint16, uint8) error                             { return nil }
+func (healthyNode) CheckFiles(time.Duration, func(uint16, uint8)) error       { return nil }
+func (healthyNode) RebuildLeaf(_ uint16, _ uint8, done func(error)) error     { done(nil); return nil }
 
 func (healthyNode) CheckValues(uint16, uint8, func(kv.Key, kv.Version)) (int, error) { return 0, nil }
 func (healthyNode) PullValue(context.Context, kv.NodeID, kv.Key, kv.Version) error   { return nil }
-func (healthyNode) Doubt(uint16, uint8)                                              {}
-func (healthyNode) Trust(uint16, uint8)                                              {}
-func (healthyNode) Doubted(uint16, uint8) bool                                       { return false }
+func (healthyNode) MarkSuspect(uint16, uint8)                                        {}
+func (healthyNode) ClearSuspect(uint16, uint8)                                       {}
+func (healthyNode) IsSuspect(uint16, uint8) bool                                     { return false }
 
 // benchNode is an in-memory node that stores only a digest per key. All nodes have the same keys.
 type benchNode struct {
@@ -143,7 +143,7 @@ func (n *benchNode) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (
 	return callDirectly(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
 }
 
-func (*benchNode) Late(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
+func (*benchNode) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
 
 func (n *benchNode) Connected(kv.NodeID) bool { return true }
 
@@ -163,7 +163,7 @@ func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (int
 	return 0, 0, nil
 }
 
-func (n *benchNode) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
+func (n *benchNode) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	held, err := n.others[to].Pull(ctx, from, keys, false)
 	return held, 256, 0, err
 }
@@ -189,12 +189,12 @@ func newBenchNodes(b *testing.B) []*benchNode {
 		}
 		viewNow := func() ring.View { return view }
 		n.responder = NewResponder(ResponderConfig{
-			Self: id, View: viewNow, Local: n, Ledger: n, Starts: func() uint64 { return 1 }, Suspect: func(uint16, uint8) {},
-			Lacks: func(uint64, uint16, kv.NodeID) bool { return false },
+			Self: id, View: viewNow, Local: n, Tracker: n, Starts: func() uint64 { return 1 }, ScheduleCheck: func(uint16, uint8) {},
+			NeedsMerge: func(uint64, uint16, kv.NodeID) bool { return false },
 		})
 		n.x = New(Config{
-			Self: id, View: viewNow, Node: n, Doubts: n, Peers: n, Mover: n,
-			Now: time.Now, Random: func() uint64 { return 1 }, Log: zap.NewNop(), SecondLook: time.Nanosecond,
+			Self: id, View: viewNow, Node: n, Suspects: n, Peers: n, Mover: n,
+			Now: time.Now, Random: func() uint64 { return 1 }, Log: zap.NewNop(), RecheckDelay: time.Nanosecond,
 		})
 		others[id] = n
 		list = append(list, n)
@@ -245,12 +245,12 @@ func BenchmarkCycle(b *testing.B) {
 	}
 }
 
-func (*benchNode) KeptFor() []kv.NodeID { return nil }
+func (*benchNode) FallbackTargets() []kv.NodeID { return nil }
 
-func (*benchNode) ScanKept(kv.NodeID, uint16, kv.Key, func(kv.Key, kv.Record, uint64) error) error {
+func (*benchNode) ScanFallback(kv.NodeID, uint16, kv.Key, func(kv.Key, kv.Record, uint64) error) error {
 	return nil
 }
 
-func (*benchNode) Kept(context.Context, kv.NodeID, KeptRequest) (KeptReply, error) {
-	return KeptReply{}, nil
+func (*benchNode) ListFallback(context.Context, kv.NodeID, FallbackRequest) (FallbackReply, error) {
+	return FallbackReply{}, nil
 }

@@ -188,7 +188,7 @@ func DecodeChildrenReply(b []byte) (ChildrenReply, error) {
 
 // Append appends the encoding of r to dst.
 func (r KeysRequest) Append(dst []byte) []byte {
-	dst = wire.AppendBool(appendFence(dst, r.Fence), r.Held)
+	dst = wire.AppendBool(appendFence(dst, r.Fence), r.ProbeOnly)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Parts)))
 	for _, l := range r.Parts {
 		dst = appendPart(dst, l.Part)
@@ -203,7 +203,7 @@ func (r KeysRequest) Append(dst []byte) []byte {
 // DecodeKeysRequest decodes the output of [KeysRequest.Append].
 func DecodeKeysRequest(b []byte) (KeysRequest, error) {
 	rd := wire.NewReader(b)
-	r := KeysRequest{Fence: readFence(rd), Held: rd.Bool()}
+	r := KeysRequest{Fence: readFence(rd), ProbeOnly: rd.Bool()}
 	r.Parts = make([]Listing, 0, rd.Count(6, maxParts))
 	for range cap(r.Parts) {
 		l := Listing{Part: readPart(rd)}
@@ -312,7 +312,7 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 const fallbackOverhead = 8 + 2 + 1 + 8
 
 // Append appends the encoding of r to dst.
-func (r KeptRequest) Append(dst []byte) []byte {
+func (r FallbackRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, messageVersion), uint64(len(r.Partitions)))
 	next := uint64(0)
 	for _, p := range r.Partitions {
@@ -326,10 +326,10 @@ func (r KeptRequest) Append(dst []byte) []byte {
 }
 
 // DecodeFallbackRequest decodes the output of [FallbackRequest.Append].
-func DecodeKeptRequest(b []byte) (KeptRequest, error) {
+func DecodeFallbackRequest(b []byte) (FallbackRequest, error) {
 	rd := wire.NewReader(b)
 	readMessageVersion(rd)
-	r := KeptRequest{Partitions: make([]uint16, 0, rd.Count(1, 1<<16))}
+	r := FallbackRequest{Partitions: make([]uint16, 0, rd.Count(1, 1<<16))}
 	next := uint64(0)
 	for range cap(r.Partitions) {
 		p, flag := readPartitionGap(rd, &next)
@@ -345,7 +345,7 @@ func DecodeKeptRequest(b []byte) (KeptRequest, error) {
 }
 
 // Append appends the encoding of r to dst.
-func (r KeptReply) Append(dst []byte) []byte {
+func (r FallbackReply) Append(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendBool(append(dst, messageVersion), r.More), r.Damaged)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Records)))
 	for _, k := range r.Records {
@@ -355,10 +355,10 @@ func (r KeptReply) Append(dst []byte) []byte {
 }
 
 // DecodeFallbackReply decodes the output of [FallbackReply.Append].
-func DecodeKeptReply(b []byte) (KeptReply, error) {
+func DecodeFallbackReply(b []byte) (FallbackReply, error) {
 	rd := wire.NewReader(b)
 	readMessageVersion(rd)
-	r := KeptReply{More: rd.Bool(), Damaged: rd.Bool()}
+	r := FallbackReply{More: rd.Bool(), Damaged: rd.Bool()}
 	r.Records = make([]FallbackRecord, 0, rd.Count(fallbackOverhead, 2*fallbackPageBytes))
 	for i := 0; i < cap(r.Records) && rd.Err() == nil; i++ {
 		r.Records = append(r.Records, FallbackRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})

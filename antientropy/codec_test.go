@@ -32,8 +32,8 @@ var decoders = map[string]func([]byte) (message, error){
 	"keys-request":     func(b []byte) (message, error) { return asMessage(DecodeKeysRequest(b)) },
 	"slices-request":   func(b []byte) (message, error) { return asMessage(DecodeSlicesRequest(b)) },
 	"slices-reply":     func(b []byte) (message, error) { return asMessage(DecodeSlicesReply(b)) },
-	"kept-request":     func(b []byte) (message, error) { return asMessage(DecodeKeptRequest(b)) },
-	"kept-reply":       func(b []byte) (message, error) { return asMessage(DecodeKeptReply(b)) },
+	"kept-request":     func(b []byte) (message, error) { return asMessage(DecodeFallbackRequest(b)) },
+	"kept-reply":       func(b []byte) (message, error) { return asMessage(DecodeFallbackReply(b)) },
 	"keys-reply":       func(b []byte) (message, error) { return asMessage(DecodeKeysReply(b)) },
 }
 
@@ -71,10 +71,10 @@ var samples = map[string]message{
 		},
 	},
 	"slices-request": SlicesRequest{Fence: Fence{View: 1, HashVersion: 1}, Part: Part{Partition: 1, Leaf: 201, Bits: 10}},
-	"kept-request": KeptRequest{
+	"kept-request": FallbackRequest{
 		Partitions: []uint16{3, 1000}, After: kv.Slot{Target: 5, Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}},
 	},
-	"kept-reply": KeptReply{More: true, Records: []FallbackRecord{
+	"kept-reply": FallbackReply{More: true, Records: []FallbackRecord{
 		{Slot: kv.Slot{Target: 6, Partition: 1000, Key: kv.Key{Bucket: "b", Name: "l"}}, NMax: 3, Digest: 1 << 60},
 	}},
 	"slices-reply": SlicesReply{Starts: 2, Sums: []uint64{0, 1 << 63}},

@@ -128,7 +128,7 @@ func (h *history) step() {
 	case 1:
 		h.wipeRandomNode()
 	case 2:
-		h.randomNode().x.Mark(h.randomNode().id, uint16(h.IntN(40)))
+		h.randomNode().x.MarkDivergent(h.randomNode().id, uint16(h.IntN(40)))
 	case 3:
 		h.corruptRandomRecord()
 	default:
@@ -156,7 +156,7 @@ func (h *history) corruptRandomRecord() {
 	n, k := h.randomNode(), keyAt(h.IntN(100))
 	if !n.get(k).Absent() && n.pendingPartitions() == 0 {
 		n.corruptRecord(k, h.IntN(2) == 0)
-		n.x.Suspect(n.partition(k), k.Leaf())
+		n.x.ScheduleCheck(n.partition(k), k.Leaf())
 	}
 }
 

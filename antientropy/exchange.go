@@ -109,7 +109,7 @@ func (e *exchange) run(ctx context.Context) error {
 // compareAndRepair repairs the partitions that differ and returns them. If hinted handoff is running, it
 // waits for the hints and compares again, for at most [Config.Interval] in total.
 func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
-	for e.hintDeadline = time.Now().Add(e.Every); ; {
+	for e.hintDeadline = time.Now().Add(e.Interval); ; {
 		e.partialResults, e.differed = make([]syncResult, len(e.shares)), nil
 		list, err := e.compareRoots(ctx)
 		if err == nil {
@@ -442,7 +442,7 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	if len(list) == 0 {
 		return nil
 	}
-	if err := deadline.Sleep(ctx, e.SecondLook); err != nil {
+	if err := deadline.Sleep(ctx, e.RecheckDelay); err != nil {
 		return err
 	}
 	if err := e.refreshLocal(list); err != nil {
@@ -486,7 +486,7 @@ func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uin
 
 // requestKeys sends a [KeysRequest] to the peer and returns one [PartDiff] per listing.
 func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []Listing) ([]PartDiff, error) {
-	reply, err := callPeer(ctx, e, e.Peers.Keys, KeysRequest{Fence: e.newFence(), Held: probeOnly, Parts: parts})
+	reply, err := callPeer(ctx, e, e.Peers.Keys, KeysRequest{Fence: e.newFence(), ProbeOnly: probeOnly, Parts: parts})
 	if err == nil {
 		err = e.checkReply(reply.Refusal, reply.Starts)
 	}
@@ -558,7 +558,7 @@ func (e *exchange) localEntries(list []keyRange) (own [][]Entry, failed error) {
 	own = make([][]Entry, len(list))
 	scanRanges(e.Node, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
-			e.Suspect(list[i].part.Partition, list[i].part.Leaf)
+			e.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf)
 			err = nil
 		}
 		failed = cmp.Or(failed, err)

@@ -28,36 +28,36 @@ const (
 // other fields, the zero value selects the default. All interfaces and functions except Random must be safe
 // for concurrent use.
 type Config struct {
-	Self   kv.NodeID
-	View   func() ring.View
-	Node   Node
-	Doubts SuspectLeaves
-	Peers  Peers
-	Mover  Mover
+	Self     kv.NodeID
+	View     func() ring.View
+	Node     Node
+	Suspects SuspectLeaves
+	Peers    Peers
+	Mover    Mover
 	// StoreBusy reports whether client requests keep the local store so busy that repairs should pause. It
 	// must not block. If it is nil, repairs never pause.
-	Pressure func() bool
+	StoreBusy func() bool
 	// Replaying reports whether hinted handoff from or to this node is running. Exchanges need not search for
 	// the writes that the hints will deliver. It must not block, and may be nil.
 	Replaying func() bool
 	// SchedulerLag returns how late timers fire on this node, or 0 if the node has no clients. It must not
 	// block. If it is nil, the lag is always 0.
-	Late func() time.Duration
-	Now  func() time.Time
+	SchedulerLag func() time.Duration
+	Now          func() time.Time
 	// Random returns 64 random bits. [New] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
 
 	// Interval is the time between two exchanges with the same peer, with 25% jitter. The default is 30 s.
-	Every time.Duration
+	Interval time.Duration
 	// ShortInterval is the delay of the next exchange after a peer reconnects or a difference was repaired.
 	// The default is 1 s.
 	ShortInterval time.Duration
 	// RecheckDelay is how long a difference must persist before it is repaired. A shorter difference is
 	// assumed to be a write in flight. The default is 1 s.
-	SecondLook time.Duration
+	RecheckDelay time.Duration
 	// ScrubPeriod is the duration of one scrub of all local Merkle leaves. The default is 24 h.
-	Scrub time.Duration
+	ScrubPeriod time.Duration
 	// Timeout limits one call to a peer. Calls that transfer records get six times as long. The default is 5
 	// s.
 	Timeout time.Duration
@@ -69,22 +69,22 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	c.Every = cmp.Or(c.Every, 30*time.Second)
+	c.Interval = cmp.Or(c.Interval, 30*time.Second)
 	c.ShortInterval = cmp.Or(c.ShortInterval, time.Second)
-	c.SecondLook = cmp.Or(c.SecondLook, time.Second)
-	c.Scrub = cmp.Or(c.Scrub, 24*time.Hour)
+	c.RecheckDelay = cmp.Or(c.RecheckDelay, time.Second)
+	c.ScrubPeriod = cmp.Or(c.ScrubPeriod, 24*time.Hour)
 	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
 	c.MaxPeers = cmp.Or(c.MaxPeers, 4)
 	c.Streams = cmp.Or(c.Streams, 8)
 	never := func() bool { return false }
-	if c.Pressure == nil {
-		c.Pressure = never
+	if c.StoreBusy == nil {
+		c.StoreBusy = never
 	}
 	if c.Replaying == nil {
 		c.Replaying = never
 	}
-	if c.Late == nil {
-		c.Late = func() time.Duration { return 0 }
+	if c.SchedulerLag == nil {
+		c.SchedulerLag = func() time.Duration { return 0 }
 	}
 	return c
 }
@@ -126,7 +126,7 @@ func New(c Config) *Exchanger {
 
 // MarkDivergent records that target has missed a write to partition. The partition is exchanged as soon as
 // target is reachable. The call has no effect if the two nodes do not share the partition.
-func (x *Exchanger) Mark(target kv.NodeID, partition uint16) {
+func (x *Exchanger) MarkDivergent(target kv.NodeID, partition uint16) {
 	x.postToInbox(func(in *inbox) {
 		if in.marks == nil {
 			in.marks = make(map[kv.NodeID][]uint16)
@@ -149,7 +149,7 @@ func (x *Exchanger) Run(ctx context.Context) {
 	defer running.Wait()
 	running.Go(func() { x.runScrub(ctx) })
 
-	s := &schedule{interval: x.Every, shortInterval: x.ShortInterval, parallel: x.MaxPeers, seed: x.seed}
+	s := &schedule{interval: x.Interval, shortInterval: x.ShortInterval, parallel: x.MaxPeers, seed: x.seed}
 	for ctx.Err() == nil {
 		for _, t := range x.planTasks(s) {
 			running.Go(func() {
@@ -211,14 +211,14 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 		s.addSuspect(x.Self, d.partition, d.leaf)
 	}
 	for _, d := range s.takeRepairedSuspects() {
-		x.Doubts.Trust(d.partition, d.leaf)
+		x.Suspects.ClearSuspect(d.partition, d.leaf)
 	}
 	if !x.Node.Registered() {
 		return nil
 	}
 	behind := 0
 	tasks := s.nextTasks(now, x.Peers.Connected, func(h ownedPartition) []kv.NodeID {
-		unmerged, _ := x.Node.Sources(h.partition, h.owners)
+		unmerged, _ := x.Node.PendingSources(h.partition, h.owners)
 		sources := appendMissing(unmerged, x.rounds.pendingSources(h.partition))
 		if len(sources) > 0 {
 			behind++
@@ -297,9 +297,9 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 // does nothing if source does not report its lag, for example because it runs an older release.
 func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	_ = withTimeout(ctx, x.Timeout, func(ctx context.Context) error {
-		lag, err := x.Peers.Late(ctx, source)
+		lag, err := x.Peers.SchedulerLag(ctx, source)
 		if err == nil {
-			x.throttle.observeLag(time.Now(), max(lag, x.Late()))
+			x.throttle.observeLag(time.Now(), max(lag, x.SchedulerLag()))
 		}
 		return err
 	})
@@ -319,7 +319,7 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 			// Each merge needs its own metadata write. Leave those to the streams, which write concurrently.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
-			err = errors.Join(err, x.Node.Merged(o.partition, e.peer, e.peerStarts, o.epoch))
+			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
 		}
 	}
 	for i, s := range e.shares {
@@ -344,7 +344,7 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	if len(merged) == 0 {
 		return nil
 	}
-	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.Heed(ctx, e.peer, merged) })
+	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
 }
 
 // pendingMerge is a partition that must be merged from a peer, with the number of the data loss that made it
@@ -362,7 +362,7 @@ func (x *Exchanger) pendingMerges(e *exchange) []pendingMerge {
 	}
 	var out []pendingMerge
 	for _, s := range e.shares {
-		sources, epoch := x.Node.Sources(s.partition, e.ownership.ownersOf(s.partition))
+		sources, epoch := x.Node.PendingSources(s.partition, e.ownership.ownersOf(s.partition))
 		if slices.Contains(sources, e.peer) {
 			out = append(out, pendingMerge{s.partition, epoch})
 		}

@@ -167,7 +167,7 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 		k := keys[0]
 		c.nodes[0].write(k, 3, nil)
 		c.nodes[1].setIsolated(true)
-		c.nodes[0].x.Mark(2, c.nodes[0].partition(k))
+		c.nodes[0].x.MarkDivergent(2, c.nodes[0].partition(k))
 		time.Sleep(2 * time.Second)
 		if !c.nodes[1].get(k).Covers(c.nodes[0].get(k)) {
 			c.nodes[1].setIsolated(false)
@@ -179,9 +179,9 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 			t.Error("a marked partition was not repaired when its target came back")
 		}
 		c.nodes[0].write(k, 3, nil)
-		c.nodes[0].x.Mark(3, c.nodes[0].partition(k))
-		c.nodes[0].x.Mark(99, 0)  // an unknown node
-		c.nodes[0].x.Mark(3, 999) // an unknown partition
+		c.nodes[0].x.MarkDivergent(3, c.nodes[0].partition(k))
+		c.nodes[0].x.MarkDivergent(99, 0)  // an unknown node
+		c.nodes[0].x.MarkDivergent(3, 999) // an unknown partition
 		time.Sleep(1100 * time.Millisecond)
 		if !c.nodes[2].get(k).Covers(c.nodes[0].get(k)) {
 			t.Error("a marked partition was not repaired immediately")
@@ -200,7 +200,7 @@ func TestViewMismatchPostponesExchange(t *testing.T) {
 		if n := c.count("pull"); n > 0 {
 			t.Errorf("%d pulls between nodes with different views", n)
 		}
-		if s := c.nodes[1].x.Stats(); s.PutOff == 0 || s.Clean > 0 {
+		if s := c.nodes[1].x.Stats(); s.Postponed == 0 || s.Clean > 0 {
 			t.Errorf("no exchange was postponed: %+v", s)
 		}
 		c.nodes[0].setView(after)
@@ -282,7 +282,7 @@ func TestBusyPeerPostponesExchange(t *testing.T) {
 func TestRepairsYieldToClients(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		pressed := 0
-		c.nodes[0].x.Pressure = func() bool { pressed++; return true }
+		c.nodes[0].x.StoreBusy = func() bool { pressed++; return true }
 		c.nodes[1].setIsolated(true) // otherwise this node's own exchanges would repair the difference
 		c.load(10, 2)
 		c.nodes[1].write(keyAt(1), 2, nil)
@@ -321,7 +321,7 @@ func TestHintsAreWaitedFor(t *testing.T) {
 					t.Fatal(err)
 				}
 				took := time.Since(began)
-				if asked := c.count("keys") - before; asked != 0 || took < min(lasting, e.Every) || took > time.Minute {
+				if asked := c.count("keys") - before; asked != 0 || took < min(lasting, e.Interval) || took > time.Minute {
 					t.Errorf("keys were compared %d times, it took %v", asked, took)
 				}
 			})
@@ -435,7 +435,7 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 				n := c.nodes[0]
 				n.corruptRecord(keys[5], lost)
 				n.corruptRecord(keys[6], lost)
-				n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
+				n.x.ScheduleCheck(n.partition(keys[5]), keys[5].Leaf())
 				time.Sleep(time.Second)
 				if n.get(keys[5]).Absent() {
 					t.Error("a damaged record that a read reported was not repaired immediately")
@@ -464,14 +464,14 @@ func TestLostValuesAreFetched(t *testing.T) {
 		for _, k := range keys[5:8] {
 			n.setLost(k, true)
 		}
-		n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
+		n.x.ScheduleCheck(n.partition(keys[5]), keys[5].Leaf())
 		time.Sleep(time.Second)
 		if n.lacksValue(keys[5]) {
 			t.Error("a lost value that a read reported was not fetched immediately")
 		}
 		time.Sleep(time.Hour + time.Minute) // one scrub period
 		s := n.x.Stats().Scrub
-		if n.lacksValue(keys[6]) || !n.lacksValue(keys[7]) || s.Values < 100 || s.ValuesHealed != 2 || s.ValuesLost < 3 || s.Damaged > 0 {
+		if n.lacksValue(keys[6]) || !n.lacksValue(keys[7]) || s.Values < 100 || s.ValuesRepaired != 2 || s.ValuesLost < 3 || s.Damaged > 0 {
 			t.Errorf("%+v", s)
 		}
 		if most := uint64(3 + 62); s.ValuesLost > most {
@@ -491,7 +491,7 @@ func TestLeafStaysSuspectWhileReplicaIsDown(t *testing.T) {
 		n := c.nodes[0]
 		c.nodes[2].setIsolated(true)
 		n.corruptRecord(keys[5], true)
-		n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
+		n.x.ScheduleCheck(n.partition(keys[5]), keys[5].Leaf())
 		time.Sleep(time.Minute)
 		if n.get(keys[5]).Absent() || n.suspectCount() != 1 {
 			t.Errorf("%d leaves are suspect with one replica down, want 1", n.suspectCount())
@@ -555,7 +555,7 @@ func TestOnlyEqualPartitionsCountAsClean(t *testing.T) {
 	if c.updateOwnership(later, ownership); len(c.clean) != 1 || !c.clean[peerPartition{2, 0}].Equal(later) {
 		t.Errorf("after a change of layouts: %v", c.clean)
 	}
-	if s := c.stats; s.Exchanges != 6 || s.Clean != 1 || s.PutOff != 2 {
+	if s := c.stats; s.Exchanges != 6 || s.Clean != 1 || s.Postponed != 2 {
 		t.Errorf("%+v", s)
 	}
 }
@@ -592,7 +592,7 @@ func TestRepairNow(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.mustAgree("after a repair")
-		if last.Done != last.Total || last.Total < 32 || last.Differ < 3 || last.Healed != last.Differ {
+		if last.Done != last.Total || last.Total < 32 || last.Differ < 3 || last.Repaired != last.Differ {
 			t.Errorf("%+v", last)
 		}
 	})

@@ -278,11 +278,11 @@ func (n peers) Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (Sli
 	return roundTrip(ctx, n.node, to, "slices", req, DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
 }
 
-func (n peers) Kept(ctx context.Context, to kv.NodeID, req KeptRequest) (KeptReply, error) {
-	return roundTrip(ctx, n.node, to, "fallback", req, DecodeKeptRequest, (*Responder).Kept, DecodeKeptReply)
+func (n peers) ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error) {
+	return roundTrip(ctx, n.node, to, "fallback", req, DecodeFallbackRequest, (*Responder).ListFallback, DecodeFallbackReply)
 }
 
-func (n peers) Late(context.Context, kv.NodeID) (time.Duration, error) { return n.lag, nil }
+func (n peers) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return n.lag, nil }
 
 // Pull implements [Mover].
 func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, error) {
@@ -345,7 +345,7 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 }
 
 // RequestRepair implements [Mover].
-func (n *node) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
+func (n *node) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	held := make([]bool, len(keys))
 	var room int
 	var pause time.Duration

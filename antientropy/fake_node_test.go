@@ -55,11 +55,11 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	n.capacity = func() (int, time.Duration) { return 64, 0 }
 	n.resetStore()
 	n.x = New(Config{
-		Self: id, View: n.View, Node: n, Doubts: n, Peers: peers{n}, Mover: n,
-		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), Scrub: time.Hour,
+		Self: id, View: n.View, Node: n, Suspects: n, Peers: peers{n}, Mover: n,
+		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), ScrubPeriod: time.Hour,
 	})
 	n.Responder = NewResponder(ResponderConfig{
-		Self: id, View: n.View, Local: n, Shelf: n, Ledger: n, Starts: n.Starts, Suspect: n.x.Suspect, Lacks: n.x.Lacks,
+		Self: id, View: n.View, Local: n, Fallback: n, Tracker: n, Starts: n.Starts, ScheduleCheck: n.x.ScheduleCheck, NeedsMerge: n.x.NeedsMerge,
 	})
 	return n
 }
@@ -245,8 +245,8 @@ func (n *node) storeFallback(target kv.NodeID, k kv.Key, r kv.Record) {
 	n.fallback[kv.Slot{Target: target, Partition: n.partition(k), Key: k}] = r
 }
 
-// KeptFor implements [FallbackStore].
-func (n *node) KeptFor() []kv.NodeID {
+// FallbackTargets implements [FallbackStore].
+func (n *node) FallbackTargets() []kv.NodeID {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	out := make([]kv.NodeID, 0, len(n.fallback))
@@ -257,8 +257,8 @@ func (n *node) KeptFor() []kv.NodeID {
 	return slices.Compact(out)
 }
 
-// ScanKept implements [FallbackStore].
-func (n *node) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
+// ScanFallback implements [FallbackStore].
+func (n *node) ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
 	n.mu.Lock()
 	var keys []kv.Key
 	for slot := range n.fallback {
@@ -334,8 +334,8 @@ func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// Patrol implements [LeafChecker].
-func (n *node) Patrol(time.Duration, func(uint16, uint8)) error { return nil }
+// CheckFiles implements [LeafChecker].
+func (n *node) CheckFiles(time.Duration, func(uint16, uint8)) error { return nil }
 
 // RebuildLeaf implements [LeafChecker].
 func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
@@ -392,22 +392,22 @@ func (n *node) lacksValue(k kv.Key) bool {
 	return n.valueless[k] || n.records[k].Absent()
 }
 
-// Doubt implements [SuspectLeaves].
-func (n *node) Doubt(partition uint16, leaf uint8) {
+// MarkSuspect implements [SuspectLeaves].
+func (n *node) MarkSuspect(partition uint16, leaf uint8) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.suspects[leafID{partition, leaf}] = true
 }
 
-// Doubted implements [SuspectLeaves].
-func (n *node) Doubted(partition uint16, leaf uint8) bool {
+// IsSuspect implements [SuspectLeaves].
+func (n *node) IsSuspect(partition uint16, leaf uint8) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.suspects[leafID{partition, leaf}]
 }
 
-// Trust implements [SuspectLeaves].
-func (n *node) Trust(partition uint16, leaf uint8) {
+// ClearSuspect implements [SuspectLeaves].
+func (n *node) ClearSuspect(partition uint16, leaf uint8) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.suspects, leafID{partition, leaf})
@@ -433,8 +433,8 @@ func (n *node) Registered() bool {
 	return !n.unregistered
 }
 
-// Sources implements [SyncTracker].
-func (n *node) Sources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint64) {
+// PendingSources implements [SyncTracker].
+func (n *node) PendingSources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	left := slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return !slices.Contains(n.sources[partition], id) })
@@ -442,11 +442,11 @@ func (n *node) Sources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint6
 }
 
 // CopyHomeEpochs implements [SyncTracker].
-func (n *node) Heed(context.Context, kv.NodeID, []uint16) error { return nil }
+func (n *node) CopyHomeEpochs(context.Context, kv.NodeID, []uint16) error { return nil }
 
 // RecordMerge implements [SyncTracker]. It fails the test if the node lacks a record that it should have
 // merged from source.
-func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
+func (n *node) RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error {
 	if starts != n.c.node(source).Starts() {
 		return errors.New("the source has restarted")
 	}

@@ -59,11 +59,11 @@ func NewFeeder(view func() ring.View, requestRepair func(ctx context.Context, to
 }
 
 // KeysSent returns the number of keys that followers were asked to pull.
-func (f *Feeder) Told() uint64 { return f.keysSent.Load() }
+func (f *Feeder) KeysSent() uint64 { return f.keysSent.Load() }
 
 // AddFollower records that node id has started to copy a partition from this node. It has no effect unless
 // the node gains records of that partition in a proposed layout.
-func (f *Feeder) Copies(id kv.NodeID, partition uint16) {
+func (f *Feeder) AddFollower(id kv.NodeID, partition uint16) {
 	v := f.View()
 	if !onlyProposed(v) || !gainsRecords(v, ring.Partition(partition), id) {
 		return
@@ -82,7 +82,7 @@ func (f *Feeder) Copies(id kv.NodeID, partition uint16) {
 
 // NoteChange queues a changed key for the followers of its partition. Without followers it costs one atomic
 // load.
-func (f *Feeder) Changed(partition uint16, key kv.Key) {
+func (f *Feeder) NoteChange(partition uint16, key kv.Key) {
 	if !f.active.Load() {
 		return
 	}

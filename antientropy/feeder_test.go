@@ -56,7 +56,7 @@ func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three rin
 // write reports changes of the keys numbered from to to-1, and waits until the Feeder has sent them.
 func (n *feederHarness) write(partition uint16, from, to int) {
 	for i := from; i < to; i++ {
-		n.Changed(partition, kv.Key{Name: strconv.Itoa(i)})
+		n.NoteChange(partition, kv.Key{Name: strconv.Itoa(i)})
 	}
 	_ = deadline.Sleep(n.t.Context(), 2*feedInterval)
 	synctest.Wait()
@@ -67,16 +67,16 @@ func (n *feederHarness) write(partition uint16, from, to int) {
 func TestFeeder(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, three ring.View) {
 		n.write(0, 0, 5)
-		n.Copies(3, 0)
+		n.AddFollower(3, 0)
 		n.write(0, 0, 5)
 		if len(n.fetched) > 0 {
 			t.Errorf("%d keys were sent without a proposed layout", len(n.fetched))
 		}
 		n.now.Store(&proposed)
-		n.Copies(3, 0)
-		n.Copies(2, 1) // node 2 already owns this partition, so it does not become a follower
+		n.AddFollower(3, 0)
+		n.AddFollower(2, 1) // node 2 already owns this partition, so it does not become a follower
 		n.write(1, 0, 5)
-		n.Changed(0, kv.Key{Name: "7"})
+		n.NoteChange(0, kv.Key{Name: "7"})
 		n.write(0, 7, 9)
 		if want := []kv.Key{{Name: "7"}, {Name: "8"}}; !slices.Equal(n.fetched, want) {
 			t.Errorf("sent %v, want %v", n.fetched, want)
@@ -84,8 +84,8 @@ func TestFeeder(t *testing.T) {
 		n.now.Store(&three)
 		n.write(0, 0, 5)
 		n.write(0, 0, 5)
-		if n.Told() != 2 || n.active.Load() {
-			t.Errorf("%d keys sent, want 2; still active after the change: %t", n.Told(), n.active.Load())
+		if n.KeysSent() != 2 || n.active.Load() {
+			t.Errorf("%d keys sent, want 2; still active after the change: %t", n.KeysSent(), n.active.Load())
 		}
 	})
 }
@@ -95,7 +95,7 @@ func TestFeeder(t *testing.T) {
 func TestFeederIsBounded(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, _ ring.View) {
 		n.now.Store(&proposed)
-		n.Copies(3, 0)
+		n.AddFollower(3, 0)
 		n.write(0, 0, 2*maxQueuedKeys)
 		if len(n.fetched) != maxQueuedKeys {
 			t.Errorf("%d keys sent, want %d", len(n.fetched), maxQueuedKeys)

@@ -24,7 +24,7 @@ const (
 // returns, this node has every write that was acknowledged before the call, except possibly writes stored
 // only on the nodes in missed. missed lists, per partition, the nodes that could not be merged. Partitions
 // that this node does not own are ignored.
-func (x *Exchanger) Gather(ctx context.Context, partitions []uint16) (missed map[uint16][]kv.NodeID, err error) {
+func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (missed map[uint16][]kv.NodeID, err error) {
 	if !x.Node.Registered() {
 		return nil, ErrUnregistered
 	}
@@ -107,7 +107,7 @@ func (x *Exchanger) mergeFallback(ctx context.Context, partitions []uint16) map[
 // not merge completely.
 func (x *Exchanger) mergeFallbackFrom(ctx context.Context, from kv.NodeID, partitions []uint16) (lost []uint16) {
 	e := &exchange{Exchanger: x, peer: from, catchUp: true}
-	for req := (KeptRequest{Partitions: partitions}); ; {
+	for req := (FallbackRequest{Partitions: partitions}); ; {
 		reply, err := e.requestFallbackPage(ctx, req)
 		if err != nil || reply.Damaged {
 			return partitions
@@ -124,14 +124,14 @@ func (x *Exchanger) mergeFallbackFrom(ctx context.Context, from kv.NodeID, parti
 
 var errNotConnected = errors.New("the node cannot be reached")
 
-func (e *exchange) requestFallbackPage(ctx context.Context, req KeptRequest) (KeptReply, error) {
+func (e *exchange) requestFallbackPage(ctx context.Context, req FallbackRequest) (FallbackReply, error) {
 	switch {
 	case e.peer == e.Self:
 		return listFallback(e.Node, req)
 	case !e.Peers.Connected(e.peer):
-		return KeptReply{}, errNotConnected
+		return FallbackReply{}, errNotConnected
 	}
-	reply, err := callPeer(ctx, e, e.Peers.Kept, req)
+	reply, err := callPeer(ctx, e, e.Peers.ListFallback, req)
 	if err == nil && reply.More && len(reply.Records) == 0 {
 		err = errBadMessage
 	}

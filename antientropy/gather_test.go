@@ -33,7 +33,7 @@ func TestMergeFromAllIncludesFallbackRecords(t *testing.T) {
 			by := c.fallbackFor(k)
 			r := c.writeToFallback(k, by, 3)
 			second := c.ownersOf(k, 3)[1]
-			missed, err := second.x.Gather(c.t.Context(), []uint16{second.partition(k)})
+			missed, err := second.x.MergeFromAll(c.t.Context(), []uint16{second.partition(k)})
 			if err != nil || len(missed) > 0 {
 				t.Fatalf("missed %v, %v", missed, err)
 			}
@@ -52,7 +52,7 @@ func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
 		by.isolated = true
 		by.mu.Unlock()
 		p := owner.partition(k)
-		missed, err := owner.x.Gather(c.t.Context(), []uint16{p})
+		missed, err := owner.x.MergeFromAll(c.t.Context(), []uint16{p})
 		if err != nil || !slices.Equal(missed[p], []kv.NodeID{by.id}) {
 			t.Errorf("missed %v, %v; want only the isolated node %v", missed, err, by.id)
 		}
@@ -76,7 +76,7 @@ func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 			}
 		})
 		p := uint16(next.Partition(k.Hash()))
-		missed, err := owners[0].x.Gather(c.t.Context(), []uint16{p})
+		missed, err := owners[0].x.MergeFromAll(c.t.Context(), []uint16{p})
 		if err != nil || len(missed) > 0 || !owners[0].get(k).Covers(r) {
 			t.Errorf("missed %v, %v", missed, err)
 		}
@@ -97,7 +97,7 @@ func TestFallbackPagination(t *testing.T) {
 			}
 		}
 		seen, pages := make(map[kv.Slot]bool), 0
-		for req := (KeptRequest{Partitions: []uint16{0, 1, 2, 3, 4, 5, 6, 7}}); ; pages++ {
+		for req := (FallbackRequest{Partitions: []uint16{0, 1, 2, 3, 4, 5, 6, 7}}); ; pages++ {
 			reply, err := listFallback(n, req)
 			if err != nil {
 				t.Fatal(err)

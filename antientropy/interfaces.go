@@ -46,7 +46,7 @@ type LeafChecker interface {
 	RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
 	// CheckFiles checks the next portion of the storage files and repairs what it can. If it is called once
 	// per second, it reads each file once per the given period. It calls lost for each damaged leaf.
-	Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error
+	CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error
 }
 
 // ValueChecker verifies and repairs external values, which are large values stored outside their records. A
@@ -62,11 +62,11 @@ type ValueChecker interface {
 // SuspectLeaves is the set of local Merkle leaves that may have lost records. If a key in a suspect leaf is
 // not found here, it may still exist on other replicas. The set does not survive a restart.
 type SuspectLeaves interface {
-	Doubt(partition uint16, leaf uint8)
-	// Doubted reports whether a leaf is suspect, no matter which component marked it.
-	Doubted(partition uint16, leaf uint8) bool
+	MarkSuspect(partition uint16, leaf uint8)
+	// IsSuspect reports whether a leaf is suspect, no matter which component marked it.
+	IsSuspect(partition uint16, leaf uint8) bool
 	// ClearSuspect removes a leaf from the set, after it has been merged from every other replica.
-	Trust(partition uint16, leaf uint8)
+	ClearSuspect(partition uint16, leaf uint8)
 }
 
 // SyncTracker tracks which partitions this node must merge from other replicas to be in sync again after data
@@ -77,15 +77,15 @@ type SyncTracker interface {
 	Registered() bool
 	// PendingSources returns the owners from which this node must still merge a partition, or nil if the
 	// partition is in sync. epoch is the number of the data loss that the merges make up for.
-	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
+	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 	// RecordMerge records that everything source had in the partition when the merge began is now durable
 	// here. starts is the start number that source had then, and epoch is the value that PendingSources
 	// returned before the merge.
-	Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error
+	RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error
 	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
 	// that orders its writes, and the epochs fence off former homes. A new replica, or one with a wiped disk,
 	// does not know them and would accept writes from a former home.
-	Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error
+	CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
 // Peers sends comparison requests to other nodes. Every ctx has a deadline. A [Refusal] is returned in the
@@ -97,9 +97,9 @@ type Peers interface {
 	Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error)
 	// ListFallback requests a page of the node's fallback records. It returns an error if the node does not
 	// support the request.
-	Kept(ctx context.Context, to kv.NodeID, req KeptRequest) (KeptReply, error)
+	ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error)
 	// SchedulerLag returns how late timers fire on the node, or 0 if the node has no clients.
-	Late(ctx context.Context, to kv.NodeID) (time.Duration, error)
+	SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error)
 	// Connected reports whether there is an open connection to the node. It must not block.
 	Connected(id kv.NodeID) bool
 }
@@ -118,7 +118,7 @@ type Mover interface {
 	// RequestRepair asks the node to to pull keys from the node from. held has the same meaning as for Pull.
 	// room is the number of keys that the node accepts in the next request. If room is 0, the caller should
 	// wait for pause.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, room int, pause time.Duration, err error)
+	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, room int, pause time.Duration, err error)
 }
 
 // FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were
@@ -126,8 +126,8 @@ type Mover interface {
 type FallbackStore interface {
 	// FallbackTargets returns the sorted IDs of the replicas for which fallback records may exist. It must
 	// not block.
-	KeptFor() []kv.NodeID
+	FallbackTargets() []kv.NodeID
 	// ScanFallback calls fn for each fallback record of the given replica and partition. The order is stable,
 	// and the scan starts after the key after. Errors are handled as in [Local.ScanOutlines].
-	ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
+	ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

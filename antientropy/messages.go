@@ -152,8 +152,8 @@ type KeysRequest struct {
 	Fence Fence
 	// ProbeOnly asks only which of the listed digests the responder has. If it is false, each listing holds
 	// all of the sender's records in that part, and the responder also returns its unlisted records.
-	Held  bool
-	Parts []Listing
+	ProbeOnly bool
+	Parts     []Listing
 }
 
 // Listing holds digests of the records in a [Part], in ascending order. Sending digests avoids sending the
@@ -208,13 +208,13 @@ type SlicesReply struct {
 }
 
 // FallbackRequest requests one page of the records that a node stores as a fallback for other replicas.
-type KeptRequest struct {
+type FallbackRequest struct {
 	Partitions []uint16 // in ascending order
 	After      kv.Slot  // last record of the previous page; zero for the first page
 }
 
 // FallbackReply is the reply to a [FallbackRequest]. It holds one page of records.
-type KeptReply struct {
+type FallbackReply struct {
 	Records []FallbackRecord
 	More    bool // another page follows
 	Damaged bool // some records could not be read

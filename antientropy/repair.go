@@ -24,7 +24,7 @@ type Progress struct {
 	// time.
 	Done, Total int
 	Differ      uint64 // number of keys that differed
-	Healed      uint64 // number of differing keys that are now equal
+	Repaired    uint64 // number of differing keys that are now equal
 	Streamed    uint64 // number of records streamed as whole leaves
 }
 
@@ -166,7 +166,7 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 	}
 	r.status.Done += len(shares) - unfinished
 	r.status.Differ += e.stats.differ
-	r.status.Healed += e.stats.repaired
+	r.status.Repaired += e.stats.repaired
 	r.status.Streamed += e.stats.records
 	r.progress(r.status)
 }

@@ -17,19 +17,19 @@ const maxExtraBytes = 4 << 20
 
 // ResponderConfig configures a [Responder]. All fields are required and must be safe for concurrent use.
 type ResponderConfig struct {
-	Self   kv.NodeID
-	View   func() ring.View
-	Local  Local
-	Shelf  FallbackStore
-	Ledger SyncTracker
+	Self     kv.NodeID
+	View     func() ring.View
+	Local    Local
+	Fallback FallbackStore
+	Tracker  SyncTracker
 	// Starts returns this node's start number, which grows with every restart.
 	Starts func() uint64
 	// NeedsMerge reports whether rebalancing still requires this node to merge a partition from the given
 	// replica. See [Exchanger.NeedsMerge].
-	Lacks func(digest uint64, partition uint16, from kv.NodeID) bool
+	NeedsMerge func(digest uint64, partition uint16, from kv.NodeID) bool
 	// ScheduleCheck is called for each leaf in which damage is found. It must not block. See
 	// [Exchanger.ScheduleCheck].
-	Suspect func(partition uint16, leaf uint8)
+	ScheduleCheck func(partition uint16, leaf uint8)
 }
 
 // Responder serves the anti-entropy requests of other nodes. It changes no data, waits only for the local
@@ -54,7 +54,7 @@ func (r *Responder) checkFence(f Fence) (*ownershipMap, Refusal) {
 		return nil, RefusedHashVersion
 	case f.View != v.Digest():
 		return nil, RefusedView
-	case !r.Ledger.Registered():
+	case !r.Tracker.Registered():
 		return nil, RefusedUnregistered
 	}
 	return r.ownerships.forView(v), 0
@@ -75,8 +75,8 @@ func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, e
 		if !ok {
 			return CompareReply{}, notShared(from, asked.Partition)
 		}
-		sources, _ := r.Ledger.Sources(asked.Partition, ownership.ownersOf(asked.Partition))
-		if slices.Contains(sources, from) || r.Lacks(ownership.digest, asked.Partition, from) {
+		sources, _ := r.Tracker.PendingSources(asked.Partition, ownership.ownersOf(asked.Partition))
+		if slices.Contains(sources, from) || r.NeedsMerge(ownership.digest, asked.Partition, from) {
 			reply.Behind = append(reply.Behind, asked.Partition)
 		}
 		if inner, count := r.Local.Summary(asked.Partition, least); inner.Node() != asked.Node {
@@ -120,7 +120,7 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	list := make([]keyRange, len(req.Parts))
 	for i, l := range req.Parts {
 		least, ok := ownership.minSharedN(from, l.Part.Partition)
-		if req.Held {
+		if req.ProbeOnly {
 			// A former replica also probes before it drops its records, and it shares nothing with this node.
 			least = 0
 		} else if !ok {
@@ -132,11 +132,11 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	var failed error
 	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
-			r.Suspect(list[i].part.Partition, list[i].part.Leaf) // the readable records of the leaf are still compared
+			r.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf) // the readable records of the leaf are still compared
 			err = nil
 		}
 		failed = cmp.Or(failed, err)
-		reply.Parts = append(reply.Parts, diffPart(req.Parts[i], held, &room, req.Held))
+		reply.Parts = append(reply.Parts, diffPart(req.Parts[i], held, &room, req.ProbeOnly))
 	})
 	if failed != nil {
 		return KeysReply{}, failed
@@ -185,7 +185,7 @@ func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, erro
 	}
 	var err error
 	if reply.Sums, err = sumSlices(r.Local, req.Part, least); err != nil {
-		r.Suspect(req.Part.Partition, req.Part.Leaf) // the readable records are still compared
+		r.ScheduleCheck(req.Part.Partition, req.Part.Leaf) // the readable records are still compared
 	}
 	return reply, nil
 }
@@ -196,13 +196,13 @@ const fallbackPageBytes = 1 << 20
 var errPageFull = errors.New("the page is full")
 
 // ListFallback returns one page of the records that this node stores as a fallback for other replicas.
-func (r *Responder) Kept(_ kv.NodeID, req KeptRequest) (KeptReply, error) {
-	return listFallback(r.Shelf, req)
+func (r *Responder) ListFallback(_ kv.NodeID, req FallbackRequest) (FallbackReply, error) {
+	return listFallback(r.Fallback, req)
 }
 
-func listFallback(s FallbackStore, req KeptRequest) (reply KeptReply, err error) {
+func listFallback(s FallbackStore, req FallbackRequest) (reply FallbackReply, err error) {
 	size := 0
-	for _, target := range s.KeptFor() {
+	for _, target := range s.FallbackTargets() {
 		for _, p := range req.Partitions {
 			after, past := req.After, kv.Key{}
 			switch {
@@ -211,7 +211,7 @@ func listFallback(s FallbackStore, req KeptRequest) (reply KeptReply, err error)
 			case target == after.Target && p == after.Partition:
 				past = after.Key
 			}
-			err := s.ScanKept(target, p, past, func(key kv.Key, r kv.Record, digest uint64) error {
+			err := s.ScanFallback(target, p, past, func(key kv.Key, r kv.Record, digest uint64) error {
 				if size += key.Size() + fallbackOverhead; size > fallbackPageBytes && len(reply.Records) > 0 {
 					return errPageFull
 				}
@@ -225,7 +225,7 @@ func listFallback(s FallbackStore, req KeptRequest) (reply KeptReply, err error)
 			case errors.Is(err, kv.ErrDamaged):
 				reply.Damaged = true
 			case err != nil:
-				return KeptReply{}, err
+				return FallbackReply{}, err
 			}
 		}
 	}

@@ -169,7 +169,7 @@ type MergeStatus struct {
 
 // MergeStatus returns the merge progress under the view with the given digest. If this node uses a different
 // view, the result shows no progress.
-func (x *Exchanger) Change(digest uint64) MergeStatus {
+func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 	r := &x.rounds
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -185,7 +185,7 @@ func (x *Exchanger) Change(digest uint64) MergeStatus {
 
 // NeedsMerge reports whether the view with the given digest still requires this node to merge a partition
 // from the given replica.
-func (x *Exchanger) Lacks(digest uint64, partition uint16, from kv.NodeID) bool {
+func (x *Exchanger) NeedsMerge(digest uint64, partition uint16, from kv.NodeID) bool {
 	return x.rounds.needsMerge(digest, partition, from)
 }
 

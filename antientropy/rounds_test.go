@@ -182,7 +182,7 @@ func TestSyncedIsTrue(t *testing.T) {
 // the number of such nodes.
 func (c *cluster) checkSynced(seed uint64, v ring.View, held map[kv.NodeID]map[kv.Key]kv.Record) (synced int) {
 	for _, n := range c.nodes {
-		if !n.x.Change(v.Digest()).Synced {
+		if !n.x.MergeStatus(v.Digest()).Synced {
 			continue
 		}
 		synced++

@@ -329,16 +329,16 @@ func TestSuspectsAreCheckedOnceAMinute(t *testing.T) {
 	now := time.Unix(1e9, 0)
 	checks := 0
 	for s := range 5*60 + 1 {
-		x.Suspect(1, 2)
-		x.Suspect(1, 2)
+		x.ScheduleCheck(1, 2)
+		x.ScheduleCheck(1, 2)
 		list := x.scrubber.takeDueChecks(now.Add(time.Duration(s) * time.Second))
 		checks += len(list)
 	}
 	if checks != 6 {
 		t.Errorf("%d checks of one leaf in five minutes", checks)
 	}
-	x.Suspect(1, 2)
-	x.Suspect(1, 3)
+	x.ScheduleCheck(1, 2)
+	x.ScheduleCheck(1, 3)
 	if list := x.scrubber.takeDueChecks(now.Add(5*time.Minute + time.Second)); len(list) != 1 || list[0].leaf != 3 {
 		t.Errorf("due leaves: %v, want only leaf 3", list)
 	}
@@ -346,7 +346,7 @@ func TestSuspectsAreCheckedOnceAMinute(t *testing.T) {
 		t.Errorf("a queued check was dropped: %v", list)
 	}
 	for i := range maxQueuedChecks + 10 {
-		x.Suspect(uint16(i), 2)
+		x.ScheduleCheck(uint16(i), 2)
 	}
 	if list := x.scrubber.takeDueChecks(now.Add(2 * time.Hour)); len(list) != maxQueuedChecks {
 		t.Errorf("%d checks are queued, want maxQueuedChecks", len(list))

@@ -42,7 +42,7 @@ type scrubber struct {
 // If the leaf is damaged, it is marked as suspect and repaired from the other replicas. A damaged value is
 // fetched from one of them. A leaf is checked at most once per minute, because unrepairable damage is
 // reported again and again.
-func (x *Exchanger) Suspect(partition uint16, leaf uint8) {
+func (x *Exchanger) ScheduleCheck(partition uint16, leaf uint8) {
 	s, id := &x.scrubber, leafID{partition, leaf}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,9 +78,9 @@ func (s *scrubber) takeDueChecks(now time.Time) []leafID {
 // runScrub checks all local leaves, spread evenly over [Config.ScrubPeriod], until ctx is canceled. In
 // between, it checks the queued leaves and the storage files.
 func (x *Exchanger) runScrub(ctx context.Context) {
-	walk := scrubWalk{began: x.Now(), period: x.Scrub}
+	walk := scrubWalk{began: x.Now(), period: x.ScrubPeriod}
 	for ctx.Err() == nil {
-		if err := x.Node.Patrol(x.Scrub, x.Suspect); err != nil {
+		if err := x.Node.CheckFiles(x.ScrubPeriod, x.ScheduleCheck); err != nil {
 			x.Log.Error("storage files are damaged or unreadable: see to the disk", zap.Error(err))
 		}
 		for _, id := range x.scrubber.takeDueChecks(x.Now()) {
@@ -126,7 +126,7 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	x.collector.addScrubbedLeaf(errors.Is(err, kv.ErrDamaged))
 	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf), zap.Error(err)}
 	switch {
-	case err == nil && x.Doubts.Doubted(id.partition, id.leaf):
+	case err == nil && x.Suspects.IsSuspect(id.partition, id.leaf):
 		x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 		return
 	case err == nil:
@@ -137,7 +137,7 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 		return
 	}
 	x.Log.Error("records are damaged or missing, and will be fetched from other replicas: see to the disk", where...)
-	x.Doubts.Doubt(id.partition, id.leaf)
+	x.Suspects.MarkSuspect(id.partition, id.leaf)
 	if err := x.rebuildLeaf(ctx, id); err != nil {
 		x.Log.Error("failed to rebuild the Merkle tree of damaged records", append(where, zap.NamedError("rebuild", err))...)
 	}
@@ -188,7 +188,7 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	}
 	x.collector.addScrubbedValues(checked, len(lost), repaired)
 	if repaired < len(lost) && ctx.Err() == nil {
-		x.Suspect(id.partition, id.leaf)
+		x.ScheduleCheck(id.partition, id.leaf)
 	}
 }
 

@@ -11,10 +11,10 @@ import (
 type Stats struct {
 	Exchanges uint64 // completed comparisons of one partition with one peer
 	Clean     uint64 // completed comparisons that found no difference
-	PutOff    uint64 // comparisons that were aborted and will be retried
+	Postponed uint64 // comparisons that were aborted and will be retried
 	// KeysDiffer counts the keys that differed, excluding writes in flight. KeysRepaired counts how many of
 	// those keys were made equal on both nodes.
-	KeysDiffer, KeysHealed uint64
+	KeysDiffer, KeysRepaired uint64
 	// StreamedRecords and StreamedBytes count the data that was pulled as whole leaves.
 	StreamedRecords, StreamedBytes uint64
 	// ComparedBytes is the total size of comparison requests and replies. It does not include transferred
@@ -44,7 +44,7 @@ type ScrubStats struct {
 	Damaged uint64 // number of checks that found a damaged leaf
 	// Values counts the external values checked, ValuesLost those that were damaged or missing, and
 	// ValuesRepaired those that were fetched from another replica.
-	Values, ValuesLost, ValuesHealed uint64
+	Values, ValuesLost, ValuesRepaired uint64
 }
 
 // statsCollector accumulates [Stats]. It is safe for concurrent use.
@@ -66,7 +66,7 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	defer c.mu.Unlock()
 	s := &c.stats
 	s.KeysDiffer += e.stats.differ
-	s.KeysHealed += e.stats.repaired
+	s.KeysRepaired += e.stats.repaired
 	s.StreamedRecords += e.stats.records
 	s.StreamedBytes += e.stats.bytes
 	s.ComparedBytes += e.stats.comparedBytes
@@ -77,7 +77,7 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	for i, v := range e.results {
 		switch {
 		case v == resultUnfinished:
-			s.PutOff++
+			s.Postponed++
 			continue
 		case v == resultEqual && !e.catchUp: // a catch-up exchange does not check whether the peer lacks records
 			s.Clean++
@@ -110,7 +110,7 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	defer c.mu.Unlock()
 	c.stats.Scrub.Values += uint64(checked)
 	c.stats.Scrub.ValuesLost += uint64(lost)
-	c.stats.Scrub.ValuesHealed += uint64(repaired)
+	c.stats.Scrub.ValuesRepaired += uint64(repaired)
 }
 
 // updateOwnership stops tracking the pairs of peer and partition that are not in ownership, and starts

@@ -112,7 +112,7 @@ func (e *exchange) refreshByLookup(list []keyDiff) error {
 	for i, d := range list {
 		r, digest, err := e.Node.Lookup(d.at.part.Partition, d.key)
 		if errors.Is(err, kv.ErrDamaged) {
-			e.Suspect(d.at.part.Partition, d.at.part.Leaf)
+			e.ScheduleCheck(d.at.part.Partition, d.at.part.Leaf)
 			r, err = kv.Record{}, nil
 		}
 		if err != nil {
@@ -153,7 +153,7 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 		var room int
 		var pause time.Duration
 		err := e.retryWhileBusy(ctx, transferTimeoutFactor*e.Timeout, func(ctx context.Context) (err error) {
-			held, room, pause, err = e.Mover.Nudge(ctx, e.peer, e.Self, keysOf(group), false)
+			held, room, pause, err = e.Mover.RequestRepair(ctx, e.peer, e.Self, keysOf(group), false)
 			return err
 		})
 		if err != nil {
@@ -221,7 +221,7 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 // yieldToClients waits for up to a second while clients keep the local store busy. A catch-up exchange does
 // not wait: its own streams keep the store busy, and the capacity of the store paces them.
 func (e *exchange) yieldToClients(ctx context.Context) error {
-	for i := 0; i < maxYieldPauses && !e.catchUp && e.Pressure(); i++ {
+	for i := 0; i < maxYieldPauses && !e.catchUp && e.StoreBusy(); i++ {
 		if err := deadline.Sleep(ctx, firstPause); err != nil {
 			return err
 		}

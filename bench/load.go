@@ -40,7 +40,7 @@ type Config struct {
 	// Slice is the length of one interval of the timeline. The default is one second.
 	Slice time.Duration
 	// Report, if set, is called with each interval of the timeline.
-	Report func(Second)
+	Report func(Interval)
 }
 
 const (
@@ -108,7 +108,7 @@ type load struct {
 	recorders []*recorder
 
 	start, from, end time.Time // start of the warm-up, start of the measurement, and end of both
-	timeline         []Second
+	timeline         []Interval
 	cpu              cpuMeter
 }
 
@@ -175,7 +175,7 @@ func (l *load) recordTimeline(ctx context.Context) {
 	}
 }
 
-func (l *load) addInterval(s Second) {
+func (l *load) addInterval(s Interval) {
 	l.timeline = append(l.timeline, s)
 	if l.Report != nil {
 		l.Report(s)

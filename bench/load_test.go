@@ -99,8 +99,8 @@ func TestClosedLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(10 * time.Millisecond)
 		c := testLoad(s, "mix")
-		var seconds []Second
-		c.Report = func(s Second) { seconds = append(seconds, s) }
+		var seconds []Interval
+		c.Report = func(s Interval) { seconds = append(seconds, s) }
 		r := mustRun(t, c)
 		if !isNear(r.Throughput, 400) || !isNear(r.Latency.P50, 10) || !isNear(r.Latency.P999, 10) {
 			t.Errorf("4 connections, 10 ms a request: %+v", r)

@@ -17,7 +17,7 @@ type Phase struct {
 	// a slow node has recovered.
 	Extra float64 `json:"extra_calls,omitempty"`
 
-	Timeline []Second `json:"-"`
+	Timeline []Interval `json:"-"`
 }
 
 // The node metrics that [NewPhase] reads.
@@ -43,7 +43,7 @@ func NewPhase(name string, r *Result, grown Metrics) Phase {
 
 // WorstP99 returns the highest 99th percentile of any interval of a timeline. For a healthy run, this is the
 // level that can be reached by chance.
-func WorstP99(timeline []Second) (worst float64) {
+func WorstP99(timeline []Interval) (worst float64) {
 	for _, s := range timeline {
 		worst = max(worst, s.Latency.P99)
 	}
@@ -53,7 +53,7 @@ func WorstP99(timeline []Second) (worst float64) {
 // RecoveryTime returns the end of the last bad interval of a timeline, or 0 if there is none. An interval is
 // bad if it has failures, no requests, or a 99th percentile above bound milliseconds. ok is false if the
 // timeline is empty or ends with a bad interval.
-func RecoveryTime(timeline []Second, bound float64) (at float64, ok bool) {
+func RecoveryTime(timeline []Interval, bound float64) (at float64, ok bool) {
 	ok = len(timeline) > 0
 	for i, s := range timeline {
 		if s.Failed > 0 || s.Done == 0 || s.Latency.P99 > bound {

@@ -24,22 +24,22 @@ func TestNewPhase(t *testing.T) {
 }
 
 func TestRecoveryTime(t *testing.T) {
-	slice := func(p99 float64, failed, done int64) Second {
-		return Second{Done: done, Failed: failed, Latency: Latency{P99: p99}}
+	slice := func(p99 float64, failed, done int64) Interval {
+		return Interval{Done: done, Failed: failed, Latency: Latency{P99: p99}}
 	}
 	good, bad, failing, silent := slice(1, 0, 9), slice(3, 0, 9), slice(1, 1, 9), slice(0, 0, 0)
 	for _, tt := range []struct {
 		name string
-		all  []Second
+		all  []Interval
 		at   float64
 		ok   bool
 	}{
 		{"nothing", nil, 0, false},
-		{"always healthy", []Second{good, good}, 0, true},
-		{"late", []Second{bad, good, bad, good}, 3, true},
-		{"failures", []Second{failing, good}, 1, true},
-		{"silence", []Second{good, silent, good}, 2, true},
-		{"never", []Second{good, bad}, 2, false},
+		{"always healthy", []Interval{good, good}, 0, true},
+		{"late", []Interval{bad, good, bad, good}, 3, true},
+		{"failures", []Interval{failing, good}, 1, true},
+		{"silence", []Interval{good, silent, good}, 2, true},
+		{"never", []Interval{good, bad}, 2, false},
 	} {
 		for i := range tt.all {
 			tt.all[i].At = float64(i + 1)
@@ -48,7 +48,7 @@ func TestRecoveryTime(t *testing.T) {
 			t.Errorf("%s: %v, %v", tt.name, at, ok)
 		}
 	}
-	if b := WorstP99([]Second{good, bad, good}); b != 3 {
+	if b := WorstP99([]Interval{good, bad, good}); b != 3 {
 		t.Errorf("a bound of %v", b)
 	}
 	if Ratio(3, 2) != 1.5 || Ratio(1, 0) != 0 {

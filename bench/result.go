@@ -29,7 +29,7 @@ type Result struct {
 	Latency    Latency           `json:"latency"`
 	ByKind     map[string]ByKind `json:"by_operation"`
 	Curve      []Point           `json:"percentiles"`
-	Timeline   []Second          `json:"timeline"`
+	Timeline   []Interval        `json:"timeline"`
 	// Lag is the delay between the scheduled and the actual send time in an open loop, and is included in
 	// Latency. Its median shows the inaccuracy of this process's timers, and its tail the waiting for busy
 	// connections.
@@ -214,7 +214,7 @@ func (r *recorder) addGivenUp(n int64) {
 
 // Interval is one part of a run's timeline, by default one second long. It describes the requests that
 // completed in it.
-type Second struct {
+type Interval struct {
 	At      float64 `json:"at"` // end of the interval, in seconds since the measurement began
 	Length  float64 `json:"length"`
 	Done    int64   `json:"done"`
@@ -223,12 +223,12 @@ type Second struct {
 }
 
 // Rate returns the successful requests per second.
-func (s Second) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
+func (s Interval) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
 
 // takeInterval merges and resets the current interval of all recorders.
-func takeInterval(all []*recorder, at, length time.Duration) Second {
+func takeInterval(all []*recorder, at, length time.Duration) Interval {
 	sum := newHistogram()
-	s := Second{At: at.Seconds(), Length: length.Seconds()}
+	s := Interval{At: at.Seconds(), Length: length.Seconds()}
 	for _, r := range all {
 		r.mu.Lock()
 		sum.Merge(r.interval)

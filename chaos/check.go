@@ -171,7 +171,7 @@ func (t *tester) dumpPartitions(ctx context.Context, c schema.Cluster, first, la
 }
 
 func (t *tester) forEachRecord(ctx context.Context, url string, each func(*kvjson.Record)) error {
-	body, err := t.Ask(ctx, http.MethodGet, url)
+	body, err := t.Request(ctx, http.MethodGet, url)
 	if err != nil {
 		return err
 	}

@@ -47,7 +47,7 @@ type nodeProcess struct {
 
 // localCluster holds the resources of a cluster that the run has started itself.
 type localCluster struct {
-	workspace devcluster.Home
+	workspace devcluster.Workspace
 	network   *rig.Network // nil if the nodes use the loopback interface
 	starts    int
 	crashes   atomic.Int64
@@ -63,7 +63,7 @@ func (t *tester) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (
 		return slices.ContainsFunc(kinds, func(k schedule.Kind) bool { return slices.Contains(faultTable[k].needs, n) })
 	}
 	t.local = new(localCluster)
-	if t.local.workspace, err = devcluster.OpenHome(filepath.Join(t.Dir, "cluster"), t.portPlan()); err != nil {
+	if t.local.workspace, err = devcluster.OpenWorkspace(filepath.Join(t.Dir, "cluster"), t.portPlan()); err != nil {
 		return err
 	}
 	if needs(needSkewedClock) {
@@ -76,10 +76,10 @@ func (t *tester) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (
 	case needs(needNetwork):
 		t.local.network, err = rig.NewNetwork(ctx, t.portPlan().Nodes, t.Seed)
 		err = errors.Join(err, rig.EnableLoopback())
-	case t.Shared == nil:
+	case t.IsolationErr == nil:
 		err = rig.EnableLoopback()
 	default:
-		err = devcluster.CheckPorts(ctx, append(t.portPlan().Layout(), t.restorePorts()))
+		err = devcluster.CheckPorts(ctx, append(t.portPlan().AllNodes(), t.restorePorts()))
 	}
 	for index := 0; err == nil && index < t.portPlan().Nodes; index++ {
 		err = t.addHost(ctx, index, needs(needDisk))

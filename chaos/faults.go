@@ -86,8 +86,8 @@ func (t *tester) checkRequirement(n requirement) error {
 		return errors.New("needs Linux")
 	case n == needLinux:
 		return nil
-	case t.Shared != nil:
-		return t.Shared
+	case t.IsolationErr != nil:
+		return t.IsolationErr
 	case n == needMemory && hasRaceDetector():
 		return errors.New("needs a binary without the race detector, which uses too much memory")
 	case n == needNetwork:

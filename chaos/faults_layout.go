@@ -83,7 +83,7 @@ func (t *tester) startNewcomer(ctx context.Context) (*host, error) {
 func (t *tester) requestChange(ctx context.Context, at *host, change string, names []string) error {
 	ctx, cancel := context.WithTimeout(ctx, changeRequestTimeout)
 	defer cancel()
-	body, err := t.Ask(ctx, http.MethodPost, at.admin+"/change?order="+change+"&nodes="+strings.Join(names, ","))
+	body, err := t.Request(ctx, http.MethodPost, at.admin+"/change?order="+change+"&nodes="+strings.Join(names, ","))
 	if err != nil {
 		return err
 	}

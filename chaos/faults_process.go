@@ -109,7 +109,7 @@ func (t *tester) skewClock(ctx context.Context, in injection) (activeFault, erro
 // does not show a step.
 func (t *tester) checkSkewNoticed(ctx context.Context, witness, h *host) error {
 	c, _, err := t.fetchView(ctx, witness)
-	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
+	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOffset != 0 }) {
 		return fmt.Errorf("%s has not noticed the wrong clock of %s", witness.name, h.name)
 	}
 	return err

@@ -57,7 +57,7 @@ func retry(ctx context.Context, try func() error) error {
 func (t *tester) getJSON(ctx context.Context, url string, into any) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	body, err := t.Ask(ctx, http.MethodGet, url)
+	body, err := t.Request(ctx, http.MethodGet, url)
 	if err != nil {
 		return err
 	}
@@ -133,7 +133,7 @@ func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 	case len(self.Problems) > 0:
 		return fmt.Errorf("not ready: %s", strings.Join(self.Problems, "; "))
 	case c.Change != nil:
-		return fmt.Errorf("a layout change is in progress: %s, %s, waiting for %v", c.Change.What, c.Change.Phase, c.Change.Waits)
+		return fmt.Errorf("a layout change is in progress: %s, %s, waiting for %v", c.Change.Description, c.Change.Phase, c.Change.Waits)
 	case !self.Member:
 		return errors.New("the node is not a member")
 	}
@@ -141,13 +141,13 @@ func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 		return err
 	}
 	var repairs struct {
-		Standing schema.StandingState `json:"standing"`
+		Standing schema.SyncState `json:"standing"`
 	}
 	if err := t.getJSON(ctx, h.admin+"/repairs", &repairs); err != nil {
 		return err
 	}
-	if s := repairs.Standing; s.Fallen > 0 {
-		return fmt.Errorf("%d partitions are not in sync yet: %s", s.Fallen, s.Cause)
+	if s := repairs.Standing; s.CatchingUp > 0 {
+		return fmt.Errorf("%d partitions are not in sync yet: %s", s.CatchingUp, s.Cause)
 	}
 	return nil
 }
@@ -178,7 +178,7 @@ func (t *tester) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	body, err := t.Ask(ctx, http.MethodGet, h.admin+"/metrics")
+	body, err := t.Request(ctx, http.MethodGet, h.admin+"/metrics")
 	if err != nil {
 		return nil
 	}

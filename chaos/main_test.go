@@ -37,9 +37,9 @@ const founders = 3
 const manualJoin = "--join=manual"
 
 func TestMain(m *testing.M) {
-	trials.AtOnce(3)
+	trials.SetParallel(3)
 	if trials.All() { // an unthrottled load leaves no CPU time for a second test
-		trials.AtOnce(1)
+		trials.SetParallel(1)
 	}
 	os.Exit(clustertest.Main(m, ".."))
 }

@@ -228,7 +228,7 @@ func runIsolated(t *testing.T) bool {
 	if _, isolated := rig.Isolated(); isolated {
 		return true
 	}
-	if err := errors.Join(rig.CanIsolate(t.Context()), rig.CheckNetwork()); err != nil {
+	if err := errors.Join(rig.CheckIsolation(t.Context()), rig.CheckNetwork()); err != nil {
 		t.Skipf("the test's virtual network %v", err)
 	}
 	self, err := os.Executable()

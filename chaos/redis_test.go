@@ -36,7 +36,7 @@ func startRedisTester(t *testing.T) *tester {
 			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: clustertest.FreePortBase(t, 1+spareNodes+1),
 			Set: map[string]string{"partitions": "16"},
 		},
-		Setup: Setup{Progress: t.Output(), Ask: get, Program: clustertest.Binary, Dir: t.TempDir(), Shared: errors.New("a test")},
+		Setup: Setup{Progress: t.Output(), Request: get, Program: clustertest.Binary, Dir: t.TempDir(), IsolationErr: errors.New("a test")},
 	}
 	t.Cleanup(func() { _ = run.close(context.WithoutCancel(t.Context())) })
 	if err := run.open(t.Context(), nil); err != nil {

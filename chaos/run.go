@@ -25,7 +25,7 @@ type Setup struct {
 	Progress io.Writer // receives a line of text for each fault
 	// Request sends an HTTP request without a body to a node. It returns the response body, or an error if
 	// the request did not succeed.
-	Ask func(ctx context.Context, method, url string) (io.ReadCloser, error)
+	Request func(ctx context.Context, method, url string) (io.ReadCloser, error)
 
 	// Program is the starling binary that the nodes run, with the environment Env. Dir is the directory for
 	// their data.
@@ -33,7 +33,7 @@ type Setup struct {
 	Env          []string
 	// IsolationErr explains why this process does not have its own network and mount namespaces. It is nil if
 	// it has them.
-	Shared error
+	IsolationErr error
 	// Staging describes an existing cluster to test. If it is nil, the run starts its own cluster.
 	Staging *Staging
 }

@@ -112,7 +112,7 @@ func TestStaging(t *testing.T) {
 // TestInterruption interrupts a run while a disk is frozen and a node is in a control group. The run must
 // leave no process, loop device or file behind.
 func TestInterruption(t *testing.T) {
-	if rig.CanIsolate(t.Context()) != nil || rig.CheckMount("ext4") != nil || rig.CheckNetwork() != nil || rig.CPU.Check() != nil {
+	if rig.CheckIsolation(t.Context()) != nil || rig.CheckMount("ext4") != nil || rig.CheckNetwork() != nil || rig.CPU.Check() != nil {
 		t.Skip("needs root, loop and TUN devices, mkfs.ext4 and cgroup v1")
 	}
 	dir := t.TempDir()

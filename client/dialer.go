@@ -73,7 +73,7 @@ func (d *dialer) connectTLS(ctx context.Context, network, address string) (net.C
 	defer cancel()
 	if err := secured.HandshakeContext(ctx); err != nil {
 		_ = conn.Close()
-		return nil, &net.OpError{Op: opDial, Net: network, Addr: conn.RemoteAddr(), Err: secret.Untrusted(err)}
+		return nil, &net.OpError{Op: opDial, Net: network, Addr: conn.RemoteAddr(), Err: secret.ExplainTLSError(err)}
 	}
 	return secured, nil
 }
@@ -218,7 +218,7 @@ func requestRoster(ctx context.Context, conn net.Conn, host string, token *beare
 	}
 	r.Header = rosterHeader()
 	if safeForToken(conn) {
-		token.Show(r.Header)
+		token.AddHeader(r.Header)
 	}
 	if err := r.Write(conn); err != nil {
 		return roster{}, err

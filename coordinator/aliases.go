@@ -43,7 +43,7 @@ type (
 	// Put is a request to write or delete a value.
 	Put = message.Put
 	// PutResult is the result of a successful [Put].
-	PutDone = message.PutDone
+	PutResult = message.PutResult
 	// Op is one operation of a mutation.
 	Op = message.Op
 	// OpDone is the result of an [Op].
@@ -51,7 +51,7 @@ type (
 	// Item identifies one element of a key's collection, such as a hash field.
 	Item = message.Item
 	// Precondition restricts the kinds of data that a key may hold for a mutation to succeed.
-	Premise = message.Premise
+	Precondition = message.Precondition
 	// Range selects items of one kind by name.
 	Range = message.Range
 	// Page holds the records of the first items of a [Range].
@@ -61,43 +61,43 @@ type (
 	// Presence summarizes the data that a client can see under a key.
 	Presence = message.Presence
 	// Procedure is a request to run code, such as a Redis script, atomically on a key.
-	Program = message.Program
+	Procedure = message.Procedure
 	// ReadSet records the data that a procedure has read.
-	Seen = message.Seen
+	ReadSet = message.ReadSet
 	// ItemRead holds the timestamp that an item had when a procedure read it.
-	Reading = message.Reading
+	ItemRead = message.ItemRead
 )
 
 // Reads and their results.
 type (
 	// MemoryBudget reserves memory for the values that a read fetches.
-	Room = read.Room
+	MemoryBudget = read.MemoryBudget
 	// SharingBudget is a [MemoryBudget] that lets concurrent requests share one copy of a large value.
-	SharingRoom = read.SharingRoom
+	SharingBudget = read.SharingBudget
 	// Get is a request to read the values of a key.
 	Get = read.Get
 	// GetResult is the result of a [Get].
-	Got = read.Got
+	GetResult = read.GetResult
 	// Value is one sibling in the result of a [Get].
 	Value = read.Value
 	// Query is a request to read a key's value and some of its items.
-	Look = read.Look
+	Query = read.Query
 	// QueryResult is the result of a [Query].
-	Looked = read.Looked
+	QueryResult = read.QueryResult
 	// Entry is a key's value, or one of its items, as a client sees it.
-	Shown = read.Shown
+	Entry = read.Entry
 	// EntryPage holds the visible items of a [Range].
-	Shelf = read.Shelf
+	EntryPage = read.EntryPage
 	// Absence describes the records of a key that has no visible data.
 	Absence = read.Absence
 	// ScoreQuery is a request to read the members of a sorted set by score.
-	ByScore = read.ByScore
+	ScoreQuery = read.ScoreQuery
 	// ScoredMember is a member of a sorted set with its score.
-	Scored = read.Scored
+	ScoredMember = read.ScoredMember
 	// Explanation shows an operator the state of a key on each of its replicas.
 	Explanation = read.Explanation
 	// ReplicaState is the state of a key on one node, as part of an [Explanation].
-	Holding = read.Holding
+	ReplicaState = read.ReplicaState
 )
 
 // Listings.
@@ -105,7 +105,7 @@ type (
 	// List is a request to list the keys of a bucket.
 	List = list.List
 	// ListResult is one page of the result of a [List].
-	Listed = list.Listed
+	ListResult = list.ListResult
 	// ListedKey is one key in a listing.
 	ListedKey = list.ListedKey
 )
@@ -113,9 +113,9 @@ type (
 // Mutations of items.
 type (
 	// Mutation is a request to change a key's value and items atomically.
-	Edit = write.Edit
+	Mutation = write.Mutation
 	// MutationResult is the result of a successful [Mutation].
-	Edited = write.Edited
+	MutationResult = write.MutationResult
 	// Change holds the operations on one key, in a transaction that changes several keys.
 	Change = write.Change
 )
@@ -125,42 +125,42 @@ type (
 	// Runner interprets the bodies of procedures.
 	Runner = home.Runner
 	// Txn gives a running procedure access to its key.
-	Turn = home.Turn
+	Txn = home.Txn
 	// Effect is a side effect of a procedure outside the store, such as publishing messages.
 	Effect = home.Effect
 	// KeyState is the state of a key when a procedure first accesses it.
-	Opened = home.Opened
+	KeyState = home.KeyState
 )
 
 // Options, operations and limits. Package message documents them.
 const (
-	DurabilityDefault = message.DurabilityDefault
-	DurabilitySync    = message.DurabilitySync
-	DurabilityAsync   = message.DurabilityAsync
-	HedgeAuto         = message.HedgeAuto
-	HedgeOff          = message.HedgeOff
-	HedgeAll          = message.HedgeAll
-	VerbSet           = message.VerbSet
-	VerbAdd           = message.VerbAdd
-	VerbRemove        = message.VerbRemove
-	VerbExpire        = message.VerbExpire
-	VerbSettle        = message.VerbSettle
-	PremiseNone       = message.PremiseNone
-	PremiseAny        = message.PremiseAny
-	PremiseKind       = message.PremiseKind
-	PremiseSome       = message.PremiseSome
-	PremiseValue      = message.PremiseValue
-	MaxOps            = message.MaxOps
-	MaxEditBytes      = message.MaxEditBytes
-	MaxStepBytes      = home.MaxStepBytes
-	MaxRange          = message.MaxRange
-	MaxList           = message.MaxList
-	MaxItemReads      = message.MaxItemReads
-	MaxTimeout        = message.MaxTimeout
-	MinTTL            = message.MinTTL
-	MaxTTL            = message.MaxTTL
-	ObjectBytes       = message.ObjectBytes
-	WriteIDWindow     = message.WriteIDWindow
+	DurabilityDefault   = message.DurabilityDefault
+	DurabilitySync      = message.DurabilitySync
+	DurabilityAsync     = message.DurabilityAsync
+	HedgeAuto           = message.HedgeAuto
+	HedgeOff            = message.HedgeOff
+	HedgeAll            = message.HedgeAll
+	VerbSet             = message.VerbSet
+	VerbAdd             = message.VerbAdd
+	VerbRemove          = message.VerbRemove
+	VerbExpire          = message.VerbExpire
+	VerbSettle          = message.VerbSettle
+	PreconditionNone    = message.PreconditionNone
+	PreconditionAny     = message.PreconditionAny
+	PreconditionKind    = message.PreconditionKind
+	PreconditionExists  = message.PreconditionExists
+	PreconditionNoItems = message.PreconditionNoItems
+	MaxOps              = message.MaxOps
+	MaxMutationBytes    = message.MaxMutationBytes
+	MaxStepBytes        = home.MaxStepBytes
+	MaxRange            = message.MaxRange
+	MaxList             = message.MaxList
+	MaxItemReads        = message.MaxItemReads
+	MaxTimeout          = message.MaxTimeout
+	MinTTL              = message.MinTTL
+	MaxTTL              = message.MaxTTL
+	ObjectBytes         = message.ObjectBytes
+	WriteIDWindow       = message.WriteIDWindow
 )
 
 // The named values of r and w. Package quorum documents them.
@@ -177,8 +177,8 @@ var ErrChanged = message.ErrChanged
 
 // EntryOf returns the visible value of a record, ignoring versions that were written before the expiry cutoff
 // over. See [read.EntryOf].
-func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Shown, last kv.Version) {
-	return read.ShownOf(name, r, policy, over)
+func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Entry, last kv.Version) {
+	return read.EntryOf(name, r, policy, over)
 }
 
 // VisibleValues returns the values that a read of r returns at the time now, and whether r holds a tombstone.

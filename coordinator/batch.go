@@ -17,13 +17,13 @@ import (
 
 // Request is one query or mutation of a batch, with its result.
 type Request struct {
-	Changes bool // the request is Mutation, not Query
-	Look    Look
-	Edit    Edit
+	IsMutation bool // the request is Mutation, not Query
+	Query      Query
+	Mutation   Mutation
 
-	Looked Looked
-	Edited Edited
-	Err    error
+	QueryResult    QueryResult
+	MutationResult MutationResult
+	Err            error
 
 	plan        quorum.Plan  // the replicas of the key, for a query
 	need        int          // the number of replies that the query needs; 0 if it runs unbatched
@@ -50,13 +50,13 @@ type batch struct {
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
-		timeout = max(timeout, cmp.Or(r.Look.Timeout, r.Edit.Timeout, c.Defaults.Timeout))
+		timeout = max(timeout, cmp.Or(r.Query.Timeout, r.Mutation.Timeout, c.Defaults.Timeout))
 	}
 	ctx, cancel := c.WithTimeout(ctx, min(timeout, MaxTimeout))
 	defer cancel()
 	b := &batch{Coordinator: c, ctx: ctx}
 	for _, r := range all {
-		if r.Changes && !b.beginMutation(r) || !r.Changes && !b.addQuery(r, len(all)) { //nolint:contextcheck // probes outlive the request
+		if r.IsMutation && !b.beginMutation(r) || !r.IsMutation && !b.addQuery(r, len(all)) { //nolint:contextcheck // probes outlive the request
 			b.runUnbatched(r)
 		}
 	}
@@ -75,28 +75,28 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 // runUnbatched runs a request from the start on the ordinary path, in its own goroutine.
 func (b *batch) runUnbatched(r *Request) {
 	b.SpawnOrRun(&b.unbatched, func() {
-		if r.Changes {
-			r.Edited, r.Err = b.Edit(b.ctx, r.Edit)
+		if r.IsMutation {
+			r.MutationResult, r.Err = b.Mutate(b.ctx, r.Mutation)
 		} else {
-			r.Looked, r.Err = b.Look(b.ctx, r.Look)
+			r.QueryResult, r.Err = b.Query(b.ctx, r.Query)
 		}
 	})
 }
 
 // beginMutation sends a mutation to the home of its key. It returns false if the mutation must run unbatched.
 func (b *batch) beginMutation(r *Request) bool {
-	if r.Edit.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
+	if r.Mutation.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
 	}
-	p, entry, err := b.Admit(r.Edit.ToPut())
-	if err != nil || !entry.Homed || p.CheckHome(&entry, b.Defaults.N) != nil {
+	p, entry, err := b.Admit(r.Mutation.ToPut())
+	if err != nil || !entry.HasHomes || p.CheckHome(&entry, b.Defaults.N) != nil {
 		return false
 	}
 	pl, err := quorum.NewPlan(b.Cluster.View(), p.Key, p.N)
 	if err != nil {
 		return false
 	}
-	r.write = b.BeginWrite(b.ctx, pl, p, entry.Widths)
+	r.write = b.BeginWrite(b.ctx, pl, p, entry.Factors)
 	return true
 }
 
@@ -109,7 +109,7 @@ func (b *batch) finishMutations(all []*Request) {
 		if r.write == nil {
 			continue
 		}
-		if done, ok := r.write.Peek(timer.C, &late); ok && !mayEmptyKey(r.Edit, toMutationResult(done)) {
+		if done, ok := r.write.Peek(timer.C, &late); ok && !mayEmptyKey(r.Mutation, toMutationResult(done)) {
 			b.completeMutation(r)
 		} else {
 			b.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
@@ -119,7 +119,7 @@ func (b *batch) finishMutations(all []*Request) {
 
 func (b *batch) completeMutation(r *Request) {
 	done, err := r.write.Finish(b.ctx)
-	r.Edited, r.Err = b.finishMutation(b.ctx, r.Edit, toMutationResult(done), err)
+	r.MutationResult, r.Err = b.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
 }
 
 // nodeFetch holds the queries of a batch that go to one node. They travel in one message, because with a
@@ -143,8 +143,8 @@ func (f *nodeFetch) extraLatency() time.Duration {
 // addQuery adds a query to the fetches for its replicas. It returns false if the query must run unbatched.
 // size is the number of requests in the batch.
 func (b *batch) addQuery(r *Request, size int) bool {
-	q := r.Look
-	factors, err := b.PrepareLook(b.ctx, &q)
+	q := r.Query
+	factors, err := b.PrepareQuery(b.ctx, &q)
 	if err != nil || len(q.Ranges) > 0 || q.R.ByZone() {
 		return false
 	}
@@ -152,20 +152,20 @@ func (b *batch) addQuery(r *Request, size int) bool {
 	if err != nil || p.CheckCount("r", q.R) != nil {
 		return false
 	}
-	p = p.WithWidths(factors)
+	p = p.WithFactors(factors)
 	here := b.Locality(p.View)
 	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(q.R)
 	if len(p.Groups) > 1 || len(owners) < need {
 		return false
 	}
 	if len(b.fetches) == 0 {
-		if suspect := b.Latencies.PassOver(owners[need:], owners[:need], here.Class); suspect != 0 {
+		if suspect := b.Latencies.NoteSkipped(owners[need:], owners[:need], here.Class); suspect != 0 {
 			b.Probe(p, q.Key, suspect)
 		}
 	}
-	r.Look.Atomic = q.Atomic
-	r.Look.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
-	query := &message.Under{Clock: b.Clock.Now(), Items: q.Items, Counts: q.Counts, IfNone: q.Kinds}
+	r.Query.Atomic = q.Atomic
+	r.Query.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
+	query := &message.ItemQuery{Clock: b.Clock.Now(), Items: q.Items, Counts: q.Counts, CountIfEmpty: q.Kinds}
 	for _, id := range owners[:need] {
 		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
 		if at < 0 {
@@ -173,8 +173,8 @@ func (b *batch) addQuery(r *Request, size int) bool {
 			b.fetches = append(b.fetches, &nodeFetch{to: id, queries: make([]*Request, 0, size), requests: make(message.FetchRequests, 0, size)})
 		}
 		f := b.fetches[at]
-		req := message.FetchRequest{Fence: message.FenceOf(p), Key: q.Key, Under: query}
-		f.queries, f.requests = append(f.queries, r), append(f.requests, message.FetchUnless{FetchRequest: req})
+		req := message.FetchRequest{Fence: message.FenceOf(p), Key: q.Key, ItemQuery: query}
+		f.queries, f.requests = append(f.queries, r), append(f.requests, message.ConditionalFetch{FetchRequest: req})
 	}
 	return true
 }
@@ -196,7 +196,7 @@ func (b *batch) fetchAll() {
 		}
 		for i, r := range f.queries {
 			if len(r.replies) > 0 {
-				f.requests[i].Known = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
+				f.requests[i].KnownDigest = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
 			}
 		}
 		hedgeDelay = max(hedgeDelay, b.Latencies.HedgeDelay(f.to)+f.extraLatency())
@@ -229,7 +229,7 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 		}
 		b.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
 		for _, r := range f.queries {
-			r.Look.Hedge = HedgeAll
+			r.Query.Hedge = HedgeAll
 		}
 	}
 }
@@ -259,7 +259,7 @@ func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies]
 		if got.Same && len(r.replies) > 0 {
 			got.Record = r.replies[0].Record
 		}
-		if got.Standing && !got.HasExternalValues() {
+		if got.InSync && !got.HasExternalValues() {
 			r.replies = append(r.replies, read.Reply{FetchReply: *got, From: f.to, Owner: f.to})
 		}
 	}
@@ -271,8 +271,8 @@ func (b *batch) completeQuery(r *Request) bool {
 	if len(r.replies) < r.need {
 		return false
 	}
-	found := read.Result{Plan: r.plan, Items: r.Look.Items}
-	differ := len(r.Look.Items) > 0
+	found := read.Result{Plan: r.plan, Items: r.Query.Items}
+	differ := len(r.Query.Items) > 0
 	for i := range r.replies {
 		reply := &r.replies[i]
 		if found.Replies = r.replies[:i+1]; i == 0 || !reply.Same || reply.Reap != r.replies[0].Reap {
@@ -280,18 +280,18 @@ func (b *batch) completeQuery(r *Request) bool {
 			differ = differ || i > 0
 		}
 	}
-	if b.ObserveClocks(found.Replies); r.Look.Atomic && !found.IsSettled(r.Look.Key) {
+	if b.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key) {
 		return false
 	}
-	if r.Looked, r.Err = b.BuildLooked(b.ctx, r.plan, r.Look, found); r.Err == nil && r.Look.Kinds && !r.Looked.Shows() {
-		if slices.ContainsFunc(r.Looked.Counts, func(n read.KindCount) bool { return !n.Known && !n.Some }) {
+	if r.QueryResult, r.Err = b.BuildQueryResult(b.ctx, r.plan, r.Query, found); r.Err == nil && r.Query.Kinds && !r.QueryResult.HasData() {
+		if slices.ContainsFunc(r.QueryResult.Counts, func(n read.KindCount) bool { return !n.Known && !n.NonEmpty }) {
 			return false
 		}
-		r.Looked.Kinds, r.Err = b.ListKinds(b.ctx, r.Look, r.Looked.Counts)
+		r.QueryResult.Kinds, r.Err = b.ListKinds(b.ctx, r.Query, r.QueryResult.Counts)
 	}
 	r.Err = message.WithoutOutcome(r.Err)
 	if differ {
-		b.RequestRepairs(found, r.Look.Key)
+		b.RequestRepairs(found, r.Query.Key)
 	}
 	return true
 }

@@ -21,43 +21,43 @@ type batcher interface {
 	Batch(ctx context.Context, all []*Request)
 }
 
-func mutateAll(n batcher, mutations ...Edit) (done []Edited, errs []error) {
+func mutateAll(n batcher, mutations ...Mutation) (done []MutationResult, errs []error) {
 	all := make([]*Request, len(mutations))
 	for i, e := range mutations {
-		all[i] = &Request{Changes: true, Edit: e}
+		all[i] = &Request{IsMutation: true, Mutation: e}
 	}
 	n.Batch(context.Background(), all)
 	for _, r := range all {
-		done, errs = append(done, r.Edited), append(errs, r.Err)
+		done, errs = append(done, r.MutationResult), append(errs, r.Err)
 	}
 	return done, errs
 }
 
-func queryAll(n batcher, queries ...Look) (got []Looked, errs []error) {
+func queryAll(n batcher, queries ...Query) (got []QueryResult, errs []error) {
 	all := make([]*Request, len(queries))
 	for i, l := range queries {
-		all[i] = &Request{Look: l}
+		all[i] = &Request{Query: l}
 	}
 	n.Batch(context.Background(), all)
 	for _, r := range all {
-		got, errs = append(got, r.Looked), append(errs, r.Err)
+		got, errs = append(got, r.QueryResult), append(errs, r.Err)
 	}
 	return got, errs
 }
 
 // incrementEach increments the counters of the given number of keys in one batch.
-func incrementEach(n *node, keys int) ([]Edited, []error) {
-	mutations := make([]Edit, keys)
+func incrementEach(n *node, keys int) ([]MutationResult, []error) {
+	mutations := make([]Mutation, keys)
 	for i := range mutations {
-		mutations[i] = Edit{Key: numberedKey(i), Premise: PremiseKind, Ops: []Op{add(Item{}, 1)}}
+		mutations[i] = Mutation{Key: numberedKey(i), Precondition: PreconditionKind, Ops: []Op{add(Item{}, 1)}}
 	}
 	return mutateAll(n, mutations...)
 }
 
-func queryEach(n *node, keys int) ([]Looked, []error) {
-	queries := make([]Look, keys)
+func queryEach(n *node, keys int) ([]QueryResult, []error) {
+	queries := make([]Query, keys)
 	for i := range queries {
-		queries[i] = Look{Key: numberedKey(i), Kinds: true}
+		queries[i] = Query{Key: numberedKey(i), Kinds: true}
 	}
 	return queryAll(n, queries...)
 }
@@ -154,11 +154,11 @@ func TestBatchClearsExpiries(t *testing.T) {
 		for _, n := range w.nodes[1:] {
 			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
-		mutations := make([]Edit, keys)
+		mutations := make([]Mutation, keys)
 		expiry := w.now().Add(time.Hour).UnixMilli()
 		for _, op := range []Op{set(item("tea"), ""), {Verb: VerbExpire, Ends: expiry}, {Verb: VerbRemove, Item: item("tea")}} {
 			for i := range mutations {
-				mutations[i] = Edit{Key: numberedKey(i), Premise: PremiseAny, Ops: []Op{op}}
+				mutations[i] = Mutation{Key: numberedKey(i), Precondition: PreconditionAny, Ops: []Op{op}}
 			}
 			begun := time.Now()
 			_, errs := mutateAll(w.nodes[0], mutations...)
@@ -181,7 +181,7 @@ func TestBatchOnNodeMarkedDown(t *testing.T) {
 // If one mutation of a batch is refused, it gets the same error as without the batch, and the others succeed.
 func TestBatchWithOneRefusal(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: numberedKey(1), Ops: []Op{set(item("tea"), "")}})
+		_, err := w.nodes[0].Mutate(context.Background(), Mutation{Key: numberedKey(1), Ops: []Op{set(item("tea"), "")}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -237,15 +237,15 @@ func TestBatchUnderRandomFaults(t *testing.T) {
 				}
 			}
 			w.sleep(time.Minute)
-			queries := make([]Look, keys)
+			queries := make([]Query, keys)
 			for i := range queries {
-				queries[i] = Look{Key: numberedKey(i), Options: Options{R: All}}
+				queries[i] = Query{Key: numberedKey(i), Options: Options{R: All}}
 			}
 			got, errs := queryAll(w.nodes[0], queries...)
 			for i := range got {
 				var n kv.Number
 				err := errs[i]
-				if err == nil && got[i].Own.There {
+				if err == nil && got[i].Own.Exists {
 					n, err = kv.ParseNumber(string(got[i].Own.Data))
 				}
 				if err != nil || n.Whole < least[i] || n.Whole > most[i] {

@@ -39,7 +39,7 @@ func (b *stubCluster) Store(_ context.Context, _ kv.NodeID, _ message.StoreReque
 func (b *stubCluster) Fetch(_ context.Context, _ kv.NodeID, _ message.FetchRequest, done func(message.FetchReply, error)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	done(message.FetchReply{Record: b.record, Standing: true}, nil)
+	done(message.FetchReply{Record: b.record, InSync: true}, nil)
 }
 
 func (b *stubCluster) FetchAll(_ context.Context, _ kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
@@ -50,8 +50,8 @@ func (b *stubCluster) Value(context.Context, kv.NodeID, message.ValueRequest) ([
 	return nil, nil
 }
 
-func (b *stubCluster) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardRequest, done func(PutDone, error)) {
-	done(PutDone{}, nil)
+func (b *stubCluster) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardRequest, done func(PutResult, error)) {
+	done(PutResult{}, nil)
 }
 
 func (b *stubCluster) Exact(_ context.Context, _ kv.NodeID, _ message.ExactRequest, done func(message.FetchReply, error)) {
@@ -81,7 +81,7 @@ func (b *stubCluster) Run(_ context.Context, _ kv.NodeID, _ message.RunRequest, 
 func (b *stubCluster) Assign(req message.AssignRequest) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	made, err := req.Decide(message.Held{Records: []kv.Record{b.record}, Session: 1, Standing: true})
+	made, err := req.Decide(message.SlotState{Records: []kv.Record{b.record}, Session: 1, InSync: true})
 	if err == nil {
 		b.record = made[0].Record
 	}
@@ -95,9 +95,9 @@ func (b *stubCluster) Raise(context.Context, uint16, uint64) error { return nil 
 
 func (b *stubCluster) Kinds(kv.Slot, kv.HLC) ([]kv.ItemKind, bool) { return nil, true }
 
-func (b *stubCluster) HomeNumber(uint16) uint64 { return 0 }
+func (b *stubCluster) HomeEpoch(uint16) uint64 { return 0 }
 
-func (b *stubCluster) RaiseHome(context.Context, uint16, uint64) error { return nil }
+func (b *stubCluster) RaiseHomeEpoch(context.Context, uint16, uint64) error { return nil }
 
 func runBenchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 	b.Helper()
@@ -121,7 +121,7 @@ func runBenchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 
 func BenchmarkGet(b *testing.B) {
 	runBenchmark(b, func(ctx context.Context, c *Coordinator) {
-		if _, err := (ForClients{c}).Get(ctx, Get{Key: key}); err != nil {
+		if _, err := (Sampler{c}).Get(ctx, Get{Key: key}); err != nil {
 			b.Fatal(err)
 		}
 	})

@@ -15,7 +15,7 @@ func (w *world) createBucket(changes ...bucket.Change) {
 	w.t.Helper()
 	var table bucket.Table
 	for _, c := range changes {
-		c.Default = 3
+		c.DefaultN = 3
 		var err error
 		if table, err = table.Put(key.Bucket, c, 1, w.now()); err != nil {
 			w.t.Fatal(err)
@@ -128,8 +128,8 @@ func TestReadsAfterANewN(t *testing.T) {
 		if got := owners[4].mustGet(Get{}); !slices.Equal(valuesOf(got), []string{"milk"}) {
 			t.Errorf("value written before the change: %q", valuesOf(got))
 		}
-		if got := owners[4].mustGet(Get{Options: Options{Hedge: HedgeAll}}); slices.Contains(got.Behind, owners[3].name()) {
-			t.Errorf("the read reports %v as stale", got.Behind)
+		if got := owners[4].mustGet(Get{Options: Options{Hedge: HedgeAll}}); slices.Contains(got.StaleReplicas, owners[3].name()) {
+			t.Errorf("the read reports %v as stale", got.StaleReplicas)
 		}
 		missing(owners[0], owners[1])
 		if e := owners[4].readError(Options{}); e.Code != kv.CodeQuorumUnreached {

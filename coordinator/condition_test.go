@@ -302,7 +302,7 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 		owners[0].mustPut(Put{Key: key, Value: []byte("after"), Token: done.Token, Options: Options{W: All}})
 
 		ctx, cancel := context.WithTimeout(w.t.Context(), time.Second)
-		again, err := owners[0].Forwarded(ctx, late)
+		again, err := owners[0].ServeForward(ctx, late)
 		if err != nil || again.Dot != done.Dot {
 			t.Errorf("dot %v, %v; want %v", again.Dot, err, done.Dot)
 		}
@@ -311,7 +311,7 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 		// An attempt whose context is already canceled is not started.
 		cancel()
 		late.Put.WriteID = w.writeID()
-		_, err = owners[0].Forwarded(ctx, late)
+		_, err = owners[0].ServeForward(ctx, late)
 		var e *kv.Error
 		if !errors.As(err, &e) || e.Outcome != kv.NotApplied {
 			t.Errorf("cancelled: %v", err)

@@ -27,7 +27,7 @@ func New(cfg Config, runner Runner) *Coordinator {
 }
 
 // List returns a page of the keys of a bucket: see [list.Lister.List]. The error is a [kv.Error].
-func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
+func (c *Coordinator) List(ctx context.Context, l List) (ListResult, error) {
 	return c.lister.List(ctx, l)
 }
 

@@ -50,7 +50,7 @@ func TestCountAfterExpiry(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		ctx := context.Background()
 		mustMutate(t, w.nodes[0], set(item("a"), "x"), set(item("b"), "x"))
-		if _, err := w.nodes[0].Expire(ctx, Edit{Key: cart}, time.Minute); err != nil {
+		if _, err := w.nodes[0].Expire(ctx, Mutation{Key: cart}, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		for _, want := range []uint64{2, 0, 1} {

@@ -10,7 +10,7 @@ import (
 )
 
 // checkValues reads the cart through n, and checks that it has the wanted values in order.
-func checkValues(t *testing.T, n *node, when string, want ...string) Got {
+func checkValues(t *testing.T, n *node, when string, want ...string) GetResult {
 	t.Helper()
 	got, err := n.Get(context.Background(), Get{Key: cart})
 	if err != nil {
@@ -26,7 +26,7 @@ func checkValues(t *testing.T, n *node, when string, want ...string) Got {
 	return got
 }
 
-func mustPutCart(t *testing.T, n *node, p Put) PutDone {
+func mustPutCart(t *testing.T, n *node, p Put) PutResult {
 	t.Helper()
 	p.Key = cart
 	done, err := n.Put(context.Background(), p)

@@ -26,17 +26,17 @@ func (w *world) termsBegun() (n uint64) {
 // incrementField increments a hash field. At a home, such a write goes through the group's log record.
 func incrementField(n *node) error {
 	add := Op{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}
-	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{add}})
+	_, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add}})
 	return err
 }
 
 func incrementKey(n *node) error {
-	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}})
+	_, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}})
 	return err
 }
 
 func runProcedure(n *node) error {
-	_, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte{1}})
+	_, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, Body: []byte{1}})
 	return err
 }
 
@@ -149,9 +149,9 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 		w.hasHomes = true
 		owners := w.owners(cart)
 		owners[0].setFault(nodeFault{silent: true})
-		mutation := Edit{Options: Options{Timeout: 50 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+		mutation := Mutation{Options: Options{Timeout: 50 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
 		for begun := time.Now(); time.Since(begun) < 500*time.Millisecond; {
-			if _, err := owners[1].Edit(context.Background(), mutation); err == nil {
+			if _, err := owners[1].Mutate(context.Background(), mutation); err == nil {
 				return
 			}
 		}
@@ -165,7 +165,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
 		owners := w.owners(cart)
-		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			if tx.Self == owners[0].id {
 				<-ctx.Done()
 			}
@@ -181,10 +181,10 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		begun := time.Now()
 		other.Go(func() {
 			for ; time.Since(begun) < 4*time.Second; w.sleep(500 * time.Millisecond) {
-				_, _ = owners[0].Edit(context.Background(), Edit{Key: neighbor, Ops: []Op{set(Item{}, "v")}})
+				_, _ = owners[0].Mutate(context.Background(), Mutation{Key: neighbor, Ops: []Op{set(Item{}, "v")}})
 			}
 		})
-		got, err := owners[1].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 9 * time.Second}, Key: cart})
+		got, err := owners[1].Coordinator.Run(context.Background(), Procedure{Options: Options{Timeout: 9 * time.Second}, Key: cart})
 		if took := time.Since(begun); err != nil || string(got) != owners[1].id.String() || took < 4*time.Second {
 			t.Errorf("after %v the procedure ran at %s: %v", took, got, err)
 		}
@@ -209,11 +209,11 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 100 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 100 * time.Millisecond})
-		mutation := Edit{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}
+		mutation := Mutation{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}
 		replaced := func() uint64 { return owners[1].Stats().Homes + owners[2].Stats().Homes }
 		before := replaced()
 		for timeouts := range 20 {
-			got, err := owners[timeouts%3].Edit(context.Background(), mutation)
+			got, err := owners[timeouts%3].Mutate(context.Background(), mutation)
 			if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeTimeout {
 				continue
 			}
@@ -233,8 +233,8 @@ func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 			w.hasHomes = true
 			owners := w.owners(cart)
 			owners[0].setFault(nodeFault{hangs: true, disk: time.Minute})
-			mutation := Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
-			_, err := owners[sender].Edit(context.Background(), mutation)
+			mutation := Mutation{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+			_, err := owners[sender].Mutate(context.Background(), mutation)
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 				t.Errorf("sent to replica %d: %v", sender, err)
 			}

@@ -21,9 +21,9 @@ func (n *node) storeRecord(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 }
 
 // queryItems executes an item query on the node's records. The caller must hold n.mu.
-func (n *node) queryItems(own kv.Slot, u *message.Under) *message.Found {
+func (n *node) queryItems(own kv.Slot, u *message.ItemQuery) *message.ItemResult {
 	n.Clock.Hear(u.Clock)
-	f := &message.Found{Clock: n.Clock.Now()}
+	f := &message.ItemResult{Clock: n.Clock.Now()}
 	at := func(item Item) kv.Record {
 		slot := own
 		slot.Key = item.Of(own.Key)
@@ -35,8 +35,8 @@ func (n *node) queryItems(own kv.Slot, u *message.Under) *message.Found {
 		f.Items = append(f.Items, at(item))
 	}
 	for _, r := range u.Ranges {
-		if r.Alike != 0 && r.Alike == n.sumDigests(own, r.Kind) {
-			f.Pages = append(f.Pages, Page{Alike: true})
+		if r.Digest != 0 && r.Digest == n.sumDigests(own, r.Kind) {
+			f.Pages = append(f.Pages, Page{DigestMatch: true})
 			continue
 		}
 		var names []string
@@ -52,7 +52,7 @@ func (n *node) queryItems(own kv.Slot, u *message.Under) *message.Found {
 				return n.Clock.Time().Sub(at(Item{Kind: r.Kind, Name: name}).LatestStamp().Time()) > 10*time.Second
 			})
 		}
-		names = names[r.Begin(len(names)):]
+		names = names[r.StartIndex(len(names)):]
 		p := Page{More: len(names) > r.Limit}
 		p.Names = names[:min(len(names), r.Limit)]
 		for _, name := range p.Names {
@@ -83,8 +83,8 @@ func (n *node) queryItems(own kv.Slot, u *message.Under) *message.Found {
 		}
 	}
 	if u.Scores != nil {
-		f.Places, f.MorePlaces, f.Within = n.queryScores(own, u.Scores)
-		f.Counted = true
+		f.Places, f.MorePlaces, f.ScoreCount = n.queryScores(own, u.Scores)
+		f.HasScoreCount = true
 	}
 	return f
 }
@@ -126,7 +126,7 @@ func (n *node) sumDigests(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 func (n *node) storeAtomically(req message.StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	all := append([]message.EncodedRecord{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
+	all := append([]message.EncodedRecord{{Key: req.Key, Record: req.Record}}, req.Extra.Records...)
 	for _, s := range all {
 		incoming, err := kv.DecodeRecord(s.Record)
 		if err != nil {
@@ -142,11 +142,11 @@ func (n *node) storeAtomically(req message.StoreRequest) error {
 			n.slots[counted] = n.slots[counted].Honour(n.slots[slot])
 		}
 	}
-	for _, d := range req.Together.Alone {
+	for _, d := range req.Extra.ExclusiveDots {
 		for _, s := range all {
 			r := n.slots[n.slotsOf(s.Key, false)[0]]
 			if alone, first := r.Alone(d, 0); !alone && r.Clock.Covers(d) {
-				return &message.BesideError{First: first}
+				return &message.SiblingError{Oldest: first}
 			}
 		}
 	}
@@ -159,7 +159,7 @@ func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest
 		if err := peer.checkFence(req.Fence); err != nil {
 			return false, err
 		}
-		return peer.leases.Answer(req, time.Now()) != nil, nil
+		return peer.leases.Handle(req, time.Now()) != nil, nil
 	})
 	if taken {
 		return message.ErrLeased
@@ -170,6 +170,6 @@ func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest
 func (n *node) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
 	req = recode(n.world.t, req, message.DecodeRunRequest)
 	forwardTo(ctx, n, to, "run", req.Fence, func(ctx context.Context, peer *node) ([]byte, error) {
-		return peer.Ran(ctx, req)
+		return peer.ServeRun(ctx, req)
 	}, done)
 }

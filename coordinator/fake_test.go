@@ -29,12 +29,12 @@ type world struct {
 	nodes     []*node
 	inFlight  sync.WaitGroup // requests in flight, including those that their sender has abandoned
 	tracker   *dotTracker
-	procedure func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
+	procedure func(ctx context.Context, t *Txn, body []byte) ([]byte, error)
 	hasHomes  bool   // all buckets are linearizable (have homes)
 	switched  kv.HLC // when the bucket was last changed
 
 	// runs a batch of procedures; if nil, procedure runs them one at a time
-	procedures func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error)
+	procedures func(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error)
 
 	mu     sync.Mutex
 	random *rand.Rand
@@ -56,7 +56,7 @@ type node struct {
 	blobs      map[blobAt][]byte
 	reap       map[uint16]uint64 // the round of tombstone garbage collection, by partition
 	epochs     map[uint16]uint64 // the latest known epoch of a home, by partition
-	leases     message.Leases
+	leases     message.LeaseTable
 	fault      nodeFault
 	faultSince time.Time      // when fault was set
 	msgCounts  map[string]int // the number of received messages, by kind
@@ -131,7 +131,7 @@ func newWorld(t *testing.T, size int, seed uint64) *world {
 }
 
 // Run implements [Runner] for all nodes.
-func (w *world) Run(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) {
+func (w *world) Run(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error) {
 	if w.procedures != nil {
 		return w.procedures(ctx, t, bodies)
 	}
@@ -140,8 +140,8 @@ func (w *world) Run(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, er
 
 // oneByOne adapts a single procedure to the interface for batches. Each call runs only the first body of the
 // batch.
-func oneByOne(procedure func(context.Context, *Turn, []byte) ([]byte, error)) func(context.Context, *Turn, [][]byte) ([][]byte, error) {
-	return func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) {
+func oneByOne(procedure func(context.Context, *Txn, []byte) ([]byte, error)) func(context.Context, *Txn, [][]byte) ([][]byte, error) {
+	return func(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error) {
 		reply, err := procedure(ctx, t, bodies[0])
 		return [][]byte{reply}, err
 	}
@@ -157,7 +157,7 @@ func (w *world) addNode(id kv.NodeID, view ring.View) *node {
 	n.Coordinator = New(Config{
 		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.randUint64, Log: zap.NewNop(),
 		Bucket: func(string) (bucket.Entry, error) {
-			b := bucket.Entry{Homed: w.hasHomes}
+			b := bucket.Entry{HasHomes: w.hasHomes}
 			b.Last.At = w.switched
 			return b, nil
 		},
@@ -365,15 +365,15 @@ func (n *node) decide(req message.AssignRequest, f nodeFault) (seq int, err erro
 	if n.view.Digest() != req.Fence {
 		return 0, &message.StaleViewError{View: n.view}
 	}
-	if err := n.checkEpoch(req.Slots[0].Partition, req.Home); err != nil {
+	if err := n.checkEpoch(req.Slots[0].Partition, req.Epoch); err != nil {
 		return 0, err
 	}
 	held := make([]kv.Record, len(req.Slots))
 	for i, slot := range req.Slots {
 		held[i] = n.slots[slot]
 	}
-	made, err := req.Decide(message.Held{
-		Records: held, Session: n.session, Reap: n.reap[req.Slots[0].Partition], Standing: !n.fault.recovering,
+	made, err := req.Decide(message.SlotState{
+		Records: held, Session: n.session, Reap: n.reap[req.Slots[0].Partition], InSync: !n.fault.recovering,
 	})
 	if err != nil {
 		return 0, err
@@ -427,7 +427,7 @@ func (n *node) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
 	return kinds, true
 }
 
-func (n *node) HomeNumber(partition uint16) uint64 {
+func (n *node) HomeEpoch(partition uint16) uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.epochs[partition]
@@ -442,7 +442,7 @@ func (n *node) Stalled() time.Duration {
 	return time.Since(n.faultSince)
 }
 
-func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
+func (n *node) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error {
 	if f := n.currentFault(); f.hangs {
 		if err := sleepCtx(ctx, f.queue+f.disk); err != nil {
 			return err
@@ -458,17 +458,17 @@ func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error
 // epoch. The caller must hold n.mu.
 func (n *node) checkEpoch(partition uint16, number uint64) error {
 	if known := n.epochs[partition]; n.world.hasHomes && number < known {
-		return &message.StaleHomeError{Number: known}
+		return &message.StaleHomeError{Epoch: known}
 	}
 	n.epochs[partition] = number
 	return nil
 }
 
-func (n *node) Missed(target kv.NodeID, partition uint16, key kv.Key) {
+func (n *node) ReportMissed(target kv.NodeID, partition uint16, key kv.Key) {
 	n.addReport(fmt.Sprintf("n%d missed %v of %d", target, key, partition))
 }
 
-func (n *node) Behind(key kv.Key, width int) {
+func (n *node) ReportStale(key kv.Key, width int) {
 	n.addReport(fmt.Sprintf("%v differs of %d", key, width))
 }
 
@@ -651,25 +651,25 @@ func forwardTo[R any](
 	})
 }
 
-func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutDone, error)) {
+func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutResult, error)) {
 	req = recode(n.world.t, req, message.DecodeForwardRequest)
-	forwardTo(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
-		got, err := fanout.Await(func(done func(PutDone, error)) {
-			if !peer.ForwardedNow(ctx, req, done) {
-				done(peer.Forwarded(ctx, req))
+	forwardTo(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutResult, error) {
+		got, err := fanout.Await(func(done func(PutResult, error)) {
+			if !peer.TryServeForward(ctx, req, done) {
+				done(peer.ServeForward(ctx, req))
 			}
 		})
 		if err != nil {
-			return PutDone{}, err
+			return PutResult{}, err
 		}
-		return recode(n.world.t, got, message.DecodePutDone), nil
+		return recode(n.world.t, got, message.DecodePutResult), nil
 	}, done)
 }
 
 func (n *node) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
 	req = recode(n.world.t, req, message.DecodeExactRequest)
 	forwardTo(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (message.FetchReply, error) {
-		got, err := peer.Exactly(ctx, req)
+		got, err := peer.ServeExact(ctx, req)
 		return recode(n.world.t, got, message.DecodeFetchReply), err
 	}, done)
 }
@@ -721,10 +721,10 @@ func (n *node) serveFetch(req message.FetchRequest) (message.FetchReply, error) 
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	var merged kv.Record
-	slots := n.slotsOf(req.Key, req.StandIn)
+	slots := n.slotsOf(req.Key, req.Fallback)
 	partition := slots[0].Partition
-	if req.Home != 0 {
-		if err := n.checkEpoch(partition, req.Home); err != nil {
+	if req.Epoch != 0 {
+		if err := n.checkEpoch(partition, req.Epoch); err != nil {
 			return message.FetchReply{}, err
 		}
 	}
@@ -735,18 +735,18 @@ func (n *node) serveFetch(req message.FetchRequest) (message.FetchReply, error) 
 		merged = merged.Merge(n.slots[slot])
 	}
 	merged.Mine = kv.Mine{}
-	reply := message.FetchReply{Record: merged, Standing: !n.fault.recovering, Reap: n.reap[partition]}
-	if req.Under != nil {
-		reply.Under = n.queryItems(slots[0], req.Under)
+	reply := message.FetchReply{Record: merged, InSync: !n.fault.recovering, Reap: n.reap[partition]}
+	if req.ItemQuery != nil {
+		reply.ItemResult = n.queryItems(slots[0], req.ItemQuery)
 		if n.world.hasHomes && req.WantsLogSummary() {
 			log := n.slots[n.slotsOf(req.Key.Log(), false)[0]]
-			reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, log))
+			reply.ItemResult.Items = append(reply.ItemResult.Items, kv.LogSummary(req.Key, log, log))
 		}
 	}
-	if !req.StandIn && !merged.Absent() {
+	if !req.Fallback && !merged.Absent() {
 		reply.Digest = kv.Digest(req.Key, kv.AppendRecord(nil, merged))
 	}
-	if reply.Same = req.Known != 0 && req.Known == reply.Digest; reply.Same {
+	if reply.Same = req.KnownDigest != 0 && req.KnownDigest == reply.Digest; reply.Same {
 		reply.Record = kv.Record{}
 		n.msgCounts["same"]++
 	}
@@ -771,7 +771,7 @@ func (n *node) serveValue(req message.ValueRequest) ([]byte, error) {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for _, slot := range n.slotsOf(req.Key, req.StandIn) {
+	for _, slot := range n.slotsOf(req.Key, req.Fallback) {
 		data, ok := n.blobs[blobAt{slot, req.Dot}]
 		if !ok || n.fault.noValue || !n.slots[slot].Holds(req.Dot) {
 			continue
@@ -804,12 +804,12 @@ func (n *node) serveStore(ctx context.Context, req message.StoreRequest) error {
 		return f.reject
 	}
 	n.mu.Lock()
-	err = n.checkEpoch(n.slotsOf(req.Key, false)[0].Partition, req.Home)
+	err = n.checkEpoch(n.slotsOf(req.Key, false)[0].Partition, req.Epoch)
 	n.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	if req.Together != nil {
+	if req.Extra != nil {
 		return n.storeAtomically(req)
 	}
 	stored := make(chan error, 1)

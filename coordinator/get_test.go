@@ -37,11 +37,11 @@ func TestGetReservesMemory(t *testing.T) {
 		w.nodes[3].mustPut(Put{Key: key, Value: []byte("small"), Options: Options{W: All}})
 		all := 2*len(big) + len("small")
 		tight, wide := &fakeBudget{capacity: all - 1}, &fakeBudget{capacity: all}
-		if e := w.nodes[4].getError(Get{Room: tight}); e.Code != kv.CodeOverloaded || w.countMessages("value") != 0 {
+		if e := w.nodes[4].getError(Get{Memory: tight}); e.Code != kv.CodeOverloaded || w.countMessages("value") != 0 {
 			t.Errorf("%v, and %d values were fetched", e, w.countMessages("value"))
 		}
-		w.nodes[4].mustGet(Get{Room: tight, NoValues: true})
-		got := w.nodes[4].mustGet(Get{Room: wide})
+		w.nodes[4].mustGet(Get{Memory: tight, NoValues: true})
+		got := w.nodes[4].mustGet(Get{Memory: wide})
 		if len(got.Values) != 3 || !slices.Equal(wide.reserved, []int{all}) || len(tight.reserved) != 1 {
 			t.Errorf("%d values, with the reservations %v and %v", len(got.Values), tight.reserved, wide.reserved)
 		}
@@ -84,8 +84,8 @@ func TestGetMerges(t *testing.T) {
 		owners[0].setFault(nodeFault{})
 		owners[2].setFault(nodeFault{})
 		got := owners[2].checkRead("a", "b")
-		w.checkSame("stale replicas", got.Behind, nodeNames(owners...))
-		if n := owners[2].Stats().Behind; n != 3 {
+		w.checkSame("stale replicas", got.StaleReplicas, nodeNames(owners...))
+		if n := owners[2].Stats().StaleReplies; n != 3 {
 			t.Errorf("%d replies counted as stale, want 3", n)
 		}
 	})
@@ -353,7 +353,7 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 			t.Errorf("%d hedges, %d probes", s.Hedges-hedges, s.Probes-probes)
 		}
 		owners[0].setFault(nodeFault{slow: normal})
-		reads((fanout.Probation + 1) * fanout.ProbeEvery)
+		reads((fanout.ProbationProbes + 1) * fanout.ProbeEvery)
 		before := owners[0].received("fetch")
 		reads(1000)
 		if n := owners[0].received("fetch") - before; n < 100 {
@@ -385,11 +385,11 @@ func TestExplain(t *testing.T) {
 		owners[1].setFault(nodeFault{})
 		owners[2].setFault(nodeFault{silent: true})
 		ex, err := owners[4].Explain(w.t.Context(), key, 0, time.Second)
-		if err != nil || ex.N != 3 || len(ex.Holdings) != 5 {
+		if err != nil || ex.N != 3 || len(ex.Replicas) != 5 {
 			w.t.Fatalf("%+v, %v", ex, err)
 		}
-		for i, h := range ex.Holdings {
-			want := Holding{Node: owners[i].id, Name: owners[i].name(), Owner: i < 3, Alive: true, Standing: i != 2, Behind: i == 1}
+		for i, h := range ex.Replicas {
+			want := ReplicaState{Node: owners[i].id, Name: owners[i].name(), Owner: i < 3, Alive: true, InSync: i != 2, Stale: i == 1}
 			held := len(h.Record.Live)
 			if (h.Err != nil) != (i == 2) || (held == 1) != (i == 0 || i == 3) {
 				t.Errorf("%s holds %d values, %v", h.Name, held, h.Err)
@@ -419,7 +419,7 @@ func TestExplain(t *testing.T) {
 				isOwner[id] = true
 			}
 		}
-		for _, h := range ex.Holdings {
+		for _, h := range ex.Replicas {
 			if h.Owner != isOwner[h.Node] {
 				t.Errorf("%s: owner %v", h.Name, h.Owner)
 			}

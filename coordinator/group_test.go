@@ -22,7 +22,7 @@ var (
 
 // pairProcedure returns left*1000+right. If the body is not empty, it also sets both keys to the number in
 // the body.
-func pairProcedure(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
+func pairProcedure(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
 	var values [2]int
 	var changes []Change
 	for i, key := range []kv.Key{left, right} {
@@ -41,8 +41,8 @@ func pairProcedure(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 	if len(body) == 0 {
 		return reply, nil
 	}
-	t.Answers = [][]byte{reply}
-	return reply, t.EditAll(ctx, changes)
+	t.Replies = [][]byte{reply}
+	return reply, t.MutateAll(ctx, changes)
 }
 
 // Procedures on two keys of a group, mixed with writes of one of the keys, are linearizable.
@@ -56,11 +56,11 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 			reply := 0
 			switch value := strconv.Itoa(p.value); p.kind {
 			case 0:
-				_, err = n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(value)})
+				_, err = n.Coordinator.Run(context.Background(), Procedure{Key: jobs, Body: []byte(value)})
 			case 1:
-				_, err = n.Edit(context.Background(), Edit{Key: right, Premise: PremiseKind, Ops: []Op{set(Item{}, value)}})
+				_, err = n.Mutate(context.Background(), Mutation{Key: right, Precondition: PreconditionKind, Ops: []Op{set(Item{}, value)}})
 			default:
-				text, err = n.Coordinator.Run(context.Background(), Program{Key: jobs})
+				text, err = n.Coordinator.Run(context.Background(), Procedure{Key: jobs})
 				reply, _ = strconv.Atoi(string(text))
 			}
 			if e, isKV := errors.AsType[*kv.Error](err); isKV && e.Outcome == kv.NotApplied {
@@ -82,7 +82,7 @@ func TestLateChangeOfGroup(t *testing.T) {
 			w.hasHomes, w.procedure = true, pairProcedure
 			owners := w.owners(left)
 			run := func(n *node, body string) string {
-				reply, _ := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+				reply, _ := n.Coordinator.Run(context.Background(), Procedure{Key: jobs, Body: []byte(body)})
 				return string(reply)
 			}
 			run(owners[0], "1")
@@ -93,7 +93,7 @@ func TestLateChangeOfGroup(t *testing.T) {
 			owners[0].setFault(nodeFault{refused: true, suspected: true})
 			owners[1].setFault(nodeFault{})
 			owners[2].setFault(nodeFault{})
-			if _, err := owners[1].Edit(context.Background(), Edit{Key: written, Ops: []Op{set(Item{}, "3")}}); err != nil {
+			if _, err := owners[1].Mutate(context.Background(), Mutation{Key: written, Ops: []Op{set(Item{}, "3")}}); err != nil {
 				t.Fatal(err)
 			}
 			before := run(owners[1], "")
@@ -117,7 +117,7 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 		w.hasHomes, w.procedure = true, pairProcedure
 		owners := w.owners(left)
 		run := func(n *node, body string) string {
-			reply, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+			reply, err := n.Coordinator.Run(context.Background(), Procedure{Key: jobs, Body: []byte(body)})
 			if err != nil {
 				return err.Error()
 			}
@@ -146,7 +146,7 @@ func TestFormerHomeServesItsClients(t *testing.T) {
 		w.hasHomes, w.procedure = true, pairProcedure
 		owners := w.owners(left)
 		run := func(n *node, body string) string {
-			reply, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+			reply, err := n.Coordinator.Run(context.Background(), Procedure{Key: jobs, Body: []byte(body)})
 			if err != nil {
 				return err.Error()
 			}
@@ -171,13 +171,13 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
 		owners := w.owners(left)
-		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, body []byte) ([]byte, error) {
 			reply, err := pairProcedure(ctx, tx, body)
 			owners[0].repairFrom(owners[1])
 			return reply, err
 		}
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
-		if _, err := owners[1].Edit(context.Background(), Edit{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
+		if _, err := owners[1].Mutate(context.Background(), Mutation{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait() // let background replication finish
@@ -187,7 +187,7 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := owners[0].Coordinator.Run(context.Background(), Program{Key: jobs}); string(got) != "3" {
+		if got, err := owners[0].Coordinator.Run(context.Background(), Procedure{Key: jobs}); string(got) != "3" {
 			t.Errorf("the procedure returned %q, %v, want 3", got, err)
 		}
 	})

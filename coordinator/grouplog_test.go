@@ -54,8 +54,8 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 		var all sync.WaitGroup
 		for i := range writes {
 			all.Go(func() {
-				mutation := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: field(strconv.Itoa(i % 2)), Amount: kv.Number{Whole: 1}}}}
-				if _, err := owners[0].Edit(context.Background(), mutation); err != nil {
+				mutation := Mutation{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: field(strconv.Itoa(i % 2)), Amount: kv.Number{Whole: 1}}}}
+				if _, err := owners[0].Mutate(context.Background(), mutation); err != nil {
 					t.Error(err)
 				}
 			})
@@ -81,27 +81,27 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
 		name     string
-		mutation Edit
+		mutation Mutation
 		outdated bool // a member runs release 0.3
 		rounds   int
 	}{
-		{name: "a key outside any group", mutation: Edit{Key: cart}, rounds: 1},
-		{name: "a bucket that is one group", mutation: Edit{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
-		{name: "a key of a tag, which listings would miss", mutation: Edit{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
-		{name: "w=all, which r=1 must see", mutation: Edit{Key: cart, Options: Options{W: All}}, rounds: 2},
-		{name: "during an upgrade", mutation: Edit{Key: cart}, outdated: true, rounds: 2},
+		{name: "a key outside any group", mutation: Mutation{Key: cart}, rounds: 1},
+		{name: "a bucket that is one group", mutation: Mutation{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
+		{name: "a key of a tag, which listings would miss", mutation: Mutation{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
+		{name: "w=all, which r=1 must see", mutation: Mutation{Key: cart, Options: Options{W: All}}, rounds: 2},
+		{name: "during an upgrade", mutation: Mutation{Key: cart}, outdated: true, rounds: 2},
 	} {
 		runWorld(t, 3, func(w *world) {
 			w.hasHomes = true
 			owners := w.owners(c.mutation.Key)
 			if c.outdated {
-				owners[0].Large = func(context.Context) error { return message.ErrOutdated }
+				owners[0].RequireUpgrade = func(context.Context) error { return message.ErrOutdated }
 			}
 			var took time.Duration
 			for i := range 2 { // the first write also makes the node the home, so only the second is timed
 				c.mutation.Ops = []Op{set(field("a"), strconv.Itoa(i))}
 				begun := time.Now()
-				if _, err := owners[0].Edit(context.Background(), c.mutation); err != nil {
+				if _, err := owners[0].Mutate(context.Background(), c.mutation); err != nil {
 					t.Fatal(err)
 				}
 				took = time.Since(begun)
@@ -133,11 +133,11 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 			all.Go(func() {
 				w.sleep(time.Duration(i) * latency / 10)
 				own := field(strconv.Itoa(i))
-				if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(own, "x")}}); err != nil {
+				if _, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(own, "x")}}); err != nil {
 					t.Error(err)
 				}
-				got, err := owners[0].Look(context.Background(), Look{Key: cart, Items: []Item{own}})
-				if err != nil || !got.Items[0].There {
+				got, err := owners[0].Query(context.Background(), Query{Key: cart, Items: []Item{own}})
+				if err != nil || !got.Items[0].Exists {
 					t.Errorf("client %d does not read its own write: %v", i, err)
 				}
 			})
@@ -161,10 +161,10 @@ func TestAppliedWritesStayListed(t *testing.T) {
 			all.Go(func() {
 				w.sleep(time.Millisecond)
 				// this write may fail, like the first
-				_, _ = owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("b"), "2")}})
+				_, _ = owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(field("b"), "2")}})
 			})
 			defer all.Wait()
-			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2")}})
+			_, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(field("a"), "2")}})
 			return err
 		})
 		owners[1].repairFrom(owners[0], cart)
@@ -209,7 +209,7 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 		owners := w.owners(cart)
 		mustMutate(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
 		commitWithoutApply(t, owners, func() error {
-			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
+			_, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
 			return err
 		})
 		for _, n := range owners[1:] {
@@ -234,8 +234,8 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 		owners[1].setFault(nodeFault{slow: time.Millisecond})
 		var reader sync.WaitGroup
 		reader.Go(func() {
-			both := Look{Options: Options{Hedge: HedgeOff}, Key: cart, Items: []Item{field("a"), field("b")}}
-			got, err := owners[2].Look(context.Background(), both)
+			both := Query{Options: Options{Hedge: HedgeOff}, Key: cart, Items: []Item{field("a"), field("b")}}
+			got, err := owners[2].Query(context.Background(), both)
 			if err != nil || !bytes.Equal(got.Items[0].Data, got.Items[1].Data) {
 				t.Errorf("the read shows %+v, %v", got.Items, err)
 			}
@@ -263,7 +263,7 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 			owners[home].setFault(nodeFault{})
 			owners[1-home].setFault(dead)
 			owners[2].setFault(refusing)
-			if _, err := owners[home].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(Item{}, value)}}); err == nil {
+			if _, err := owners[home].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(Item{}, value)}}); err == nil {
 				t.Fatalf("%s was acknowledged without a quorum", value)
 			}
 		}
@@ -296,7 +296,7 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		for _, n := range owners[1:] {
 			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
-		if err := owners[0].RaiseHome(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
+		if err := owners[0].RaiseHomeEpoch(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
 		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) }) // in sync only after the Merkle leaves are compared
@@ -306,11 +306,11 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		got, err := owners[0].Exactly(ctx, message.ExactRequest{
-			FetchRequest: message.FetchRequest{Fence: message.FenceOf(pl), Key: cart, Under: &message.Under{Items: []Item{field("n")}}},
-			Trip:         message.Trip{Anyway: true},
+		got, err := owners[0].ServeExact(ctx, message.ExactRequest{
+			FetchRequest: message.FetchRequest{Fence: message.FenceOf(pl), Key: cart, ItemQuery: &message.ItemQuery{Items: []Item{field("n")}}},
+			Retry:        message.RetryInfo{NoRedirect: true},
 		})
-		if err != nil || got.Under.Items[0].Absent() {
+		if err != nil || got.ItemResult.Items[0].Absent() {
 			t.Errorf("the home lacks the field: %v", err)
 		}
 	})
@@ -325,14 +325,14 @@ func TestLargeSteps(t *testing.T) {
 	}{{kv.MaxPendingWritesOld + 1, 1, true}, {5000, kv.InlineLimit, false}, {15, 1 << 20, true}, {18, 1 << 20, false}} {
 		runWorld(t, 3, func(w *world) {
 			w.hasHomes = true
-			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 				ops := make([]Op, c.items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)), strings.Repeat("v", c.size))
 				}
-				return []byte("done"), tx.Edit(ctx, ops, Seen{})
+				return []byte("done"), tx.Mutate(ctx, ops, ReadSet{})
 			}
-			_, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
+			_, err := w.nodes[0].Coordinator.Run(context.Background(), Procedure{Key: cart})
 			want := uint64(c.items)
 			if e, _ := errors.AsType[*kv.Error](err); !c.fits && e != nil && e.Code == kv.CodeTooLarge && e.Outcome == kv.NotApplied {
 				want = 0
@@ -355,15 +355,15 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 		runWorld(t, 3, func(w *world) {
 			w.hasHomes = true
 			owners, runs := w.owners(cart), 0
-			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 				_ = sleepCtx(context.WithoutCancel(ctx), tx.Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
 				}
 				runs++
-				tx.Answers = [][]byte{[]byte("done")}
-				return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
+				tx.Replies = [][]byte{[]byte("done")}
+				return tx.Replies[0], tx.Mutate(ctx, ops, ReadSet{})
 			}
 			timeout := owners[0].Defaults.Timeout
 			for _, n := range owners {
@@ -373,7 +373,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 				time.AfterFunc(timeout+timeout/2, func() { owners[0].setFault(nodeFault{refused: true, suspected: true}); owners[0].Close() })
 			}
 			begun := time.Now()
-			reply, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart, Body: make([]byte, 1<<20)})
+			reply, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart, Body: make([]byte, 1<<20)})
 			if string(reply) != "done" || err != nil || runs != 1 || time.Since(begun) < timeout {
 				t.Fatalf("home dies: %v: %q, %v after %d runs and %v", homeDies, reply, err, runs, time.Since(begun))
 			}
@@ -398,7 +398,7 @@ func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 			owners := w.owners(cart)
 			mustMutate(t, owners[0], set(field("first"), "v"))
 			w.sleep(time.Second)
-			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 				owners[0].setFault(slow.home)
 				owners[1].setFault(slow.others)
 				owners[2].setFault(slow.others)
@@ -406,10 +406,10 @@ func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
 				}
-				tx.Answers = [][]byte{[]byte("done")}
-				return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
+				tx.Replies = [][]byte{[]byte("done")}
+				return tx.Replies[0], tx.Mutate(ctx, ops, ReadSet{})
 			}
-			reply, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+			reply, err := owners[0].Coordinator.Run(context.Background(), Procedure{Key: cart})
 			if terms := owners[0].Stats().Homes + owners[1].Stats().Homes; string(reply) != "done" || err != nil || terms != 1 {
 				t.Errorf("%+v: %q, %v after %d terms", slow, reply, err, terms)
 			}
@@ -423,9 +423,9 @@ func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		runs := 0
 		w.hasHomes = true
-		w.procedure = func(_ context.Context, tx *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(_ context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			runs++
-			tx.Answers = [][]byte{[]byte("pushed")}
+			tx.Replies = [][]byte{[]byte("pushed")}
 			return []byte("pushed"), nil
 		}
 		home := w.owners(cart)[0]
@@ -433,10 +433,10 @@ func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		procedure := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
+		procedure := Procedure{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
 		for _, again := range []bool{false, true} {
-			reply, err := home.Ran(context.Background(), message.RunRequest{
-				Fence: message.FenceOf(pl), Program: procedure, Trip: &message.Trip{Again: again, Anyway: true},
+			reply, err := home.ServeRun(context.Background(), message.RunRequest{
+				Fence: message.FenceOf(pl), Procedure: procedure, Retry: &message.RetryInfo{MayHaveRun: again, NoRedirect: true},
 			})
 			if err != nil || string(reply) != "pushed" {
 				t.Fatalf("%q, %v", reply, err)
@@ -455,12 +455,12 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		runWorld(t, 3, func(w *world) {
 			owners := w.owners(cart)
-			increment := Edit{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
+			increment := Mutation{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
 			key, receipt := counter.Of(cart), counter.Of(cart).Receipt(increment.WriteID)
 			var merged kv.Record
 			var receipts []kv.Record
 			for _, n := range owners[:2] {
-				if _, err := n.Edit(context.Background(), increment); err != nil {
+				if _, err := n.Mutate(context.Background(), increment); err != nil {
 					t.Fatal(err)
 				}
 				synctest.Wait()
@@ -485,15 +485,15 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		runs := 0
-		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			runs++
-			tx.Answers = [][]byte{[]byte("done")}
+			tx.Replies = [][]byte{[]byte("done")}
 			if _, err := tx.Open(ctx); err != nil {
 				return nil, err
 			}
-			return tx.Answers[0], tx.Edit(ctx, []Op{set(Item{}, "v")}, Seen{Stamps: []kv.HLC{0}})
+			return tx.Replies[0], tx.Mutate(ctx, []Op{set(Item{}, "v")}, ReadSet{Stamps: []kv.HLC{0}})
 		}
-		home, procedure := w.owners(cart)[0], Program{Key: cart, ID: w.writeID()}
+		home, procedure := w.owners(cart)[0], Procedure{Key: cart, ID: w.writeID()}
 		if _, err := home.Coordinator.Run(context.Background(), procedure); err != nil {
 			t.Fatal(err)
 		}
@@ -514,12 +514,12 @@ func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		put, _, err := replica.Admit(Edit{Key: cart, Ops: []Op{add(Item{}, 1)}, WriteID: w.writeID()}.ToPut())
+		put, _, err := replica.Admit(Mutation{Key: cart, Ops: []Op{add(Item{}, 1)}, WriteID: w.writeID()}.ToPut())
 		if err != nil {
 			t.Fatal(err)
 		}
-		req := message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Trip: &message.Trip{}}
-		_, err = replica.Forwarded(context.Background(), req)
+		req := message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Retry: &message.RetryInfo{}}
+		_, err = replica.ServeForward(context.Background(), req)
 		if message.ConsequenceOf(err) != message.Harmless || !replica.record(cart).Absent() {
 			t.Errorf("got %v, and the replica holds %v", err, replica.record(cart))
 		}
@@ -529,33 +529,33 @@ func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 // An increment that was applied before the bucket had homes is not applied again when it is retried afterwards.
 func TestRetryAcrossTurningHomesOn(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		increment := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
-		if _, err := w.nodes[0].Edit(context.Background(), increment); err != nil {
+		increment := Mutation{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
+		if _, err := w.nodes[0].Mutate(context.Background(), increment); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
 		w.hasHomes = true
-		_, err := w.nodes[1].Edit(context.Background(), increment)
+		_, err := w.nodes[1].Mutate(context.Background(), increment)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
 			t.Errorf("the retry: %v", err)
 		}
 		increment.WriteID = w.writeID()
-		if done, err := w.nodes[2].Edit(context.Background(), increment); err != nil || done.Ops[0].Number.Whole != 2 {
+		if done, err := w.nodes[2].Mutate(context.Background(), increment); err != nil || done.Ops[0].Number.Whole != 2 {
 			t.Errorf("the next increment: %v, %v", done.Ops, err)
 		}
 	})
 }
 
 // largeProcedure returns a procedure that calls before, and then writes about 12 MiB.
-func largeProcedure(before func()) func(context.Context, *Turn, []byte) ([]byte, error) {
-	return func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, error) {
+	return func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 		before()
 		ops := make([]Op, 3000)
 		for i := range ops {
 			ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
 		}
-		tx.Answers = [][]byte{[]byte("done")}
-		return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
+		tx.Replies = [][]byte{[]byte("done")}
+		return tx.Replies[0], tx.Mutate(ctx, ops, ReadSet{})
 	}
 }
 
@@ -591,10 +591,10 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 							owners[c.via].Avoid(owners[0].id)
 						}
 						// These requests may time out.
-						_, _ = owners[c.via].Edit(ctx, Edit{Key: c.key, Ops: []Op{set(field("other"), "v")}})
+						_, _ = owners[c.via].Mutate(ctx, Mutation{Key: c.key, Ops: []Op{set(field("other"), "v")}})
 					}
 				})
-				reply, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+				reply, err := owners[0].Coordinator.Run(context.Background(), Procedure{Key: cart})
 				terms := owners[1].Stats().Homes + owners[2].Stats().Homes
 				stop()
 				others.Wait()
@@ -616,7 +616,7 @@ func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
 		for _, n := range owners {
 			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
-		if _, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
+		if _, err := owners[0].Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
 		trimmed := slices.DeleteFunc(owners, func(n *node) bool { return len(n.record(cart).Pending()) > 0 })

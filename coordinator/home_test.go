@@ -72,7 +72,7 @@ var counterModel = porcupine.Model{
 
 // addTenProcedures runs a batch of procedures. Each adds ten, or only reads if its body is empty. The last
 // quarter of the batch is left for the next call.
-func addTenProcedures(ctx context.Context, t *Turn, bodies [][]byte) (replies [][]byte, err error) {
+func addTenProcedures(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error) {
 	got, _, err := openValue(ctx, t)
 	if err != nil {
 		return nil, err
@@ -86,12 +86,12 @@ func addTenProcedures(ctx context.Context, t *Turn, bodies [][]byte) (replies []
 			last = []byte(strconv.Itoa(n))
 			kept = last
 		}
-		replies, t.Answers = append(replies, last), append(t.Answers, kept)
+		replies, t.Replies = append(replies, last), append(t.Replies, kept)
 	}
 	if !changes {
 		return replies, nil
 	}
-	return replies, t.Edit(ctx, []Op{set(Item{}, string(last))}, Seen{})
+	return replies, t.Mutate(ctx, []Op{set(Item{}, string(last))}, ReadSet{})
 }
 
 // sendWithRetries sends a command to up to three random nodes with one write id, until a node returns a
@@ -113,9 +113,11 @@ func (c command) send(n *node) (reply int, ok bool) { return c.sendWithID(kv.Wri
 func (c command) sendWithID(id kv.WriteID, n *node) (reply int, ok bool) {
 	ctx := context.Background()
 	var err error
-	var done Edited
+	var done MutationResult
 	var text []byte
-	mutation := func(op Op) { done, err = n.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, WriteID: id, Ops: []Op{op}}) }
+	mutation := func(op Op) {
+		done, err = n.Mutate(ctx, Mutation{Key: cart, Precondition: PreconditionAny, WriteID: id, Ops: []Op{op}})
+	}
 	switch c {
 	case addOne:
 		mutation(Op{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true})
@@ -124,11 +126,11 @@ func (c command) sendWithID(id kv.WriteID, n *node) (reply int, ok bool) {
 		other.Name += "'"
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
 		all, errs := mutateAll(n,
-			Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one},
-			Edit{Key: other, Premise: PremiseKind, Ops: one})
+			Mutation{Key: cart, Precondition: PreconditionKind, WriteID: id, Ops: one},
+			Mutation{Key: other, Precondition: PreconditionKind, Ops: one})
 		done, err = all[0], errs[0]
 	case getExact:
-		var got Got
+		var got GetResult
 		if got, err = n.Get(ctx, Get{Key: cart, Exact: true}); err != nil {
 			return 0, false
 		}
@@ -140,9 +142,9 @@ func (c command) sendWithID(id kv.WriteID, n *node) (reply int, ok bool) {
 	case removeValue:
 		mutation(Op{Verb: VerbRemove})
 	case addTen:
-		text, err = n.Coordinator.Run(ctx, Program{ID: id, Key: cart, Body: []byte{1}})
+		text, err = n.Coordinator.Run(ctx, Procedure{ID: id, Key: cart, Body: []byte{1}})
 	default:
-		text, err = n.Coordinator.Run(ctx, Program{ID: id, Key: cart})
+		text, err = n.Coordinator.Run(ctx, Procedure{ID: id, Key: cart})
 	}
 	e, isKV := errors.AsType[*kv.Error](err)
 	switch {
@@ -197,7 +199,7 @@ func TestHomesAreLinearizable(t *testing.T) {
 // checkLinearizable runs clients against all nodes while nodes fail and repairs copy records between them. It
 // then checks that the history is linearizable under model.
 func checkLinearizable(
-	t *testing.T, seed uint64, model porcupine.Model, procedures func(context.Context, *Turn, [][]byte) ([][]byte, error),
+	t *testing.T, seed uint64, model porcupine.Model, procedures func(context.Context, *Txn, [][]byte) ([][]byte, error),
 	do func(*rand.Rand, *node) (input any, reply int, ok bool),
 ) {
 	t.Helper()
@@ -273,10 +275,10 @@ func TestHomesChangeSeveralFieldsAtOnce(t *testing.T) {
 			switch ops := []Op{set(Item{Kind: kv.ItemHash, Name: "b"}, value), set(Item{Kind: kv.ItemHash, Name: "a"}, value)}; p.kind {
 			case 2:
 				var text []byte
-				text, err = n.Coordinator.Run(ctx, Program{Key: cart})
+				text, err = n.Coordinator.Run(ctx, Procedure{Key: cart})
 				reply, _ = strconv.Atoi(string(text))
 			default:
-				_, err = n.Edit(ctx, Edit{Key: cart, Premise: PremiseKind, Ops: ops[:2-p.kind]})
+				_, err = n.Mutate(ctx, Mutation{Key: cart, Precondition: PreconditionKind, Ops: ops[:2-p.kind]})
 			}
 			if e, isKV := errors.AsType[*kv.Error](err); isKV && e.Outcome == kv.NotApplied {
 				return p, 0, false
@@ -289,11 +291,11 @@ func TestHomesChangeSeveralFieldsAtOnce(t *testing.T) {
 	}
 }
 
-func readPair(ctx context.Context, t *Turn, _ []byte) ([]byte, error) {
+func readPair(ctx context.Context, t *Txn, _ []byte) ([]byte, error) {
 	if _, err := t.Open(ctx); err != nil {
 		return nil, err
 	}
-	got, err := t.Look(ctx, Look{Items: []Item{{Kind: kv.ItemHash, Name: "a"}, {Kind: kv.ItemHash, Name: "b"}}})
+	got, err := t.Query(ctx, Query{Items: []Item{{Kind: kv.ItemHash, Name: "a"}, {Kind: kv.ItemHash, Name: "b"}}})
 	if err != nil {
 		return nil, err
 	}
@@ -370,7 +372,7 @@ func TestKeyExpiresDuringProcedure(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
 		runs := 0
-		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			got, err := tx.Open(ctx)
 			if err != nil {
 				return nil, err
@@ -383,11 +385,11 @@ func TestKeyExpiresDuringProcedure(t *testing.T) {
 			if !own.Shows(0) {
 				op = Op{Verb: VerbSet, Value: []byte("100")}
 			}
-			return nil, tx.Edit(ctx, []Op{op}, Seen{Ends: own.End()})
+			return nil, tx.Mutate(ctx, []Op{op}, ReadSet{Expiry: own.End()})
 		}
 		n := w.owners(cart)[0]
 		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.Clock.EndAfter(200 * time.Millisecond)})
-		if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
+		if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
 		if got := visibleData(t, n); got != "100" || runs != 2 {
@@ -462,8 +464,8 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 		synctest.Wait() // let background replication finish
 		owners[1].setFault(nodeFault{silent: true})
 		owners[2].setFault(nodeFault{silent: true})
-		both := Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}
-		if _, err := owners[0].Edit(context.Background(), both); err == nil {
+		both := Mutation{Key: cart, Precondition: PreconditionKind, Ops: []Op{add(a), add(b)}}
+		if _, err := owners[0].Mutate(context.Background(), both); err == nil {
 			t.Fatal("the mutation succeeded without a quorum")
 		}
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
@@ -499,8 +501,8 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 			owners[3-next].setFault(nodeFault{silent: true})
 			owners[next].setFault(nodeFault{slow: 10 * time.Millisecond})
 			time.AfterFunc(5*time.Millisecond, func() { owners[next].setFault(nodeFault{silent: true}) })
-			both := Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}
-			if _, err := owners[0].Edit(context.Background(), both); err != nil {
+			both := Mutation{Key: cart, Precondition: PreconditionKind, Ops: []Op{add(a), add(b)}}
+			if _, err := owners[0].Mutate(context.Background(), both); err != nil {
 				t.Fatal(err)
 			}
 			w.sleep(3 * time.Second) // the round that would apply the fields fails
@@ -533,7 +535,7 @@ func TestReplyAndItemAreAtomic(t *testing.T) {
 			w.hasHomes, w.procedure = true, appendingTo(field)
 			owners, id := w.owners(cart), kv.NewWriteID(time.Now(), w.randUint64)
 			run := func(n *node, id kv.WriteID, letter string) string {
-				reply, _ := n.Coordinator.Run(context.Background(), Program{ID: id, Key: cart, Body: []byte(letter)})
+				reply, _ := n.Coordinator.Run(context.Background(), Procedure{ID: id, Key: cart, Body: []byte(letter)})
 				return strings.TrimSpace(string(reply))
 			}
 			run(owners[0], kv.WriteID{}, fmt.Sprintf("%*s", c.size, "a"))
@@ -555,15 +557,15 @@ func TestReplyAndItemAreAtomic(t *testing.T) {
 }
 
 // appendingTo returns a procedure that appends its body to an item, and returns the new value.
-func appendingTo(i Item) func(context.Context, *Turn, []byte) ([]byte, error) {
-	return func(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
-		got, err := t.Look(ctx, Look{Items: []Item{i}})
+func appendingTo(i Item) func(context.Context, *Txn, []byte) ([]byte, error) {
+	return func(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
+		got, err := t.Query(ctx, Query{Items: []Item{i}})
 		if err != nil {
 			return nil, err
 		}
 		value := slices.Concat(got.Items[0].Data, body)
-		t.Answers = [][]byte{value}
-		return value, t.Edit(ctx, []Op{set(i, string(value))}, Seen{})
+		t.Replies = [][]byte{value}
+		return value, t.Mutate(ctx, []Op{set(i, string(value))}, ReadSet{})
 	}
 }
 
@@ -600,13 +602,13 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
-		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
-			tx.Answers = [][]byte{body}
-			return body, tx.Edit(ctx, []Op{set(Item{}, "v")}, Seen{})
+		w.procedure = func(ctx context.Context, tx *Txn, body []byte) ([]byte, error) {
+			tx.Replies = [][]byte{body}
+			return body, tx.Mutate(ctx, []Op{set(Item{}, "v")}, ReadSet{})
 		}
 		owners := w.owners(cart)
 		kept := func(n *node, body []byte) int {
-			if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: body}); err != nil {
+			if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, Body: body}); err != nil {
 				t.Fatal(err)
 			}
 			return len(owners[0].record(cart).Home.Answers)
@@ -675,8 +677,8 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 				t.Fatalf("increment %d returns %d, %v", i+1, got, ok)
 			}
 		}
-		if terms := second.Stats().Homes; terms != 1 || sender.Avoids(first.id) {
-			t.Errorf("the second replica began %d terms; the sender still avoids the first: %v", terms, sender.Avoids(first.id))
+		if terms := second.Stats().Homes; terms != 1 || sender.IsAvoided(first.id) {
+			t.Errorf("the second replica began %d terms; the sender still avoids the first: %v", terms, sender.IsAvoided(first.id))
 		}
 	})
 }
@@ -706,8 +708,8 @@ type forwardRecorder struct {
 	first *message.ForwardRequest
 }
 
-func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutDone, error)) {
-	if to == r.to && r.first.Trip == nil {
+func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutResult, error)) {
+	if to == r.to && r.first.Retry == nil {
 		*r.first = req
 	}
 	r.Replicas.Forward(ctx, to, req, done)
@@ -723,7 +725,7 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 		var late message.ForwardRequest
 		sender.Replicas = forwardRecorder{Replicas: sender.Replicas, to: owners[0].id, first: &late}
 		owners[0].setFault(nodeFault{silent: true})
-		if _, err := sender.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, Ops: one}); err != nil {
+		if _, err := sender.Mutate(ctx, Mutation{Key: cart, Precondition: PreconditionAny, Ops: one}); err != nil {
 			t.Fatal(err)
 		}
 		const others = 2 * kv.MaxAnswers
@@ -734,7 +736,7 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 			t.Errorf("the record keeps %d replies for one client, and every write rewrites them all", kept)
 		}
 		owners[0].setFault(nodeFault{})
-		_, _ = owners[0].Forwarded(ctx, late) // the original sender has stopped waiting
+		_, _ = owners[0].ServeForward(ctx, late) // the original sender has stopped waiting
 		if got, _ := addOne.send(owners[0]); got != others+2 {
 			t.Errorf("increment %d returns %d", others+2, got)
 		}
@@ -775,7 +777,7 @@ func TestCommandInDoubtIsRetried(t *testing.T) {
 		set(nodeFault{loseReply: true})
 		defer time.AfterFunc(2*time.Second, func() { set(nodeFault{}) }).Stop()
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		done, err := owners[4].Edit(context.Background(), Edit{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
+		done, err := owners[4].Mutate(context.Background(), Mutation{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
 		if err != nil || done.Ops[0].Number.Whole != 2 {
 			t.Errorf("the second increment returns %+v, %v", done.Ops, err)
 		}

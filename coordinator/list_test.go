@@ -46,7 +46,7 @@ func (n *node) serveList(req message.ListRequest) (r message.ListReply) {
 	}
 	if n.fault.recovering {
 		for i := range n.view.Partitions() {
-			r.Behind = append(r.Behind, uint16(i))
+			r.OutOfSync = append(r.OutOfSync, uint16(i))
 		}
 	}
 	return r

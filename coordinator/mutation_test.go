@@ -28,9 +28,9 @@ func add(item Item, n int64) Op { return Op{Verb: VerbAdd, Item: item, Amount: k
 
 func remove(item Item) Op { return Op{Verb: VerbRemove, Item: item} }
 
-func mustMutate(t *testing.T, n *node, ops ...Op) Edited {
+func mustMutate(t *testing.T, n *node, ops ...Op) MutationResult {
 	t.Helper()
-	done, err := n.Edit(context.Background(), Edit{Key: cart, Ops: ops})
+	done, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: ops})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -40,7 +40,7 @@ func mustMutate(t *testing.T, n *node, ops ...Op) Edited {
 // visibleData reads the cart through n, and returns its set members, hash fields and value as text.
 func visibleData(t *testing.T, n *node) string {
 	t.Helper()
-	got, err := n.Look(context.Background(), Look{
+	got, err := n.Query(context.Background(), Query{
 		Key: cart, Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}, {Kind: kv.ItemHash, Limit: 100}},
 	})
 	if err != nil {
@@ -53,7 +53,7 @@ func visibleData(t *testing.T, n *node) string {
 	for _, i := range got.Pages[1].Items {
 		all = append(all, i.Name+"="+string(i.Data))
 	}
-	if got.Own.There {
+	if got.Own.Exists {
 		all = append(all, string(got.Own.Data))
 	}
 	return strings.Join(all, " ")
@@ -87,21 +87,21 @@ func TestNoOpMutation(t *testing.T) {
 			n.setFault(nodeFault{disk: disk})
 		}
 		sent := w.countMessages("store")
-		for _, e := range []Edit{
+		for _, e := range []Mutation{
 			{Key: cart, Ops: []Op{remove(item("egg"))}},
-			{Key: cart, Ops: []Op{remove(item("egg"))}, Premise: PremiseKind},
+			{Key: cart, Ops: []Op{remove(item("egg"))}, Precondition: PreconditionKind},
 			{Key: cart, Ops: []Op{{Verb: VerbSettle}}},
 			{Key: numberedKey(1), Ops: []Op{remove(Item{})}, Options: Options{W: All}},
 		} {
 			begun := time.Now()
-			if _, err := w.nodes[1].Edit(context.Background(), e); err != nil {
+			if _, err := w.nodes[1].Mutate(context.Background(), e); err != nil {
 				t.Errorf("%+v: %v", e, err)
 			}
 			if took := time.Since(begun); took > disk {
 				t.Errorf("%+v took %v, the commit %v", e, took, disk)
 			}
 			begun = time.Now()
-			both := []Edit{e, {Key: numberedKey(2), Ops: e.Ops, Premise: PremiseKind}}
+			both := []Mutation{e, {Key: numberedKey(2), Ops: e.Ops, Precondition: PreconditionKind}}
 			if _, errs := mutateAll(w.nodes[1], both...); errors.Join(errs...) != nil {
 				t.Errorf("%+v in a batch: %v", e, errs)
 			}
@@ -122,7 +122,7 @@ func TestNoOpMutationOnBrokenDisk(t *testing.T) {
 		for _, n := range w.nodes {
 			n.setFault(nodeFault{commit: errors.New("input/output error")})
 		}
-		if done, err := w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{remove(item("egg"))}}); err == nil {
+		if done, err := w.nodes[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{remove(item("egg"))}}); err == nil {
 			t.Errorf("%+v", done)
 		}
 	})
@@ -160,17 +160,17 @@ func TestRetriedMutationNeedsAQuorum(t *testing.T) {
 			for _, n := range w.nodes[1:] {
 				n.setFault(nodeFault{reject: errors.New("the disk is full")})
 			}
-			e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
+			e := Mutation{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 			w.sleep(2 * time.Millisecond)
 			for attempt := range 2 {
-				if _, err := w.nodes[0].Edit(context.Background(), e); err == nil {
+				if _, err := w.nodes[0].Mutate(context.Background(), e); err == nil {
 					t.Errorf("%s: attempt %d succeeds with one copy", what, attempt+1)
 				}
 			}
 			for _, n := range w.nodes {
 				n.setFault(nodeFault{})
 			}
-			if _, err := w.nodes[0].Edit(context.Background(), e); err != nil {
+			if _, err := w.nodes[0].Mutate(context.Background(), e); err != nil {
 				t.Errorf("%s: %v", what, err)
 			}
 		})
@@ -180,10 +180,10 @@ func TestRetriedMutationNeedsAQuorum(t *testing.T) {
 func TestIncrementsUnderOneIDCountOnce(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		id := kv.NewWriteID(w.now(), w.randUint64)
-		e := Edit{Key: cart, Ops: []Op{add(Item{}, 5)}, WriteID: id}
+		e := Mutation{Key: cart, Ops: []Op{add(Item{}, 5)}, WriteID: id}
 		for _, n := range w.nodes { // every replica coordinates an attempt
 			for range 2 {
-				done, err := n.Edit(context.Background(), e)
+				done, err := n.Mutate(context.Background(), e)
 				if err != nil || done.Ops[0].Number.Whole != 5 {
 					t.Fatalf("%+v, %v", done, err)
 				}
@@ -199,7 +199,7 @@ func TestIncrementOfNonNumber(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		name := Item{Kind: kv.ItemHash, Name: "name"}
 		mustMutate(t, w.nodes[0], set(name, "Ann"))
-		_, err := w.nodes[1].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(item("x"), ""), add(name, 1)}})
+		_, err := w.nodes[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(item("x"), ""), add(name, 1)}})
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeNotNumber || e.Outcome != kv.NotApplied {
 			t.Errorf("%v", err)
 		}
@@ -224,7 +224,7 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 				w.inFlight.Go(func() {
 					w.sleep(jitter(w.randUint64()))
 					op := Op{Verb: VerbSet, Value: []byte(strconv.Itoa(i)), Exclusive: true}
-					_, err := w.nodes[i%3].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}})
+					_, err := w.nodes[i%3].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{op}})
 					results <- err
 				})
 			}
@@ -257,12 +257,12 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 			results := make(chan int, clients*attempts)
 			for client := range clients {
 				op := Op{Verb: VerbSet, Value: []byte(strconv.Itoa(client)), Exclusive: true}
-				e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
+				e := Mutation{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 				for attempt := range attempts {
 					delay := jitter(w.randUint64())
 					w.inFlight.Go(func() {
 						w.sleep(delay)
-						if _, err := w.nodes[(client+attempt)%3].Edit(context.Background(), e); err != nil {
+						if _, err := w.nodes[(client+attempt)%3].Mutate(context.Background(), e); err != nil {
 							results <- 0
 							return
 						}
@@ -286,15 +286,15 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 func TestExclusiveWriteIsRetried(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		lock := Op{Verb: VerbSet, Value: []byte("ann"), Exclusive: true}
-		ann := Edit{Key: cart, Ops: []Op{lock}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
+		ann := Mutation{Key: cart, Ops: []Op{lock}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 		for _, n := range w.nodes {
-			if _, err := n.Edit(context.Background(), ann); err != nil {
+			if _, err := n.Mutate(context.Background(), ann); err != nil {
 				t.Errorf("at %s: %v", n.name(), err)
 			}
 		}
 		mustMutate(t, w.nodes[0], Op{Verb: VerbRemove})
 		mustMutate(t, w.nodes[1], Op{Verb: VerbSet, Value: []byte("bob"), Exclusive: true})
-		_, err := w.nodes[2].Edit(context.Background(), ann)
+		_, err := w.nodes[2].Mutate(context.Background(), ann)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown {
 			t.Errorf("a retry after the lock went to another client: %v", err)
 		}
@@ -315,7 +315,7 @@ func TestExclusiveWriteAheadOfItsCommit(t *testing.T) {
 func TestExclusiveWriteNeedsAQuorum(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		op := Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true}
-		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}, Options: Options{W: One}})
+		_, err := w.nodes[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{op}, Options: Options{W: One}})
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest || !strings.Contains(e.Message, "use w=quorum") {
 			t.Error(err)
 		}
@@ -344,7 +344,7 @@ func TestRangePagesAreComplete(t *testing.T) {
 		}
 		var got []string
 		for from, pages := "", 0; ; pages++ {
-			l, err := w.nodes[pages%3].Look(context.Background(), Look{Key: cart, Ranges: []Range{{Kind: kv.ItemSet, From: from, Limit: 40}}})
+			l, err := w.nodes[pages%3].Query(context.Background(), Query{Key: cart, Ranges: []Range{{Kind: kv.ItemSet, From: from, Limit: 40}}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -390,10 +390,10 @@ func TestInvalidMutations(t *testing.T) {
 		for i := range many {
 			many[i] = set(item(strconv.Itoa(i)), "")
 		}
-		for want, e := range map[string]Edit{
+		for want, e := range map[string]Mutation{
 			"1 to 1000 operations": {Ops: many},
 			"named twice":          {Ops: []Op{set(item("a"), ""), remove(item("a"))}},
-			"512 KiB":              {Ops: []Op{set(field("a"), strings.Repeat("x", MaxEditBytes)), set(field("b"), "x")}},
+			"512 KiB":              {Ops: []Op{set(field("a"), strings.Repeat("x", MaxMutationBytes)), set(field("b"), "x")}},
 			"sloppy":               {Ops: []Op{set(item("a"), "")}, Options: Options{Sloppy: true}},
 			"at least 1 byte":      {Ops: []Op{set(item(""), "")}},
 			"expiry on the key":    {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},
@@ -401,7 +401,7 @@ func TestInvalidMutations(t *testing.T) {
 			"written by":           {Ops: []Op{set(Item{Kind: kv.ItemReceipt, Name: "a"}, "")}},
 		} {
 			e.Key = cart
-			if _, err := w.nodes[0].Edit(context.Background(), e); err == nil || !strings.Contains(err.Error(), want) {
+			if _, err := w.nodes[0].Mutate(context.Background(), e); err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("%v, want %q", err, want)
 			}
 		}

@@ -21,22 +21,22 @@ import (
 )
 
 // openValue opens the key of a procedure, and returns its value and its expiry time.
-func openValue(ctx context.Context, t *Turn) (own Shown, expiry int64, err error) {
+func openValue(ctx context.Context, t *Txn) (own Entry, expiry int64, err error) {
 	got, err := t.Open(ctx)
-	own, _ = read.ShownOf("", got.Own, bucket.LWW, 0)
+	own, _ = read.EntryOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
 }
 
 // increment is a read-modify-write procedure, which would lose updates if two ran concurrently.
-func increment(ctx context.Context, t *Turn, _ []byte) ([]byte, error) {
+func increment(ctx context.Context, t *Txn, _ []byte) ([]byte, error) {
 	got, expiry, err := openValue(ctx, t)
 	if err != nil {
 		return nil, err
 	}
 	n, _ := strconv.Atoi(string(got.Data))
 	next := []byte(strconv.Itoa(n + 1))
-	t.Answers = [][]byte{next}
-	return next, t.Edit(ctx, []Op{set(Item{}, string(next))}, Seen{Stamps: []kv.HLC{got.Stamp}, Ends: expiry})
+	t.Replies = [][]byte{next}
+	return next, t.Mutate(ctx, []Op{set(Item{}, string(next))}, ReadSet{Stamps: []kv.HLC{got.Stamp}, Expiry: expiry})
 }
 
 func TestProceduresAreSerialized(t *testing.T) {
@@ -45,7 +45,7 @@ func TestProceduresAreSerialized(t *testing.T) {
 		var all sync.WaitGroup
 		for i := range 50 {
 			all.Go(func() {
-				if _, err := w.nodes[i%5].Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
+				if _, err := w.nodes[i%5].Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -84,7 +84,7 @@ func TestProceduresUnderFaults(t *testing.T) {
 			for i := range 10 {
 				clients.Go(func() {
 					for range 20 {
-						_, err := w.nodes[i%5].Coordinator.Run(context.Background(), Program{Key: cart})
+						_, err := w.nodes[i%5].Coordinator.Run(context.Background(), Procedure{Key: cart})
 						e, _ := errors.AsType[*kv.Error](err)
 						mu.Lock()
 						switch {
@@ -103,7 +103,7 @@ func TestProceduresUnderFaults(t *testing.T) {
 			faults.Wait()
 			w.sleep(time.Minute)
 			mustMutate(t, w.nodes[0], set(item("x"), "")) // a mutation merges the records of a quorum
-			shown, err := w.nodes[0].Look(context.Background(), Look{Key: cart, Options: Options{R: All}})
+			shown, err := w.nodes[0].Query(context.Background(), Query{Key: cart, Options: Options{R: All}})
 			n, _ := strconv.Atoi(string(shown.Own.Data))
 			if err != nil || n < done || n > done+doubt {
 				t.Errorf("seed %d: %d procedures succeeded, %d may have run, and the count is %d, %v", seed, done, doubt, n, err)
@@ -118,7 +118,7 @@ func TestProceduresUnderFaults(t *testing.T) {
 func TestProcedureSeesOtherWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		runs := 0
-		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			got, _, err := openValue(ctx, tx)
 			if err != nil {
 				return nil, err
@@ -126,9 +126,9 @@ func TestProcedureSeesOtherWrites(t *testing.T) {
 			if runs++; runs == 1 { // a plain write arrives during the first run
 				mustMutate(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // the write belongs to another client
 			}
-			return got.Data, tx.Edit(ctx, []Op{set(Item{}, string(got.Data)+"!")}, Seen{Stamps: []kv.HLC{got.Stamp}})
+			return got.Data, tx.Mutate(ctx, []Op{set(Item{}, string(got.Data)+"!")}, ReadSet{Stamps: []kv.HLC{got.Stamp}})
 		}
-		reply, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
+		reply, err := w.nodes[0].Coordinator.Run(context.Background(), Procedure{Key: cart})
 		if string(reply) != "7" || err != nil || runs != 2 {
 			t.Errorf("%q after %d runs, %v", reply, runs, err)
 		}
@@ -151,19 +151,19 @@ func TestProcedureFailsOver(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			runWorld(t, 5, func(w *world) {
 				owners, runs := w.owners(cart), 0
-				w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+				w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 					got, expiry, err := openValue(ctx, tx)
 					if err != nil {
 						return nil, err
 					}
 					runs++
 					long := bytes.Repeat([]byte("x"), tt.reply)
-					tx.Answers = [][]byte{long}
+					tx.Replies = [][]byte{long}
 					ops := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}, set(item("x"), strconv.Itoa(runs))}
-					return long, tx.Edit(ctx, ops, Seen{Stamps: []kv.HLC{got.Stamp, 0}, Ends: expiry})
+					return long, tx.Mutate(ctx, ops, ReadSet{Stamps: []kv.HLC{got.Stamp, 0}, Expiry: expiry})
 				}
 				owners[0].setFault(tt.lost)
-				reply, err := owners[4].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 5 * time.Second}, Key: cart})
+				reply, err := owners[4].Coordinator.Run(context.Background(), Procedure{Options: Options{Timeout: 5 * time.Second}, Key: cart})
 				e, _ := errors.AsType[*kv.Error](err)
 				if long := tt.reply == home.MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil ||
 					len(reply) != tt.reply) {
@@ -184,14 +184,14 @@ func TestProcedureFailsOver(t *testing.T) {
 func TestExclusiveProcedures(t *testing.T) {
 	for seed := range uint64(50) {
 		runWorldSeed(t, 5, seed, func(w *world) {
-			w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+			w.procedure = func(ctx context.Context, tx *Txn, body []byte) ([]byte, error) {
 				got, expiry, err := openValue(ctx, tx)
-				if err != nil || got.There {
+				if err != nil || got.Exists {
 					return nil, err
 				}
 				op := set(Item{}, string(body))
-				op.Exclusive, tx.Answers = true, [][]byte{[]byte("mine")}
-				return []byte("mine"), tx.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: expiry})
+				op.Exclusive, tx.Replies = true, [][]byte{[]byte("mine")}
+				return []byte("mine"), tx.Mutate(ctx, []Op{op}, ReadSet{Stamps: []kv.HLC{0}, Expiry: expiry})
 			}
 			var mu sync.Mutex
 			var mine []string
@@ -203,11 +203,11 @@ func TestExclusiveProcedures(t *testing.T) {
 					var reply []byte
 					var err error
 					if i%2 == 0 {
-						reply, err = n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte(value)})
+						reply, err = n.Coordinator.Run(context.Background(), Procedure{Key: cart, Body: []byte(value)})
 					} else {
 						op := set(Item{}, value)
 						op.Exclusive = true
-						if _, err = n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}}); err == nil {
+						if _, err = n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{op}}); err == nil {
 							reply = []byte("mine")
 						}
 					}
@@ -234,16 +234,16 @@ func TestExclusiveProcedures(t *testing.T) {
 func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 	for _, rival := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
-			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 				got, expiry, err := openValue(ctx, tx)
-				if err != nil || got.There {
+				if err != nil || got.Exists {
 					return []byte("taken"), err
 				}
 				op := set(Item{}, "ann")
-				op.Exclusive, tx.Answers = true, [][]byte{[]byte("mine")}
-				return []byte("mine"), tx.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: expiry})
+				op.Exclusive, tx.Replies = true, [][]byte{[]byte("mine")}
+				return []byte("mine"), tx.Mutate(ctx, []Op{op}, ReadSet{Stamps: []kv.HLC{0}, Expiry: expiry})
 			}
-			procedure := Program{Key: cart, ID: w.writeID()}
+			procedure := Procedure{Key: cart, ID: w.writeID()}
 			if reply, err := w.nodes[0].Coordinator.Run(context.Background(), procedure); err != nil || string(reply) != "mine" {
 				t.Fatalf("the first attempt: %q, %v", reply, err)
 			}
@@ -268,7 +268,7 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
 		hangs := make(chan struct{})
-		w.procedure = func(ctx context.Context, _ *Turn, body []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, _ *Txn, body []byte) ([]byte, error) {
 			if string(body) == "hang" {
 				close(hangs)
 				<-ctx.Done()
@@ -278,14 +278,14 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 		}
 		var first sync.WaitGroup
 		first.Go(func() {
-			if _, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte("hang")}); err == nil {
+			if _, err := owners[0].Coordinator.Run(context.Background(), Procedure{Key: cart, Body: []byte("hang")}); err == nil {
 				t.Error("the hanging procedure succeeded")
 			}
 		})
 		<-hangs
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		begun := time.Now()
-		reply, err := owners[1].Coordinator.Run(context.Background(), Program{
+		reply, err := owners[1].Coordinator.Run(context.Background(), Procedure{
 			Options: Options{Timeout: 5 * time.Second}, Key: cart, Body: []byte("x"),
 		})
 		took := time.Since(begun)
@@ -300,7 +300,7 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 func TestProceduresThatFailBeforeTheyWrite(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
-		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Txn, body []byte) ([]byte, error) {
 			if string(body) == "slow" {
 				<-ctx.Done()
 				return nil, ctx.Err()
@@ -312,7 +312,7 @@ func TestProceduresThatFailBeforeTheyWrite(t *testing.T) {
 			return nil, err
 		}
 		for _, body := range []string{"slow", "read"} {
-			_, err := owners[0].Coordinator.Run(context.Background(), Program{
+			_, err := owners[0].Coordinator.Run(context.Background(), Procedure{
 				Options: Options{Timeout: 5 * time.Second}, Key: cart, Body: []byte(body),
 			})
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
@@ -373,7 +373,7 @@ func TestProceduresAreBatched(t *testing.T) {
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() {
-				if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte{1}}); err != nil {
+				if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, Body: []byte{1}}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -395,7 +395,7 @@ func TestAttemptsAreNotStoredTogether(t *testing.T) {
 		var all sync.WaitGroup
 		for _, id := range []kv.WriteID{{}, again, again, again, {}, {}, {}, {}} {
 			all.Go(func() {
-				if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart, ID: id, Body: []byte{1}}); err != nil {
+				if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, ID: id, Body: []byte{1}}); err != nil {
 					t.Error(err)
 				}
 			})

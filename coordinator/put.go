@@ -10,19 +10,19 @@ import (
 // Put writes or deletes a key on n replicas, and returns once w of them have stored it. The error is a [kv.Error],
 // whose outcome says whether the write may have been applied. The caller must not modify the data that p refers to,
 // even after Put has returned, because the remaining replicas may still be receiving it.
-func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
+func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 	p, b, err := c.Admit(p)
 	if err != nil {
-		return PutDone{}, err
+		return PutResult{}, err
 	}
-	if b.Homed {
+	if b.HasHomes {
 		return c.PutAtHome(ctx, p, b)
 	}
 	ctx, cancel := c.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	done, err := c.Route(ctx, p, b.Widths)
+	done, err := c.Route(ctx, p, b.Factors)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
-		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.Homed { // the bucket became linearizable while the write was in flight
+		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.HasHomes { // the bucket became linearizable while the write was in flight
 			return c.PutAtHome(ctx, p, b)
 		}
 	}
@@ -32,29 +32,29 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 // Mutate atomically changes a key's value or items on n replicas, and returns once w of them have stored the
 // change. The coordinating replica first merges the records of a quorum. Removing the last item also clears
 // the key's expiry. The rules of [Coordinator.Put] for errors and for the request's data apply.
-func (c *Coordinator) Edit(ctx context.Context, e Edit) (Edited, error) {
+func (c *Coordinator) Mutate(ctx context.Context, e Mutation) (MutationResult, error) {
 	done, err := c.applyMutation(ctx, e)
 	return c.finishMutation(ctx, e, done, err)
 }
 
 // applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty.
-func (c *Coordinator) applyMutation(ctx context.Context, e Edit) (Edited, error) {
+func (c *Coordinator) applyMutation(ctx context.Context, e Mutation) (MutationResult, error) {
 	if err := e.Validate(); err != nil {
-		return Edited{}, err
+		return MutationResult{}, err
 	}
 	if err := c.CheckItemSupport(ctx); err != nil {
-		return Edited{}, err
+		return MutationResult{}, err
 	}
 	if err := c.CheckLongNames(ctx, e.Ops); err != nil {
-		return Edited{}, err
+		return MutationResult{}, err
 	}
 	done, err := c.Put(ctx, e.ToPut())
 	if err != nil {
-		return Edited{}, err
+		return MutationResult{}, err
 	}
 	return toMutationResult(done), nil
 }
 
-func toMutationResult(d PutDone) Edited {
-	return Edited{Ops: d.Ops, Acked: d.Acked, WriteID: d.WriteID, Token: d.Token, ETag: d.ETag, Ends: d.Ends, Kinds: d.Kinds}
+func toMutationResult(d PutResult) MutationResult {
+	return MutationResult{Ops: d.Ops, Acked: d.Acked, WriteID: d.WriteID, Token: d.Token, ETag: d.ETag, Expiry: d.Expiry, Kinds: d.Kinds}
 }

@@ -19,7 +19,7 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 // mustPut writes through n, and fails the test on an error. It then waits until the messages to healthy nodes
 // have arrived.
-func (n *node) mustPut(p Put) PutDone {
+func (n *node) mustPut(p Put) PutResult {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
 	if err != nil {
@@ -52,7 +52,7 @@ func (n *node) readError(o Options) *kv.Error {
 	return e
 }
 
-func (n *node) mustGet(g Get) Got {
+func (n *node) mustGet(g Get) GetResult {
 	n.world.t.Helper()
 	g.Key = cmp.Or(g.Key, key)
 	got, err := n.Get(n.world.t.Context(), g)
@@ -63,14 +63,14 @@ func (n *node) mustGet(g Get) Got {
 }
 
 // checkRead reads the test key through n with r=all, and checks that it has the wanted values.
-func (n *node) checkRead(want ...string) Got {
+func (n *node) checkRead(want ...string) GetResult {
 	n.world.t.Helper()
 	got := n.mustGet(Get{Options: Options{R: All}})
 	n.world.checkSame("values", valuesOf(got), want)
 	return got
 }
 
-func valuesOf(got Got) []string {
+func valuesOf(got GetResult) []string {
 	list := make([]string, 0, len(got.Values))
 	for _, v := range got.Values {
 		list = append(list, string(v.Data))
@@ -134,7 +134,7 @@ func TestPutThenGet(t *testing.T) {
 			if v.ContentType != "text/plain" || !slices.Equal(v.Meta, []kv.Meta{{Name: "a", Value: "1"}}) || v.N != 3 {
 				t.Errorf("kept %+v", v)
 			}
-			if done.ETag == 0 || got.ETag != done.ETag || len(got.Behind) > 0 || !slices.Equal(got.Token.Seen, done.Token.Seen) {
+			if done.ETag == 0 || got.ETag != done.ETag || len(got.StaleReplicas) > 0 || !slices.Equal(got.Token.Seen, done.Token.Seen) {
 				t.Errorf("wrote %+v, read %+v", done, got)
 			}
 		}

@@ -16,30 +16,30 @@ import (
 const clearBatchSize = 250
 
 // finishMutation clears the key's expiry if the mutation e has removed the last item.
-func (c *Coordinator) finishMutation(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
+func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done MutationResult, err error) (MutationResult, error) {
 	if err == nil && mayEmptyKey(e, done) {
-		err = c.clearExpiry(ctx, e, done.Ends)
+		err = c.clearExpiry(ctx, e, done.Expiry)
 	}
 	return done, err
 }
 
 // clearExpiry removes the given expiry time from a key that has become empty, so that later data does not
 // inherit it. e is the mutation that may have emptied the key.
-func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, expiry int64) error {
-	kinds, err := c.Stands(ctx, e.Options, e.Key)
+func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
+	kinds, err := c.KindsOf(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
-		_, err = c.applyMutation(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
+		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
 	return message.WithOutcome(err, kv.Unknown) // the mutation e itself was applied
 }
 
 // Expire sets the TTL of a key and all its items, or removes it if after is 0. It returns the expiry time in Unix
 // milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The operations of e are ignored.
-func (c *Coordinator) Expire(ctx context.Context, e Edit, ttl time.Duration) (expiry int64, err error) {
+func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration) (expiry int64, err error) {
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
-	kinds, err := c.Stands(ctx, e.Options, e.Key)
+	kinds, err := c.KindsOf(ctx, e.Options, e.Key)
 	switch {
 	case err != nil:
 		return 0, message.WithOutcome(err, kv.NotApplied)
@@ -57,9 +57,9 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, ttl time.Duration) (ex
 // Clear removes a key's data of the given kinds in several mutations, and returns the number of removed
 // entries. Kind 0 is the key's value, which should come last. A failed Clear can be repeated. The operations
 // of e are ignored, and its timeout applies to each mutation.
-func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (removed int, err error) {
+func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if len(kinds) > 2 { // one read finds the kinds that exist, which saves a read for each absent kind
-		present, err := c.Stands(ctx, e.Options, e.Key)
+		present, err := c.KindsOf(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
@@ -86,7 +86,7 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 type clearer struct {
 	*Coordinator
 
-	mutation Edit
+	mutation Mutation
 	removed  int
 	expiry   int64 // the key's expiry time after the latest mutation
 }
@@ -95,7 +95,7 @@ type clearer struct {
 // be removed.
 func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
-		got, err := s.Look(ctx, Look{
+		got, err := s.Query(ctx, Query{
 			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {
@@ -127,7 +127,7 @@ func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
 			s.removed++
 		}
 	}
-	s.expiry = done.Ends
+	s.expiry = done.Expiry
 	return nil
 }
 
@@ -144,6 +144,6 @@ func (s *clearer) partialError(err error) error {
 }
 
 // mayEmptyKey reports whether a mutation may have removed the last item of a key that has an expiry.
-func mayEmptyKey(e Edit, done Edited) bool {
-	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
+func mayEmptyKey(e Mutation, done MutationResult) bool {
+	return done.Expiry != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
 }

@@ -25,15 +25,15 @@ func codeOf(err error) kv.Code {
 func TestRemovingLastItemClearsExpiry(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		mustMutate(t, w.nodes[0], set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
-		if _, err := w.nodes[1].Expire(context.Background(), Edit{Key: cart}, time.Minute); err != nil {
+		if _, err := w.nodes[1].Expire(context.Background(), Mutation{Key: cart}, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		expiry := func() int64 {
-			got, err := w.nodes[2].Look(context.Background(), Look{Key: cart})
+			got, err := w.nodes[2].Query(context.Background(), Query{Key: cart})
 			if err != nil {
 				t.Fatal(err)
 			}
-			return got.Ends
+			return got.Expiry
 		}
 		mustMutate(t, w.nodes[2], remove(item("milk")))
 		if expiry() == 0 {
@@ -53,20 +53,20 @@ func TestRemovingLastItemClearsExpiry(t *testing.T) {
 
 func TestExpireNeedsData(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		_, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Minute)
+		_, err := w.nodes[0].Expire(context.Background(), Mutation{Key: cart}, time.Minute)
 		if codeOf(err) != kv.CodeNotFound || len(w.nodes[0].slots) > 0 {
 			t.Errorf("%v, and %d records were stored", err, len(w.nodes[0].slots))
 		}
-		_, err = w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Millisecond)
+		_, err = w.nodes[0].Expire(context.Background(), Mutation{Key: cart}, time.Millisecond)
 		if codeOf(err) != kv.CodeBadRequest {
 			t.Errorf("too short: %v", err)
 		}
 		mustMutate(t, w.nodes[0], add(Item{}, 1))
 		for _, after := range []time.Duration{time.Minute, 0} {
-			expiry, err := w.nodes[1].Expire(context.Background(), Edit{Key: cart}, after)
-			got, lookErr := w.nodes[2].Look(context.Background(), Look{Key: cart})
-			if err != nil || lookErr != nil || got.Ends != expiry || (expiry == 0) != (after == 0) {
-				t.Errorf("after %v: %d, shown %d, %v, %v", after, expiry, got.Ends, err, lookErr)
+			expiry, err := w.nodes[1].Expire(context.Background(), Mutation{Key: cart}, after)
+			got, lookErr := w.nodes[2].Query(context.Background(), Query{Key: cart})
+			if err != nil || lookErr != nil || got.Expiry != expiry || (expiry == 0) != (after == 0) {
+				t.Errorf("after %v: %d, shown %d, %v, %v", after, expiry, got.Expiry, err, lookErr)
 			}
 		}
 	})
@@ -82,7 +82,7 @@ func TestClear(t *testing.T) {
 			mustMutate(t, w.nodes[i], ops...)
 		}
 		mustMutate(t, w.nodes[0], add(Item{}, 7), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
-		removed, err := w.nodes[1].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet)
+		removed, err := w.nodes[1].Clear(context.Background(), Mutation{Key: cart}, kv.ItemSet)
 		w.sleep(time.Second)
 		before := w.countMessages("fetch")
 		if visibleData(t, w.nodes[0]); w.countMessages("fetch") > before+6 {
@@ -92,7 +92,7 @@ func TestClear(t *testing.T) {
 			t.Errorf("%d of the set removed, %v; the key still has %q", removed, err, got)
 		}
 		for _, want := range []int{2, 0} { // a second Clear removes nothing
-			removed, err = w.nodes[2].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, 0)
+			removed, err = w.nodes[2].Clear(context.Background(), Mutation{Key: cart}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, 0)
 			if got := visibleData(t, w.nodes[0]); err != nil || removed != want || got != "" {
 				t.Errorf("%d removed, want %d, %v; the key still has %q", removed, want, err, got)
 			}
@@ -107,7 +107,7 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 		for _, first := range []bool{false, true} {
 			mustMutate(t, w.nodes[0], set(item("milk"), ""))
 			id := kv.NewWriteID(w.now().Add(-time.Minute), w.randUint64)
-			_, err := w.nodes[1].Edit(context.Background(), Edit{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
+			_, err := w.nodes[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
 			if got := visibleData(t, w.nodes[2]); err != nil || (got == "") != first {
 				t.Errorf("first %v: %v, the key still has %q", first, err, got)
 			}
@@ -118,9 +118,9 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 // A delete with the token of an exclusive write releases that lock, but not a later lock of another client.
 func TestLocksAreReleasedByTheirToken(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		take := func(by string) (Edited, error) {
+		take := func(by string) (MutationResult, error) {
 			op := Op{Verb: VerbSet, Value: []byte(by), Exclusive: true, Ends: w.now().UnixMilli() + 1000}
-			return w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}})
+			return w.nodes[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{op}})
 		}
 		ann, err := take("ann")
 		if err != nil {
@@ -135,7 +135,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 			t.Fatalf("after the first lock expired: %v", err)
 		}
 		for _, held := range []struct {
-			Edited
+			MutationResult
 			left string
 		}{{ann, "bob"}, {bob, ""}} {
 			if _, err := w.nodes[1].Put(context.Background(), Put{Key: cart, Tombstone: true, Token: held.Token}); err != nil {
@@ -150,7 +150,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 
 func TestCountersShowAsValues(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		read := func() Got {
+		read := func() GetResult {
 			got, err := w.nodes[2].Get(context.Background(), Get{Key: cart})
 			if err != nil || len(got.Values) != 1 {
 				t.Fatalf("%+v, %v", got, err)
@@ -175,7 +175,7 @@ func TestCountersShowAsValues(t *testing.T) {
 		if got := read(); string(got.Values[0].Data) != "1" {
 			t.Errorf("a value in place of the number: %q", got.Values[0].Data)
 		}
-		expiry, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Hour)
+		expiry, err := w.nodes[0].Expire(context.Background(), Mutation{Key: cart}, time.Hour)
 		if got := read(); err != nil || got.Values[0].Value.Expires != expiry {
 			t.Errorf("Expire returned %d, %v, but the read shows %d", expiry, err, got.Values[0].Value.Expires)
 		}
@@ -191,7 +191,7 @@ func TestPagesOfLargeValues(t *testing.T) {
 		}
 		shown, pages := 0, 0
 		for from := ""; ; pages++ {
-			got, err := w.nodes[1].Look(context.Background(), Look{Key: cart, Ranges: []Range{{Kind: kv.ItemHash, From: from, Limit: 1000}}})
+			got, err := w.nodes[1].Query(context.Background(), Query{Key: cart, Ranges: []Range{{Kind: kv.ItemHash, From: from, Limit: 1000}}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -217,17 +217,17 @@ func TestByScore(t *testing.T) {
 		for name, score := range scores {
 			mustMutate(t, w.nodes[0], set(Item{Kind: kv.ItemZSet, Name: name}, score))
 		}
-		all := ByScore{Key: cart, Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 10}}
+		all := ScoreQuery{Key: cart, Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 10}}
 		for _, c := range []struct {
-			change func(*ByScore)
+			change func(*ScoreQuery)
 			want   string
 			more   bool
 		}{
-			{func(*ByScore) {}, "dan bob ann cid eve", false},
-			{func(q *ByScore) { q.Reverse, q.Limit = true, 3 }, "eve cid ann", true},
-			{func(q *ByScore) { q.Reverse, q.After = true, &kv.Place{Score: 12.5, Name: "cid"} }, "ann bob dan", false},
-			{func(q *ByScore) { q.From, q.To, q.Limit = 3, 12.5, 2 }, "bob ann", true},
-			{func(q *ByScore) { q.After = &kv.Place{Score: 12.5, Name: "ann"} }, "cid eve", false},
+			{func(*ScoreQuery) {}, "dan bob ann cid eve", false},
+			{func(q *ScoreQuery) { q.Reverse, q.Limit = true, 3 }, "eve cid ann", true},
+			{func(q *ScoreQuery) { q.Reverse, q.After = true, &kv.Place{Score: 12.5, Name: "cid"} }, "ann bob dan", false},
+			{func(q *ScoreQuery) { q.From, q.To, q.Limit = 3, 12.5, 2 }, "bob ann", true},
+			{func(q *ScoreQuery) { q.After = &kv.Place{Score: 12.5, Name: "ann"} }, "cid eve", false},
 		} {
 			q := all
 			c.change(&q)
@@ -249,15 +249,15 @@ func TestMutationsUseBucketProperties(t *testing.T) {
 		w.createBucket(bucket.Change{Properties: bucket.Properties{TTL: time.Minute, MaxValue: 4}})
 		field := Item{Kind: kv.ItemHash, Name: "name"}
 		mutation := func(ops ...Op) error {
-			_, err := w.nodes[0].Edit(context.Background(), Edit{Key: key, Ops: ops})
+			_, err := w.nodes[0].Mutate(context.Background(), Mutation{Key: key, Ops: ops})
 			return err
 		}
 		expiry := func() time.Duration {
-			got, err := w.nodes[1].Look(context.Background(), Look{Key: key})
+			got, err := w.nodes[1].Query(context.Background(), Query{Key: key})
 			if err != nil {
 				t.Fatal(err)
 			}
-			return time.UnixMilli(got.Ends).Sub(w.now()).Round(time.Second)
+			return time.UnixMilli(got.Expiry).Sub(w.now()).Round(time.Second)
 		}
 		if err := mutation(set(field, "Annie")); codeOf(err) != kv.CodeTooLarge {
 			t.Errorf("too large: %v", err)
@@ -274,14 +274,14 @@ func TestMutationsUseBucketProperties(t *testing.T) {
 		if err := mutation(lock); err != nil || expiry() != time.Minute {
 			t.Errorf("a lock: %v, the key expires in %v", err, expiry())
 		}
-		if _, err := w.nodes[2].Expire(context.Background(), Edit{Key: key}, 0); err != nil {
+		if _, err := w.nodes[2].Expire(context.Background(), Mutation{Key: key}, 0); err != nil {
 			t.Fatal(err)
 		}
 		if err := mutation(set(field, "Ann")); err != nil {
 			t.Fatal(err)
 		}
 		w.sleep(time.Hour)
-		if got, err := w.nodes[1].Look(context.Background(), Look{Key: key}); err != nil || !got.Own.There || got.Ends != 0 {
+		if got, err := w.nodes[1].Query(context.Background(), Query{Key: key}); err != nil || !got.Own.Exists || got.Expiry != 0 {
 			t.Errorf("after removing the expiry: %+v, %v", got, err)
 		}
 	})

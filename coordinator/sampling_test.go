@@ -33,7 +33,7 @@ func (w *world) estimate() whatif.Report {
 func (n *node) clientReads(times int, o Options) {
 	n.world.t.Helper()
 	for range times {
-		if _, err := (ForClients{n.Coordinator}).Get(n.world.t.Context(), Get{Key: key, Options: o}); err != nil {
+		if _, err := (Sampler{n.Coordinator}).Get(n.world.t.Context(), Get{Key: key, Options: o}); err != nil {
 			n.world.t.Fatal(err)
 		}
 	}
@@ -45,7 +45,7 @@ func TestSurveyAsksAllOwners(t *testing.T) {
 		o[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		o[2].setFault(nodeFault{silent: true})
 		begun := time.Now()
-		o[0].clientReads(5*whatif.Every, Options{R: One})
+		o[0].clientReads(5*whatif.SampleInterval, Options{R: One})
 		if took := time.Since(begun); took > 0 {
 			t.Errorf("reads waited for surveys: %v", took)
 		}
@@ -64,7 +64,7 @@ func TestSurveyCountsNoOwnerThatCatchesUp(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		o := w.owners(key)
 		o[2].setFault(nodeFault{recovering: true})
-		o[0].clientReads(whatif.Every, Options{})
+		o[0].clientReads(whatif.SampleInterval, Options{})
 		if got := w.estimate().ByR; !got[1].Now || got[1].Failed.Ratio != 0 || got[2].Failed.Ratio != 1 {
 			t.Errorf("%+v", got)
 		}
@@ -81,7 +81,7 @@ func TestSurveyChangesNothing(t *testing.T) {
 			w.sleep(time.Second)
 			o[0].takeReports()
 			o[2].setFault(nodeFault{slow: 20 * time.Millisecond})
-			for range 10 * whatif.Every {
+			for range 10 * whatif.SampleInterval {
 				if i == 0 {
 					o[0].mustGet(Get{Key: key, Options: Options{R: One}})
 				} else {
@@ -108,7 +108,7 @@ func TestWritesTimeAllOwners(t *testing.T) {
 		o[0].setFault(nodeFault{queue: 2 * time.Millisecond, disk: time.Millisecond})
 		o[1].setFault(nodeFault{slow: 40 * time.Millisecond})
 		o[2].setFault(nodeFault{slow: 8 * time.Millisecond})
-		for range whatif.Every {
+		for range whatif.SampleInterval {
 			o[0].mustPut(Put{Key: key, Overwrite: true, Options: Options{W: One}})
 		}
 		got := w.estimate()
@@ -135,7 +135,7 @@ func TestFailedWritesCount(t *testing.T) {
 			o := w.owners(key)
 			o[1].setFault(c.second)
 			o[2].setFault(c.third)
-			for range whatif.Every {
+			for range whatif.SampleInterval {
 				_, _ = o[0].Put(w.t.Context(), Put{Key: key, Overwrite: true})
 			}
 			got := w.estimate().ByW
@@ -148,13 +148,13 @@ func TestFailedWritesCount(t *testing.T) {
 
 func TestSurveyComparesItems(t *testing.T) {
 	for name, c := range map[string]struct {
-		look   Look
+		look   Query
 		missed float64
 	}{
-		"the item":          {Look{Items: []Item{item("z")}}, 1},
-		"another item":      {Look{Items: []Item{item("10")}}, 0},
-		"all items":         {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}}}, 1},
-		"a page without it": {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 5}}}, 0},
+		"the item":          {Query{Items: []Item{item("z")}}, 1},
+		"another item":      {Query{Items: []Item{item("10")}}, 0},
+		"all items":         {Query{Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}}}, 1},
+		"a page without it": {Query{Ranges: []Range{{Kind: kv.ItemSet, Limit: 5}}}, 0},
 	} {
 		runWorld(t, 3, func(w *world) {
 			o := w.owners(cart)
@@ -167,9 +167,9 @@ func TestSurveyComparesItems(t *testing.T) {
 			w.sleep(time.Second)
 			o[2].setFault(nodeFault{})
 			c.look.Key, c.look.R = cart, One
-			for range whatif.Every / 2 {
-				_, err := ForClients{o[2].Coordinator}.Look(w.t.Context(), c.look)
-				_, errs := queryAll(ForClients{o[2].Coordinator}, c.look)
+			for range whatif.SampleInterval / 2 {
+				_, err := Sampler{o[2].Coordinator}.Query(w.t.Context(), c.look)
+				_, errs := queryAll(Sampler{o[2].Coordinator}, c.look)
 				if err != nil || errs[0] != nil {
 					t.Fatal(err, errs)
 				}
@@ -210,7 +210,7 @@ func TestEstimateMatchesWhatClientsSee(t *testing.T) {
 
 // missedByClient returns the share of reads that lack an acknowledged write.
 func missedByClient(w *world, writer, reader *node, o Options, pause time.Duration) float64 {
-	const reads = 200 * whatif.Every
+	const reads = 200 * whatif.SampleInterval
 	var acked, missed atomic.Int64
 	var ended atomic.Bool
 	var writing sync.WaitGroup
@@ -225,7 +225,7 @@ func missedByClient(w *world, writer, reader *node, o Options, pause time.Durati
 	for range reads {
 		w.sleep(731 * time.Microsecond)
 		known, n := acked.Load(), int64(0)
-		got, err := ForClients{reader.Coordinator}.Get(w.t.Context(), Get{Key: key, Options: o})
+		got, err := Sampler{reader.Coordinator}.Get(w.t.Context(), Get{Key: key, Options: o})
 		if err == nil && len(got.Values) > 0 {
 			n, _ = strconv.ParseInt(string(got.Values[0].Data), 10, 64)
 		}

@@ -28,7 +28,7 @@ func TestByScoreWithOwnersBehind(t *testing.T) {
 					if got := w.nodes[random.IntN(3)].allByScore(t, q); !slices.Equal(got, all) {
 						t.Errorf("%+v: %v, want %v", q, got, all)
 					}
-					n, err := w.nodes[random.IntN(3)].CountScores(context.Background(), ByScore{Key: cart, Scores: q})
+					n, err := w.nodes[random.IntN(3)].CountScores(context.Background(), ScoreQuery{Key: cart, Scores: q})
 					if err != nil || n != uint64(len(all)) {
 						t.Errorf("%+v: counted %d, %v, want %d", q, n, err, len(all))
 					}
@@ -74,7 +74,7 @@ func writeScoresWithStaleReplicas(t *testing.T, w *world, random *rand.Rand) (al
 func (n *node) allByScore(t *testing.T, q kv.Scores) (all []kv.Place) {
 	t.Helper()
 	for {
-		found, more, err := n.ByScore(context.Background(), ByScore{Key: cart, Scores: q})
+		found, more, err := n.ByScore(context.Background(), ScoreQuery{Key: cart, Scores: q})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -39,7 +39,7 @@ func TestSurvey(t *testing.T) {
 			replies, from := via.mustSurvey(3)
 			w.checkSame("replicas that replied", from, sortedNames(owners[:3]...))
 			for _, r := range replies {
-				if o := w.node(r.From); r.Standing != (o != owners[2]) || r.Reap != 7 || !r.Record.Covers(o.record(key)) {
+				if o := w.node(r.From); r.InSync != (o != owners[2]) || r.ReapNumber != 7 || !r.Record.Covers(o.record(key)) {
 					t.Errorf("%s replied %+v", o.name(), r)
 				}
 			}

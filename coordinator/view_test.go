@@ -228,7 +228,7 @@ func TestLayoutChangesUnderAWrite(t *testing.T) {
 		for _, o := range owners[1:3] {
 			o.setFault(nodeFault{slow: 100 * time.Millisecond})
 		}
-		result := make(chan PutDone, 1)
+		result := make(chan PutResult, 1)
 		go func() { result <- owners[0].mustPut(withOptions(putOf(big), Options{W: All})) }()
 		w.sleep(50 * time.Millisecond)
 		v := w.addLayout(8)
@@ -306,22 +306,22 @@ func TestForwardedToTheWrongNode(t *testing.T) {
 			Fence: message.Fence{Digest: owners[4].View().Digest()},
 			Put:   withOptions(putOf("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
 		}
-		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
+		if _, err := owners[4].ServeForward(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("at a node that is not a replica: %v", err)
 		}
-		req.StandInFor = owners[3].id
-		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
+		req.FallbackFor = owners[3].id
+		if _, err := owners[4].ServeForward(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("as a fallback for a node that is not a replica: %v", err)
 		}
-		req.StandInFor, req.Put.W = 0, quorum.Exactly(4)
-		_, err := owners[0].Forwarded(w.t.Context(), req)
+		req.FallbackFor, req.Put.W = 0, quorum.Exactly(4)
+		_, err := owners[0].ServeForward(w.t.Context(), req)
 		var e *kv.Error
 		if !errors.As(err, &e) || e.Code != kv.CodeBadRequest {
 			t.Errorf("w over n: %v", err)
 		}
 		req.Fence.Digest++
 		var stale *message.StaleViewError
-		if _, err := owners[0].Forwarded(w.t.Context(), req); !errors.As(err, &stale) {
+		if _, err := owners[0].ServeForward(w.t.Context(), req); !errors.As(err, &stale) {
 			t.Errorf("under another view: %v", err)
 		}
 	})

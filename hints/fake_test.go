@@ -96,13 +96,13 @@ func (w *world) start() (stop func()) {
 	random := rand.New(rand.NewPCG(w.seed, 0))
 	w.log = NewLog(LogConfig{
 		Store: w, Now: time.Now, Log: zap.NewNop(), TargetBytes: 100_000, TotalBytes: 150_000,
-		Mark: func(target kv.NodeID, partition uint16) {
+		MarkDivergent: func(target kv.NodeID, partition uint16) {
 			defer w.lock()()
 			w.marks = append(w.marks, mark{target, partition})
 		},
 	})
 	w.replay = NewReplayer(ReplayConfig{
-		Self: self, Hints: w.log, Store: w, Kept: w, Peers: w, Places: w, Now: time.Now, Random: random.Uint64, Log: zap.NewNop(),
+		Self: self, Hints: w.log, Store: w, Fallback: w, Peers: w, Ownership: w, Now: time.Now, Random: random.Uint64, Log: zap.NewNop(),
 	})
 	ctx, cancel := context.WithCancel(w.t.Context())
 	w.ended.Go(func() { w.log.Run(ctx) })
@@ -154,13 +154,13 @@ func (w *world) localDigest(k kv.Key, fallback bool) uint64 {
 	return kv.Digest(k, kv.AppendRecord(nil, r))
 }
 
-func (w *world) backlog(target kv.NodeID) Owed {
-	for _, o := range w.replay.Stats().Owed {
+func (w *world) backlog(target kv.NodeID) Backlog {
+	for _, o := range w.replay.Stats().Backlogs {
 		if o.Target == target {
 			return o
 		}
 	}
-	return Owed{Target: target}
+	return Backlog{Target: target}
 }
 
 // setLimits sets the Log's size limits per target and in total.
@@ -354,7 +354,7 @@ func (w *world) Connected(id kv.NodeID) bool {
 	return !w.peers[id].down
 }
 
-func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
+func (w *world) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
 	w.mu.Lock()
 	p := *w.peers[to]
 	w.requests = append(w.requests, sentRequest{time.Since(epoch), to, len(keys), fallback})

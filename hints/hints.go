@@ -28,7 +28,7 @@ import (
 // choice first. excluded must reject the request's own replicas and the nodes that an operator took down. All
 // nodes walk the list in the same order (DeCandia et al., "Dynamo", 2007, section 4.6), so a sloppy read
 // queries the nodes that a sloppy write chose.
-func StandIns(preference []kv.NodeID, excluded func(kv.NodeID) bool) []kv.NodeID {
+func FallbackNodes(preference []kv.NodeID, excluded func(kv.NodeID) bool) []kv.NodeID {
 	return slices.DeleteFunc(slices.Clone(preference), excluded)
 }
 
@@ -62,7 +62,7 @@ type Store interface {
 
 // FallbackStore holds the records that this node stores in place of unreachable replicas. They must not be
 // lost: an acknowledged write may have counted this node toward its write quorum.
-type KeptRecords interface {
+type FallbackStore interface {
 	// HintTargets returns the sorted IDs of the replicas for which fallback records exist.
 	HintTargets() ([]kv.NodeID, error)
 	// ScanHints calls fn for each fallback record of target, in a stable order. If fn returns an error, the
@@ -85,7 +85,7 @@ type Peers interface {
 	// held reports, per key, whether the result is durable. room is the number of keys that the node accepts
 	// in the next request. If room is 0, the caller should wait for pause. A busy node may instead return a
 	// [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
+	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, capacity int, pause time.Duration, err error)
 }
 

@@ -26,7 +26,7 @@ func TestFallbackNodes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			before := slices.Clone(preference)
-			got := StandIns(preference, func(id kv.NodeID) bool { return slices.Contains(c.excluded, id) })
+			got := FallbackNodes(preference, func(id kv.NodeID) bool { return slices.Contains(c.excluded, id) })
 			if !slices.Equal(got, c.want) {
 				t.Errorf("got %v, want %v", got, c.want)
 			}

@@ -33,7 +33,7 @@ type LogConfig struct {
 	Store Store
 	// MarkDivergent schedules anti-entropy for a partition with target, because hints for that partition were
 	// dropped. It must not block.
-	Mark func(target kv.NodeID, partition uint16)
+	MarkDivergent func(target kv.NodeID, partition uint16)
 	// TargetBytes and TotalBytes limit the approximate size on disk of the hints for one target and for all
 	// targets. Zero selects the default. Each hint also takes 20 to 40 bytes of memory, less than half of its
 	// size on disk.
@@ -345,13 +345,13 @@ func (l *Log) reportMarks() {
 	clear(l.marks)
 	l.mu.Unlock()
 	for _, m := range marks {
-		l.cfg.Mark(m.target, m.partition)
+		l.cfg.MarkDivergent(m.target, m.partition)
 	}
 }
 
 // snapshotUsage returns, per target, the usage of the stored hints and the number of hints dropped since the
 // node started.
-func (l *Log) snapshotUsage() (usage map[kv.NodeID]Amount, dropped map[kv.NodeID]uint64) {
+func (l *Log) snapshotUsage() (usage map[kv.NodeID]Usage, dropped map[kv.NodeID]uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return maps.Clone(l.stored.byTarget), maps.Clone(l.dropped)
@@ -376,7 +376,7 @@ func (l *Log) sortedTargets() []kv.NodeID {
 }
 
 // Usage describes the hints or the fallback records that this node stores for one target.
-type Amount struct {
+type Usage struct {
 	Count  int
 	Bytes  int64     // approximate size on disk
 	Oldest time.Time // creation time of the oldest entry, or somewhat earlier; zero if Count is 0
@@ -388,7 +388,7 @@ const entryOverhead = 64
 // entrySize returns the approximate size of the stored entry for key.
 func entrySize(key kv.Key) int64 { return int64(key.Size() + entryOverhead) }
 
-func (a *Amount) addEntry(bytes int64, since time.Time) {
+func (a *Usage) addEntry(bytes int64, since time.Time) {
 	a.Count++
 	a.Bytes += bytes
 	if a.Oldest.IsZero() || since.Before(a.Oldest) {
@@ -398,13 +398,13 @@ func (a *Amount) addEntry(bytes int64, since time.Time) {
 
 // usageTable tracks the number and size of the hints for each target. The zero value is an empty table.
 type usageTable struct {
-	byTarget map[kv.NodeID]Amount
+	byTarget map[kv.NodeID]Usage
 	total    int64 // bytes for all targets
 }
 
 func (a *usageTable) addEntry(m Missed) {
 	if a.byTarget == nil {
-		a.byTarget = make(map[kv.NodeID]Amount)
+		a.byTarget = make(map[kv.NodeID]Usage)
 	}
 	amount := a.byTarget[m.Target]
 	amount.addEntry(entrySize(m.Key), m.Since)

@@ -38,7 +38,7 @@ func TestLogStoresEachHintOnce(t *testing.T) {
 		if got := w.entries(2); len(got) != 2 || !got[0].Since.Equal(begun) || !got[1].Since.Equal(begun) {
 			t.Errorf("the store has %+v", got)
 		}
-		if o := w.backlog(2); o.Missed != (Amount{Count: 2, Bytes: entrySize(key(1)) + entrySize(key(2)), Oldest: begun}) || o.Dropped != 0 {
+		if o := w.backlog(2); o.Missed != (Usage{Count: 2, Bytes: entrySize(key(1)) + entrySize(key(2)), Oldest: begun}) || o.Dropped != 0 {
 			t.Errorf("backlog %+v", o)
 		}
 	})
@@ -221,7 +221,7 @@ func TestLogModel(t *testing.T) {
 			time.Sleep(flushInterval * 2)
 			for target := kv.NodeID(2); target < 5; target++ {
 				entries := w.entries(target)
-				var want Amount
+				var want Usage
 				for _, m := range entries {
 					want.addEntry(entrySize(m.Key), m.Since)
 					if !model[entryKey{target, m.Key}] {
@@ -245,7 +245,7 @@ func TestLogModel(t *testing.T) {
 // BenchmarkMissed measures the cost that a down replica adds to a client write. The queue is emptied whenever
 // it holds a full batch.
 func BenchmarkMissed(b *testing.B) {
-	l := NewLog(LogConfig{Now: time.Now, Log: zap.NewNop(), Mark: func(kv.NodeID, uint16) {}})
+	l := NewLog(LogConfig{Now: time.Now, Log: zap.NewNop(), MarkDivergent: func(kv.NodeID, uint16) {}})
 	keys := make([]kv.Key, queueLen)
 	for i := range keys {
 		keys[i] = key(i)

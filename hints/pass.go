@@ -35,7 +35,7 @@ type pass struct {
 	capacity        int     // number of keys that the target accepts in the next request
 	page            []entry // entries that were read but not yet sent
 	lastPage        bool    // no entries follow the current page
-	remaining       Amount  // entries that were visited and stay stored; the next page skips that many
+	remaining       Usage   // entries that were visited and stay stored; the next page skips that many
 	removed         int     // number of entries removed so far
 	damaged         bool    // some entries could not be read
 	undelivered     bool    // a replica failed to pull a fallback record
@@ -102,7 +102,7 @@ func (p *pass) readPage(ctx context.Context) error {
 			skip--
 			return nil
 		}
-		if p.targetDown && targetIsOwner(d, p.cfg.Places.Owners) {
+		if p.targetDown && targetIsOwner(d, p.cfg.Ownership.Owners) {
 			p.keepEntry(d)
 			return ctx.Err()
 		}
@@ -129,7 +129,7 @@ func (p *pass) scanEntries(visit func(entry) error) error {
 	if !p.fallback {
 		return p.cfg.Store.ScanMissed(p.target, func(m Missed) error { return visit(entry{Missed: m, bytes: entrySize(m.Key)}) })
 	}
-	return p.cfg.Kept.ScanHints(p.target, func(slot kv.Slot, r kv.Record) error { return visit(fallbackEntry(slot, r)) })
+	return p.cfg.Fallback.ScanHints(p.target, func(slot kv.Slot, r kv.Record) error { return visit(fallbackEntry(slot, r)) })
 }
 
 func fallbackEntry(slot kv.Slot, r kv.Record) entry {
@@ -155,7 +155,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	if len(batch) == 0 {
 		return 0, nil
 	}
-	requests, misrouted := routeBatch(batch, p.cfg.Places.Owners)
+	requests, misrouted := routeBatch(batch, p.cfg.Ownership.Owners)
 	lacking := make([]int, len(batch)) // per entry, the number of replicas that have not confirmed it
 	for _, a := range requests {
 		for _, i := range a.entries {
@@ -186,7 +186,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 
 // hasFallbackRecords reports whether this node may store fallback records for any target.
 func (p *pass) hasFallbackRecords() bool {
-	targets, err := p.cfg.Kept.HintTargets()
+	targets, err := p.cfg.Fallback.HintTargets()
 	return len(targets) > 0 || err != nil
 }
 
@@ -204,7 +204,7 @@ func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	held, capacity, pause, err := p.cfg.Peers.Nudge(ctx, a.to, p.cfg.Self, keys, p.includeFallback)
+	held, capacity, pause, err := p.cfg.Peers.RequestRepair(ctx, a.to, p.cfg.Self, keys, p.includeFallback)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeOverloaded {
 		held, capacity, pause, err = make([]bool, len(keys)), 0, e.RetryAfter, nil
 	}
@@ -255,7 +255,7 @@ func (p *pass) dropFallback(delivered []entry) error {
 	sent := 0
 	for _, d := range delivered {
 		slot := kv.Slot{Target: d.Target, Partition: d.Partition, Key: d.Key}
-		if err := p.cfg.Kept.DropHint(slot, d.digest, func(err error) { done <- err }); err != nil {
+		if err := p.cfg.Fallback.DropHint(slot, d.digest, func(err error) { done <- err }); err != nil {
 			errs = append(errs, err)
 			continue
 		}
@@ -314,7 +314,7 @@ func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	if n == 0 {
 		return nil, false
 	}
-	return redirectToOwners(m, p.cfg.Places.Owners(m.Partition, n), p.cfg.Self)
+	return redirectToOwners(m, p.cfg.Ownership.Owners(m.Partition, n), p.cfg.Self)
 }
 
 // publishUsage updates the statistics with the entries that a finished pass left in the store.

@@ -26,15 +26,15 @@ const (
 
 // ReplayConfig configures a [Replayer]. All fields are required.
 type ReplayConfig struct {
-	Self   kv.NodeID
-	Hints  *Log // the hint log; its Run method must be running too
-	Store  Store
-	Kept   KeptRecords
-	Peers  Peers
-	Places Ownership
-	Now    func() time.Time
-	Random func() uint64 // called by only one goroutine
-	Log    *zap.Logger
+	Self      kv.NodeID
+	Hints     *Log // the hint log; its Run method must be running too
+	Store     Store
+	Fallback  FallbackStore
+	Peers     Peers
+	Ownership Ownership
+	Now       func() time.Time
+	Random    func() uint64 // called by only one goroutine
+	Log       *zap.Logger
 }
 
 // Replayer delivers hints and fallback records to their targets. It starts as soon as a target is reachable,
@@ -46,28 +46,28 @@ type Replayer struct {
 	lastProgress                 atomic.Int64 // when an entry was last delivered or redirected, in Unix nanoseconds
 
 	mu            sync.Mutex
-	fallbackUsage map[kv.NodeID]Amount // fallback records per target, as of the last pass
+	fallbackUsage map[kv.NodeID]Usage // fallback records per target, as of the last pass
 }
 
 // NewReplayer returns a Replayer. It delivers nothing until [Replayer.Run] is called.
 func NewReplayer(cfg ReplayConfig) *Replayer {
-	return &Replayer{cfg: cfg, fallbackUsage: make(map[kv.NodeID]Amount)}
+	return &Replayer{cfg: cfg, fallbackUsage: make(map[kv.NodeID]Usage)}
 }
 
 // Backlog describes the hints and fallback records that wait for one target.
-type Owed struct {
-	Target  kv.NodeID
-	Missed  Amount // hints, one for each key that the target missed a write to
-	Kept    Amount // fallback records, as of the last pass
-	Dropped uint64 // hints dropped at a size limit since the node started
+type Backlog struct {
+	Target   kv.NodeID
+	Missed   Usage  // hints, one for each key that the target missed a write to
+	Fallback Usage  // fallback records, as of the last pass
+	Dropped  uint64 // hints dropped at a size limit since the node started
 }
 
 // Stats holds the current backlog of each target, and totals since the node started.
 type Stats struct {
-	Owed       []Owed // sorted by target
-	Replayed   uint64 // hints and fallback records that were delivered
-	Redirected uint64 // hints that were redirected to a key's current replicas
-	Failed     uint64 // replay steps that failed
+	Backlogs   []Backlog // sorted by target
+	Replayed   uint64    // hints and fallback records that were delivered
+	Redirected uint64    // hints that were redirected to a key's current replicas
+	Failed     uint64    // replay steps that failed
 }
 
 // Stats returns a snapshot of the backlogs and counters.
@@ -79,14 +79,14 @@ func (r *Replayer) Stats() Stats {
 	targets := slices.Concat(slices.Collect(maps.Keys(missed)), slices.Collect(maps.Keys(dropped)), slices.Collect(maps.Keys(r.fallbackUsage)))
 	slices.Sort(targets)
 	for _, id := range slices.Compact(targets) {
-		s.Owed = append(s.Owed, Owed{Target: id, Missed: missed[id], Kept: r.fallbackUsage[id], Dropped: dropped[id]})
+		s.Backlogs = append(s.Backlogs, Backlog{Target: id, Missed: missed[id], Fallback: r.fallbackUsage[id], Dropped: dropped[id]})
 	}
 	return s
 }
 
 // LastProgress returns when an entry was last delivered or redirected. It returns the Unix epoch if that has
 // not happened since the node started.
-func (r *Replayer) Progress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
+func (r *Replayer) LastProgress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
 
 // Run replays entries until ctx is canceled. It returns after all steps in progress have finished.
 func (r *Replayer) Run(ctx context.Context) {
@@ -173,7 +173,7 @@ func (s *schedule) sweepTargets(now time.Time) {
 	s.sweepScheduled = false
 	if !now.Before(s.fallbackScanAt) {
 		s.fallbackScanAt = now.Add(fallbackScanInterval)
-		if ids, err := s.cfg.Kept.HintTargets(); err == nil {
+		if ids, err := s.cfg.Fallback.HintTargets(); err == nil {
 			s.fallbackTargets = ids
 		}
 	}
@@ -245,7 +245,7 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 // planPasses chooses the next passes for t, and reports whether there are any. For a down target, it plans
 // passes only if the ownership has changed or rerouteInterval has passed.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
-	digest := s.cfg.Places.Digest()
+	digest := s.cfg.Ownership.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
 		t.delayBy(now, sweepInterval)
 		return false

@@ -42,7 +42,7 @@ func TestReplay(t *testing.T) {
 		if !w.converged(2, keys) {
 			t.Error("the target has not pulled all keys")
 		}
-		if o := w.backlog(2); o != (Owed{Target: 2}) || len(w.entries(2)) > 0 {
+		if o := w.backlog(2); o != (Backlog{Target: 2}) || len(w.entries(2)) > 0 {
 			t.Errorf("backlog %+v, want none", o)
 		}
 		if s := w.replay.Stats(); s.Replayed != keys || s.Failed > 0 {
@@ -241,7 +241,7 @@ func TestReplayAfterRestart(t *testing.T) {
 		stop()
 		stop = w.start()
 		time.Sleep(6 * time.Second)
-		if o := w.backlog(2); o.Missed.Count != 100 || !o.Missed.Oldest.Equal(epoch) || o.Kept.Count != 1 {
+		if o := w.backlog(2); o.Missed.Count != 100 || !o.Missed.Oldest.Equal(epoch) || o.Fallback.Count != 1 {
 			t.Errorf("%+v", o)
 		}
 		w.peer(2, func(p *peer) { p.down, p.slow = false, 100*time.Millisecond })
@@ -249,7 +249,7 @@ func TestReplayAfterRestart(t *testing.T) {
 		stop() // stops in the middle of the replay
 		stop = w.start()
 		time.Sleep(10 * time.Second)
-		if !w.converged(2, 100) || len(w.fetched(2)) != 101 || w.backlog(2) != (Owed{Target: 2}) {
+		if !w.converged(2, 100) || len(w.fetched(2)) != 101 || w.backlog(2) != (Backlog{Target: 2}) {
 			t.Errorf("%+v", w.backlog(2))
 		}
 		stop()
@@ -278,7 +278,7 @@ func TestRedirected(t *testing.T) {
 			if w.converged(5, 1) || len(w.fetched(3)) > 0 {
 				t.Error("a node that owns nothing was asked")
 			}
-			if s := w.replay.Stats(); len(s.Owed) > 0 || s.Redirected != 21 {
+			if s := w.replay.Stats(); len(s.Backlogs) > 0 || s.Redirected != 21 {
 				t.Errorf("%+v", s)
 			}
 		})
@@ -293,7 +293,7 @@ func TestRedirectedBeyondN(t *testing.T) {
 		w.setOwners(1, 2, 3, 4)
 		w.miss(4, key(0))
 		time.Sleep(5 * time.Second)
-		if !w.converged(2, 1) || !w.converged(3, 1) || len(w.replay.Stats().Owed) > 0 {
+		if !w.converged(2, 1) || !w.converged(3, 1) || len(w.replay.Stats().Backlogs) > 0 {
 			t.Errorf("%+v", w.replay.Stats())
 		}
 	})
@@ -308,17 +308,17 @@ func TestFallbackRecords(t *testing.T) {
 			w.write(2, key(i))
 		}
 		time.Sleep(10 * time.Second)
-		if o := w.backlog(2); o.Kept.Count != 100 || o.Kept.Bytes < 100*entryOverhead || len(w.takeRequests()) > 0 {
+		if o := w.backlog(2); o.Fallback.Count != 100 || o.Fallback.Bytes < 100*entryOverhead || len(w.takeRequests()) > 0 {
 			t.Errorf("%+v", o)
 		}
 		w.peer(2, func(p *peer) { p.down = false; p.refuse = func(k kv.Key) bool { return k == key(7) } })
 		time.Sleep(2 * fallbackScanInterval)
-		if o := w.backlog(2); o.Kept.Count != 1 || w.fallbackCount() != 1 {
+		if o := w.backlog(2); o.Fallback.Count != 1 || w.fallbackCount() != 1 {
 			t.Errorf("%+v, %d copies", o, w.fallbackCount())
 		}
 		w.peer(2, func(p *peer) { p.refuse = nil })
 		time.Sleep(time.Minute)
-		if len(w.fetched(2)) != 100 || w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
+		if len(w.fetched(2)) != 100 || w.fallbackCount() > 0 || len(w.replay.Stats().Backlogs) > 0 {
 			t.Errorf("%+v, %d copies", w.replay.Stats(), w.fallbackCount())
 		}
 		for _, n := range w.takeRequests() {
@@ -379,7 +379,7 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
 			time.Sleep(2 * time.Minute) // the backoff has grown to about the length of the outage
-			if w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
+			if w.fallbackCount() > 0 || len(w.replay.Stats().Backlogs) > 0 {
 				t.Errorf("down %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
 			for _, id := range []kv.NodeID{self, 2, 4} {
@@ -449,7 +449,7 @@ func TestReplayModel(t *testing.T) {
 				}
 				time.Sleep(2 * time.Minute)
 				left := len(w.entries(2)) + len(w.entries(3)) + w.fallbackCount()
-				if s := w.replay.Stats(); len(s.Owed) > 0 || left > 0 {
+				if s := w.replay.Stats(); len(s.Backlogs) > 0 || left > 0 {
 					rt.Errorf("%+v, %d in the store", s, left)
 				}
 				stop()

@@ -45,7 +45,7 @@ func (n *Node) isAdmin(token string) bool {
 // warnIfUnauthenticated logs a warning for each HTTP port that other machines can reach while authentication
 // is off.
 func (n *Node) warnIfUnauthenticated() {
-	if n.gate.Closed() {
+	if n.gate.AuthRequired() {
 		return
 	}
 	for _, l := range []net.Listener{n.listeners.client, n.listeners.admin} {
@@ -57,7 +57,7 @@ func (n *Node) warnIfUnauthenticated() {
 }
 
 func accessMode(g *access.Gate) string {
-	if g.Closed() {
+	if g.AuthRequired() {
 		return "closed"
 	}
 	return "open"
@@ -83,15 +83,15 @@ func (w accessWait) mayUseStoredTable(timeout time.Duration) bool {
 }
 
 // currentAccess returns the access table, and whether the table is recent enough to be used.
-func (n *Node) currentAccess() (access.Table, access.Hearing) {
-	state := access.Unheard
+func (n *Node) currentAccess() (access.Table, access.SyncState) {
+	state := access.Unsynced
 	switch {
-	case n.accessSynced.Load(), n.TakesPart():
-		state = access.Heard
+	case n.accessSynced.Load(), n.IsAdmitted():
+		state = access.Synced
 	case n.Views().Current().Newest() == nil:
-		state = access.Apart
+		state = access.Standalone
 	case n.usesStoredAccess.Load():
-		state = access.Heard
+		state = access.Synced
 	}
 	// The table must be read after the state, so that it includes the updates that the state promises.
 	return n.AccessTable(), state
@@ -104,7 +104,7 @@ const accessPollInterval = 50 * time.Millisecond
 // it lets the node use its stored table in the meantime.
 func (n *Node) awaitAccessSync() {
 	began := time.Now()
-	for !n.TakesPart() {
+	for !n.IsAdmitted() {
 		if n.Views().Current().Newest() == nil { // the timeout starts only when the node knows a cluster
 			began = time.Now()
 		}

@@ -53,7 +53,7 @@ func TestTokensReachAllNodes(t *testing.T) {
 		t.Errorf("turning authentication on: reached %v, error %v", h.Known, err)
 	}
 	for _, n := range []*Node{nodes[0], nodes[1], back} {
-		if !n.AccessAdmin().Table().Closed() {
+		if !n.AccessAdmin().Table().AuthRequired() {
 			t.Errorf("%s still has authentication off", n.cfg.Name)
 		}
 	}
@@ -127,7 +127,7 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	back := startNode(t, stopped)
 	for last := false; !last; {
 		// Read this before the requests, so that the last round of requests follows the node's admission.
-		last = back.TakesPart()
+		last = back.IsAdmitted()
 		for _, token := range []string{"", text} {
 			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {
 				if status, body := getWithToken(t, back, path, token); status != http.StatusUnauthorized && status != http.StatusServiceUnavailable {

@@ -82,17 +82,17 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 	if _, err := n.BucketAdmin().Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
 		t.Fatal(err)
 	}
-	old := func(name string) admin.Late {
+	old := func(name string) admin.BackupRecord {
 		value := []byte("old")
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
 		// The different reap number means that tombstones were garbage-collected after the backup.
-		return admin.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
+		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")
-	fates := n.Backups().Restore(t.Context(), []admin.Late{old("there"), old("gone")}, true)
-	if fates[0].What != admin.LateChanged || fates[1].What != admin.LateRestored {
+	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{old("there"), old("gone")}, true)
+	if fates[0].Status != admin.RestoreSuperseded || fates[1].Status != admin.RestoreMerged {
 		t.Errorf("%+v", fates)
 	}
 	for name, want := range map[string]string{"there": "new", "gone": "old"} {
@@ -112,8 +112,8 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	r, _ := kv.Record{}.Put(s, nil, 1, mint, time.Time{})
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
-	lag := admin.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
-	if fates := n.Backups().Restore(t.Context(), []admin.Late{lag}, true); fates[0].What != admin.LateExpired {
+	lag := admin.BackupRecord{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
+	if fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{lag}, true); fates[0].Status != admin.RestoreExpired {
 		t.Errorf("%+v", fates)
 	}
 	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
@@ -132,10 +132,10 @@ func TestLastBackupIsKept(t *testing.T) {
 		t.Errorf("before the first backup: %+v, %v", last, err)
 	}
 	first := time.Now().Add(-24 * time.Hour).UTC()
-	for _, made := range []schema.BackupMade{
-		{Time: first, Whole: true}, {Time: first.Add(-time.Hour)}, {Time: time.Now().AddDate(1, 0, 0)},
+	for _, made := range []schema.BackupInfo{
+		{Time: first, Complete: true}, {Time: first.Add(-time.Hour)}, {Time: time.Now().AddDate(1, 0, 0)},
 	} {
-		if err := n.Backups().Made(made); err != nil {
+		if err := n.Backups().RecordBackup(made); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -144,10 +144,10 @@ func TestLastBackupIsKept(t *testing.T) {
 	}
 	n = startNode(t, cfg)
 	last, err := n.LastBackup()
-	if err != nil || last == nil || last.Before == nil {
+	if err != nil || last == nil || last.Previous == nil {
 		t.Fatalf("after a restart: %+v, %v", last, err)
 	}
-	if last.Whole || time.Since(last.Time).Abs() > time.Minute || !last.Before.Equal(first) {
+	if last.Complete || time.Since(last.Time).Abs() > time.Minute || !last.Previous.Equal(first) {
 		t.Errorf("after a restart: %+v, %v", last, err)
 	}
 	if err := n.Close(); err != nil {

@@ -113,12 +113,12 @@ func TestMigration(t *testing.T) {
 	if _, err := nodes[0].BucketAdmin().Put(ctx, "carts", bucket.Change{Properties: bucket.Properties{N: size}}); err != nil {
 		t.Fatal(err)
 	}
-	if e := bucketAt(nodes[1], "carts"); len(e.Widths.All()) != 2 {
-		t.Errorf("reads use the replication factors %v, want the old and the new one", e.Widths.All())
+	if e := bucketAt(nodes[1], "carts"); len(e.Factors.All()) != 2 {
+		t.Errorf("reads use the replication factors %v, want the old and the new one", e.Factors.All())
 	}
 	waitFor(t, "all values have the new n", func() bool {
 		for _, n := range nodes {
-			if len(n.Buckets().Mixed()) > 0 {
+			if len(n.Buckets().Migrating()) > 0 {
 				return false
 			}
 		}

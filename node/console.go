@@ -31,17 +31,17 @@ const (
 	adminIdleTimeout = 30 * time.Second
 )
 
-// Ask sends a GET request to the admin API of every other live node, and returns the replies or errors by
+// QueryNodes sends a GET request to the admin API of every other live node, and returns the replies or errors by
 // node name.
-func (o consoleService) Ask(ctx context.Context, target string) map[string]admin.Told {
-	replies := make(map[string]admin.Told)
+func (o consoleService) QueryNodes(ctx context.Context, target string) map[string]admin.NodeReply {
+	replies := make(map[string]admin.NodeReply)
 	for _, a := range core.CallOthers(ctx, o.Core, statusTimeout, func(ctx context.Context, id kv.NodeID) (body json.RawMessage, err error) {
 		err = o.callAdminAPI(ctx, id, http.MethodGet, target, &body)
 		return body, err
 	}) {
-		t := admin.Told{Answer: a.Value}
+		t := admin.NodeReply{Body: a.Value}
 		if a.Err != nil {
-			t.Silent = a.Err.Error()
+			t.Failure = a.Err.Error()
 		}
 		// A lost member and its replacement share a name. Prefer the reply of whichever responded.
 		if _, shared := replies[a.From.Name]; !shared || a.Err == nil {
@@ -51,21 +51,21 @@ func (o consoleService) Ask(ctx context.Context, target string) map[string]admin
 	return replies
 }
 
-// Examine diagnoses the cluster from the reports of its nodes, as starling doctor does.
-func (consoleService) Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
-	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
+// Diagnose diagnoses the cluster from the reports of its nodes, as starling doctor does.
+func (consoleService) Diagnose(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
+	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Unresponsive: silent}, time.Now())
 }
 
 // CheckStop decides from the reports of all nodes whether this node can be stopped safely.
 func (consoleService) CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict {
-	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, known.Node)
+	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Unresponsive: silent}, known.Node)
 }
 
 // WhatIf returns the samples from which starling whatif estimates the effect of other quorum sizes.
 func (o consoleService) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
 
 // Several returns the recently written local keys that have siblings.
-func (o consoleService) Several() []schema.Several { return o.KeysWithSiblings() }
+func (o consoleService) Several() []schema.KeyWithSiblings { return o.KeysWithSiblings() }
 
 const (
 	sampleInterval = 5 * time.Second
@@ -115,15 +115,15 @@ func (h *history) History(after int64) schema.History {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	out := schema.History{
-		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, Owed: []uint32{}, Reads: [][]uint32{}, Writes: [][]uint32{},
+		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, PendingHints: []uint32{}, Reads: [][]uint32{}, Writes: [][]uint32{},
 	}
 	for i := 1; i < len(h.ring); i++ {
 		before, s := h.ring[(h.next+i-1)%len(h.ring)], h.ring[(h.next+i)%len(h.ring)]
 		if s.at <= after {
 			continue
 		}
-		out.At, out.Owed = append(out.At, s.at), append(out.Owed, s.pendingHints)
-		out.Refused = append(out.Refused, s.Refused-before.Refused)
+		out.At, out.PendingHints = append(out.At, s.at), append(out.PendingHints, s.pendingHints)
+		out.Refused = append(out.Refused, s.Failed-before.Failed)
 		out.Stale = append(out.Stale, s.stale-before.stale)
 		out.Healed = append(out.Healed, s.healed-before.healed)
 		out.Reads = append(out.Reads, s.Reads.Since(before.Reads))
@@ -149,10 +149,10 @@ func (n *Node) recordHistory(ctx context.Context, into *history) {
 func (n *Node) takeSample() sample {
 	repairs := n.RepairStats()
 	s := sample{at: time.Now().Unix(), counters: counters{
-		Load: n.api.Load(), stale: uint32(n.Coordinator().Stats().Behind), healed: uint32(repairs.AntiEntropy.KeysHealed),
+		Load: n.api.Load(), stale: uint32(n.Coordinator().Stats().StaleReplies), healed: uint32(repairs.AntiEntropy.KeysRepaired),
 	}}
-	for _, o := range repairs.Hints.Owed {
-		s.pendingHints += uint32(o.Missed.Count + o.Kept.Count)
+	for _, o := range repairs.Hints.Backlogs {
+		s.pendingHints += uint32(o.Missed.Count + o.Fallback.Count)
 	}
 	return s
 }

@@ -52,12 +52,12 @@ func TestHistoryKeepsAnHour(t *testing.T) {
 	const all = int64(samplesPerHour + 100)
 	for i := range all {
 		s := sample{at: 5 * i, pendingHints: uint32(i)}
-		s.Reads[3], s.Refused = uint32(2*i), uint32(i)
+		s.Reads[3], s.Failed = uint32(2*i), uint32(i)
 		h.add(s)
 	}
 	got := h.History(0)
 	if len(got.At) != samplesPerHour || got.At[0] != 5*(all-int64(samplesPerHour)) ||
-		got.At[samplesPerHour-1] != 5*(all-1) || got.Owed[samplesPerHour-1] != uint32(all-1) {
+		got.At[samplesPerHour-1] != 5*(all-1) || got.PendingHints[samplesPerHour-1] != uint32(all-1) {
 		t.Errorf("%d samples, from %v to %v", len(got.At), got.At[0], got.At[samplesPerHour-1])
 	}
 	if s := fmt.Sprint(got.Reads[0], got.Writes[0], got.Refused[0]); s != "[0 0 0 2] [] 1" {

@@ -67,14 +67,14 @@ const (
 // replica and in sync, and otherwise as unknown, so that it never causes a false alarm.
 func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
-	case report == nil || !report.Standing.Registered:
+	case report == nil || !report.Sync.Registered:
 		return copyUnknown
 	case report.Copies != nil && report.Copies.Intact.Has(partition):
 		return copyIntact
 	case report.Copies != nil:
 		return copyNotIntact
 	}
-	if _, behind := slices.BinarySearch(report.Standing.FallenIn, partition); behind || !established {
+	if _, behind := slices.BinarySearch(report.Sync.CatchingUpPartitions, partition); behind || !established {
 		return copyUnknown
 	}
 	return copyIntact
@@ -137,11 +137,11 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	n, r := d.node, &d.record
-	ahead := n.PendingLayouts().Ahead()
+	ahead := n.PendingLayouts().PendingView()
 	if ahead.Newest() == nil {
 		return
 	}
-	falls, cause := n.Standing().LastFall()
+	falls, cause := n.Tracker().LastDataLoss()
 	switch {
 	case r.Version == 0:
 		*r, d.unsaved = copyRecord{Version: copyRecordVersion, Falls: falls}, true
@@ -152,7 +152,7 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 		}
 	case r.Falls != falls:
 		r.Falls, d.unsaved = falls, true
-		if cause == recovery.CauseSetBack {
+		if cause == recovery.CauseRollback {
 			r.Intact = nil
 		}
 	}
@@ -180,7 +180,7 @@ func (d *lossDetector) isEstablished(id kv.NodeID, partition int) bool {
 // hasMergedAll reports whether the node has finished catching up from all other replicas of the partition.
 func (d *lossDetector) hasMergedAll(partition int) bool {
 	n := d.node
-	return n.Standing().Standing(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
+	return n.Tracker().InSync(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
 }
 
 // saveRecord writes the record to disk if it has changed.
@@ -223,7 +223,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	var wanted []int
 	var first bool
 	d.updateRecord(func(r *copyRecord) bool {
-		ahead := n.PendingLayouts().Ahead()
+		ahead := n.PendingLayouts().PendingView()
 		for _, p := range partitions {
 			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				wanted = append(wanted, int(p))
@@ -242,7 +242,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	if len(wanted) == 0 {
 		return nil
 	}
-	falls, _ := n.Standing().LastFall()
+	falls, _ := n.Tracker().LastDataLoss()
 	report := d.fetchSourceReport(ctx, source)
 	d.updateRecord(func(r *copyRecord) (changed bool) {
 		for _, p := range wanted {
@@ -298,7 +298,7 @@ func (d *lossDetector) trySave() {
 // known to be lost, and classifies them.
 func (d *lossDetector) checkCopies(ctx context.Context) {
 	n := d.node
-	ahead := n.PendingLayouts().Ahead()
+	ahead := n.PendingLayouts().PendingView()
 	var unsettled []int
 	d.updateRecord(func(r *copyRecord) bool {
 		for p := range ahead.Partitions() {
@@ -316,7 +316,7 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 		reports[a.From.ID] = a.Value
 	}
 	d.updateRecord(func(r *copyRecord) bool {
-		return n.PendingLayouts().Ahead().Digest() == ahead.Digest() && d.classifyPartitions(r, ahead, unsettled, reports)
+		return n.PendingLayouts().PendingView().Digest() == ahead.Digest() && d.classifyPartitions(r, ahead, unsettled, reports)
 	})
 }
 

@@ -131,7 +131,7 @@ func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 }
 
 func TestClassifyCopy(t *testing.T) {
-	running := schema.StandingState{Registered: true}
+	running := schema.SyncState{Registered: true}
 	for _, c := range []struct {
 		name        string
 		report      *schema.RepairState
@@ -140,11 +140,11 @@ func TestClassifyCopy(t *testing.T) {
 	}{
 		{"no response", nil, true, copyUnknown},
 		{"its disk may be rolled back", &schema.RepairState{Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, true, copyUnknown},
-		{"intact", &schema.RepairState{Standing: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, false, copyIntact},
-		{"not intact", &schema.RepairState{Standing: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, true, copyNotIntact},
-		{"0.3, in sync", &schema.RepairState{Standing: running}, true, copyIntact},
-		{"0.3, joining", &schema.RepairState{Standing: running}, false, copyUnknown},
-		{"0.3, catching up", &schema.RepairState{Standing: schema.StandingState{Registered: true, FallenIn: []int{9}}}, true, copyUnknown},
+		{"intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, false, copyIntact},
+		{"not intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, true, copyNotIntact},
+		{"0.3, in sync", &schema.RepairState{Sync: running}, true, copyIntact},
+		{"0.3, joining", &schema.RepairState{Sync: running}, false, copyUnknown},
+		{"0.3, catching up", &schema.RepairState{Sync: schema.SyncState{Registered: true, CatchingUpPartitions: []int{9}}}, true, copyUnknown},
 	} {
 		if got := classifyCopy(c.report, 9, c.established); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)

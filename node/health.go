@@ -23,7 +23,7 @@ func (i inspector) Checks() []schema.Check {
 	stats := i.Store().Stats()
 	members := i.countMembers()
 	// Read the ledger after the admission state: a rolled-back disk is detected before the node is admitted.
-	admitted, ledger := i.TakesPart(), i.Standing().Stats()
+	admitted, ledger := i.IsAdmitted(), i.Tracker().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
 	secrets := i.Secrets()
@@ -103,8 +103,8 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	// After a power failure every node may lack its last unsynced writes, and none can finish catching up
 	// while a member is down. Such nodes have nearly all their data, so they count as synced while a member
 	// is down.
-	if ledger.Fallen > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
-		return fmt.Sprintf("catching up in %d of %d partitions", ledger.Fallen, ledger.Partitions)
+	if ledger.OutOfSync > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
+		return fmt.Sprintf("catching up in %d of %d partitions", ledger.OutOfSync, ledger.Partitions)
 	}
 	return ""
 }
@@ -113,12 +113,12 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 // returns "" if it does both.
 func describeAdmission(admitted bool, st recovery.Stats) string {
 	switch {
-	case st.Pending:
+	case st.QuarantinePending:
 		return "the disk was rolled back: moving its records to quarantine"
 	case !admitted:
 		return "waiting for enough members to confirm this start"
-	case st.Fallen > 0:
-		return fmt.Sprintf("reads do not count this node in %d partitions yet: %v", st.Fallen, st.Cause)
+	case st.OutOfSync > 0:
+		return fmt.Sprintf("reads do not count this node in %d partitions yet: %v", st.OutOfSync, st.Cause)
 	}
 	return ""
 }

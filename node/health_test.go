@@ -52,7 +52,7 @@ func putKeys(t *testing.T, n *Node, count int) {
 func countHeld(t *testing.T, n *Node, count int) (held int) {
 	t.Helper()
 	for i := range count {
-		r, _, err := n.Replica().Holds(kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)})
+		r, _, err := n.Replica().Inspect(kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)})
 		if err != nil {
 			t.Fatal(err)
 		}

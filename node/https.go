@@ -27,7 +27,7 @@ type certificateSource interface {
 // initTLS sets up TLS for the client, admin and Redis ports. It loads the configured certificate, or else
 // lets the node issue its own.
 func (n *Node) initTLS() error {
-	own := &certificate.Own{Secrets: n.currentSecrets, Names: n.certificateNames, Now: time.Now}
+	own := &certificate.Issuer{Secrets: n.currentSecrets, Names: n.certificateNames, Now: time.Now}
 	n.certificate = own
 	if n.cfg.TLSCert != "" {
 		files, err := certificate.ReadFiles(n.running, n.cfg.TLSCert, n.cfg.TLSKey, time.Now)

@@ -31,12 +31,12 @@ func (i inspector) Cluster() schema.Cluster {
 	}
 	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
-		if p.ID != i.ID() && i.PendingLayouts().Gone(p.ID) {
+		if p.ID != i.ID() && i.PendingLayouts().IsGone(p.ID) {
 			continue // skip a removed node, because a new node may have its name
 		}
 		nodes[p.ID] = &schema.Node{
 			Name: p.Name, ID: p.ID, Zone: p.Zone, ClientAddr: strings.TrimPrefix(p.ClientURL, "http://"),
-			PeerAddr: p.PeerAddress, Alive: p.State == membership.Alive, Start: p.Start,
+			PeerAddr: p.PeerAddress, Alive: p.State == membership.Alive, Incarnation: p.Start,
 		}
 	}
 	if own, ok := nodes[i.ID()]; ok {
@@ -48,7 +48,7 @@ func (i inspector) Cluster() schema.Cluster {
 	}
 	pending, off := i.PendingLayouts().Current(), i.ClockOffsets()
 	for _, n := range nodes {
-		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
+		n.ClockOffset, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
 		// Omit non-members that are down, and nodes that have left the cluster.
 		if out.Layout == nil || n.Member || n.Alive && !pending.IsGone(n.ID) {
 			out.Nodes = append(out.Nodes, *n)
@@ -101,7 +101,7 @@ func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 		}
 		out.Fewest = min(out.Fewest, alive)
 		if 2*alive <= out.Wanted {
-			out.Short++
+			out.BelowQuorum++
 		}
 	}
 	return out
@@ -109,8 +109,8 @@ func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 
 // Replica returns all local records of a key: the node's own, those held as a fallback for other nodes, and
 // the one in quarantine.
-func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.Held, error) {
-	own, hints, err := i.Core.Replica().Holds(key)
+func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.StoredRecord, error) {
+	own, hints, err := i.Core.Replica().Inspect(key)
 	if err != nil {
 		return nil, err
 	}
@@ -119,7 +119,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.
 		return nil, err
 	}
 	hints[0], hints[kv.Quarantine] = own, quarantined
-	var out []admin.Held
+	var out []admin.StoredRecord
 	for target, r := range hints {
 		if r.Absent() {
 			continue
@@ -132,7 +132,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.
 		}
 		out = append(out, h)
 	}
-	slices.SortFunc(out, func(a, b admin.Held) int { return strings.Compare(a.Target, b.Target) })
+	slices.SortFunc(out, func(a, b admin.StoredRecord) int { return strings.Compare(a.Target, b.Target) })
 	return out, nil
 }
 
@@ -152,7 +152,7 @@ func (i inspector) readValues(key kv.Key, target kv.NodeID, r kv.Record) ([][]by
 
 // Partitions calls fn with each local record in a range of partitions. If hints is true, it lists the records
 // held as a fallback for other nodes instead.
-func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(admin.Held) error) error {
+func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(admin.StoredRecord) error) error {
 	emit := func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -194,8 +194,8 @@ func (i inspector) scanHints(first, last uint16, fn func(kv.Slot, kv.Record) err
 	return nil
 }
 
-func (i inspector) describeRecord(slot kv.Slot, r kv.Record) admin.Held {
-	h := admin.Held{Key: slot.Key, Partition: int(slot.Partition), Record: r}
+func (i inspector) describeRecord(slot kv.Slot, r kv.Record) admin.StoredRecord {
+	h := admin.StoredRecord{Key: slot.Key, Partition: int(slot.Partition), Record: r}
 	switch slot.Target {
 	case 0:
 	case kv.Quarantine:
@@ -213,7 +213,7 @@ func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.
 
 // MinOpenFiles is the lowest recommended limit on open files. A node with 1 GB of data and 500 clients uses a
 // quarter of it.
-const LeastFiles = 4096
+const MinOpenFiles = 4096
 
 // nameConflictWindow is how long the node keeps reporting that another node has tried to use the name of a
 // member.
@@ -226,10 +226,10 @@ func (n *Node) describeMachine() *schema.Machine {
 	m := &schema.Machine{
 		Uptime: time.Since(n.started).Seconds(),
 		// The store's table files may use half of the limit. The rest is for clients and compactions.
-		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())),
-		DiskFree:    store.Free, DiskLeast: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
-		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.outbound.listUnreachable(),
-		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(nameConflictWindow),
+		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
+		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
+		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
+		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow),
 	}
 	files, err := fdlimit.Get()
 	if err != nil {
@@ -237,7 +237,7 @@ func (n *Node) describeMachine() *schema.Machine {
 	}
 	m.OpenFiles = min(files, math.MaxInt32) // JavaScript clients would misread a very large number
 	if cert, err := n.certificate.Get(nil); err == nil {
-		m.CertificateEnd = cert.Leaf.NotAfter
+		m.CertificateExpiry = cert.Leaf.NotAfter
 	}
 	return m
 }

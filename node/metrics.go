@@ -88,7 +88,7 @@ func (n *Node) collectAccess(emit emitter) {
 			next = min(next, float64(t.Until.Unix()))
 		}
 	}
-	emit.addFlag("access_closed", "1 if authentication is on, so that clients need access tokens.", known.Closed())
+	emit.addFlag("access_closed", "1 if authentication is on, so that clients need access tokens.", known.AuthRequired())
 	emit.addGauge("access_tokens", "Number of valid access tokens.", float64(len(tokens)))
 	emit.addGauge("access_next_end_timestamp_seconds", "When the next access token expires, or +Inf if none does.", next)
 }
@@ -101,8 +101,8 @@ func (n *Node) collectCoordinator(emit emitter) {
 	emit.addCounter("coordinator_forwards_total", "Writes forwarded to a replica of the key for coordination.", s.Forwards)
 	emit.addCounter("coordinator_home_terms_total", "Times that this node became the home of a partition.", s.Homes)
 	emit.addCounter("coordinator_restarts_total", "Requests restarted because nodes had different layouts.", s.Restarts)
-	emit.addCounter("coordinator_behind_total", "Replies to reads in which a replica was out of date.", s.Behind)
-	emit.addCounter("coordinator_unreached_total", "Requests that did not reach their quorum.", s.Unreached)
+	emit.addCounter("coordinator_behind_total", "Replies to reads in which a replica was out of date.", s.StaleReplies)
+	emit.addCounter("coordinator_unreached_total", "Requests that did not reach their quorum.", s.QuorumFailures)
 	emit.addCounter("coordinator_many_siblings_total", "Writes that left a key with many siblings.", s.Siblings)
 	latencies := n.Coordinator().PeerLatencies()
 	for _, m := range n.Views().Current().Members() {
@@ -150,7 +150,7 @@ func (n *Node) collectStore(emit emitter) {
 	emit.addCounter("store_syncs_total", "Transactions that were synced to disk.", s.Syncs)
 	emit.addCounter("store_bytes_total", "Bytes written to the storage engine.", s.Bytes)
 	emit.addCounter("store_corrupt_total", "Corrupt values that reads have encountered.", s.Corrupt)
-	emit.addCounter("store_mended_total", "Damaged parts of files that were restored to their original contents.", s.Disk.Mended)
+	emit.addCounter("store_mended_total", "Damaged parts of files that were restored to their original contents.", s.Disk.Repaired)
 	emit.addCounter("store_lost_blocks_total", "Damaged parts of files in which entries were lost.", s.Disk.Lost)
 	emit.addCounter("store_cache_hits_total", "Record reads served from the cache.", s.CacheHits)
 	emit.addCounter("store_cache_warmed_total", "Records loaded into the cache in the background after startup.", s.CacheWarm)
@@ -186,9 +186,9 @@ func (n *Node) collectMembers(emit emitter) {
 	emit.addGauge("copies_wanted", "Number of replicas of each partition with the default n.", float64(copies.Wanted))
 	emit.addGauge("copies_fewest", "Lowest number of reachable replicas of any partition.", float64(copies.Fewest))
 	emit.addGauge("partitions_short", "Partitions without a reachable majority of replicas, in which quorum requests fail.",
-		float64(copies.Short))
+		float64(copies.BelowQuorum))
 	for _, m := range n.otherMembers() {
-		is := slices.ContainsFunc(unreached, func(u schema.Unreached) bool { return u.Node == m.name })
+		is := slices.ContainsFunc(unreached, func(u schema.UnreachablePeer) bool { return u.Node == m.name })
 		emit.addFlag("member_unreached", "1 if this node cannot connect to the member.", is, "member", m.name)
 	}
 }
@@ -201,7 +201,7 @@ func (n *Node) collectTimestamps(emit emitter) {
 	}
 	if last, err := n.LastBackup(); err == nil && last != nil {
 		emit.addGauge("backup_timestamp_seconds", "Start time of the last backup that was reported to this node.", float64(last.Time.Unix()))
-		emit.addFlag("backup_whole", "1 if all replicas were reachable during the last backup.", last.Whole)
+		emit.addFlag("backup_whole", "1 if all replicas were reachable during the last backup.", last.Complete)
 	}
 }
 
@@ -219,7 +219,7 @@ func (n *Node) collectRebalancing(emit emitter) {
 		float64(slices.Index(rebalancePhases, now.Phase)))
 	emit.addGauge("change_replicas_left", "Partition replicas that the rebalancing still has to merge.", float64(now.Left))
 	emit.addGauge("change_bytes_left", "Approximate bytes that new replicas still have to copy.", float64(now.Bytes))
-	emit.addGauge("change_still_seconds", "Time since the rebalancing last made progress; 0 if there is none.", now.Still)
+	emit.addGauge("change_still_seconds", "Time since the rebalancing last made progress; 0 if there is none.", now.StalledSeconds)
 	for _, w := range now.Waits {
 		emit.addGauge("change_waits", "1 if the rebalancing is waiting for the member.", 1, "member", w.Node)
 	}
@@ -238,7 +238,7 @@ type repairSample struct {
 
 func (n *Node) sampleRepairs() repairSample {
 	return repairSample{
-		at: time.Now(), RepairStats: n.RepairStats(), ledger: n.Standing().Stats(), registered: n.Registered(),
+		at: time.Now(), RepairStats: n.RepairStats(), ledger: n.Tracker().Stats(), registered: n.Registered(),
 		lag: n.lag.averageLag(), yielding: n.IsBusy(),
 	}
 }
@@ -266,10 +266,10 @@ func (s repairSample) collectAll(emit emitter) {
 	emit.addCounter("hints_failed_total", "Failed attempts to deliver hints.", s.Hints.Failed)
 	emit.addCounter("antientropy_exchanges_total", "Completed comparisons of a partition with another replica.", s.AntiEntropy.Exchanges)
 	emit.addCounter("antientropy_clean_total", "Completed comparisons that found no difference.", s.AntiEntropy.Clean)
-	emit.addCounter("antientropy_put_off_total", "Comparisons that were postponed.", s.AntiEntropy.PutOff)
+	emit.addCounter("antientropy_put_off_total", "Comparisons that were postponed.", s.AntiEntropy.Postponed)
 	emit.addCounter("antientropy_keys_differ_total", "Keys that differed between replicas for longer than a write takes.",
 		s.AntiEntropy.KeysDiffer)
-	emit.addCounter("antientropy_keys_healed_total", "Keys that anti-entropy has repaired.", s.AntiEntropy.KeysHealed)
+	emit.addCounter("antientropy_keys_healed_total", "Keys that anti-entropy has repaired.", s.AntiEntropy.KeysRepaired)
 	emit.addCounter("antientropy_compared_bytes_total", "Bytes exchanged to compare replicas.", s.AntiEntropy.ComparedBytes)
 	emit.addCounter("antientropy_streamed_bytes_total", "Bytes of records fetched as whole Merkle tree leaves.", s.AntiEntropy.StreamedBytes)
 	emit.addCounter("antientropy_streamed_records_total", "Records fetched as whole Merkle tree leaves.", s.AntiEntropy.StreamedRecords)
@@ -284,20 +284,20 @@ func (s repairSample) collectAll(emit emitter) {
 		s.AntiEntropy.Scrub.Values)
 	emit.addCounter("scrub_values_lost_total", "Verified large values that were damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
 	emit.addCounter("scrub_values_healed_total", "Damaged or missing large values fetched from another replica.",
-		s.AntiEntropy.Scrub.ValuesHealed)
+		s.AntiEntropy.Scrub.ValuesRepaired)
 	emit.addGauge("antientropy_doubted_leaves", "Key ranges with damaged or lost records, not yet repaired from all other replicas.",
-		float64(s.ledger.Doubted))
+		float64(s.ledger.SuspectLeaves))
 	s.collectRecovery(emit)
 	s.collectReadRepair(emit)
 }
 
 func (s repairSample) collectRecovery(emit emitter) {
 	emit.addFlag("standing_registered", "1 if enough members have confirmed this start, so that the node serves requests.", s.registered)
-	emit.addCounter("standing_falls_total", "Times that the node has detected data loss on its disk, over all starts.", s.ledger.Falls)
-	emit.addFlag("standing_fallen", "1 while the node is catching up after data loss.", s.ledger.Fallen > 0 || s.ledger.Pending)
+	emit.addCounter("standing_falls_total", "Times that the node has detected data loss on its disk, over all starts.", s.ledger.DataLosses)
+	emit.addFlag("standing_fallen", "1 while the node is catching up after data loss.", s.ledger.OutOfSync > 0 || s.ledger.QuarantinePending)
 	emit.addGauge("standing_partitions", "Partitions of which the node is a replica.", float64(s.ledger.Partitions))
 	emit.addGauge("standing_fallen_partitions", "Partitions in which reads do not count this node, because it is still catching up.",
-		float64(s.ledger.Fallen))
+		float64(s.ledger.OutOfSync))
 	emit.addGauge("quarantine_records", "Records from a rolled-back disk that are neither served nor discarded.", float64(s.Quarantined))
 	emit.addCounter("reap_rounds_total", "Rounds of tombstone garbage collection started by this node.", s.Reap.Rounds)
 	emit.addCounter("reap_confirmed_total", "Records that all members have confirmed for garbage collection.", s.Reap.Confirmed)
@@ -308,7 +308,7 @@ func (s repairSample) collectRecovery(emit emitter) {
 	emit.addGauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
 		s.ageOrZero(s.Reap.BlockedSince))
 	emit.addGauge("surplus_records", "Records that this node no longer owns after rebalancing, and keeps until their replicas hold them.",
-		float64(s.Cleanup.Surplus))
+		float64(s.Cleanup.Unowned))
 	emit.addCounter("surplus_dropped_total", "Unowned records that were deleted.", s.Cleanup.Dropped)
 	emit.addCounter("surplus_failed_total", "Batches of unowned records that were partly kept, because a replica did not accept them.",
 		s.Cleanup.Failed)
@@ -319,7 +319,7 @@ func (s repairSample) collectReadRepair(emit emitter) {
 	emit.addCounter("readrepair_dropped_total", "Keys not repaired because the read repair queue was full.", s.ReadRepair.Dropped)
 	emit.addCounter("readrepair_surveys_total", "Keys for which read repair queried all replicas.", s.ReadRepair.Surveys)
 	emit.addCounter("readrepair_behind_total", "Stale replicas found by read repair.", s.ReadRepair.Behind)
-	emit.addCounter("readrepair_healed_total", "Stale replicas that read repair has updated.", s.ReadRepair.Healed)
+	emit.addCounter("readrepair_healed_total", "Stale replicas that read repair has updated.", s.ReadRepair.Repaired)
 	emit.addCounter("readrepair_failed_total", "Read repairs that could not query or update a replica.", s.ReadRepair.Failed)
 	emit.addGauge("strain_late_seconds", "Scheduler lag: the recent average delay of timers. Repairs slow down above 0.002.",
 		s.lag.Seconds())
@@ -385,7 +385,7 @@ func groupHintsByMember(s repairSample, members []namedMember) []hintBacklog {
 		all = append(all, hintBacklog{member: m.name})
 	}
 	all = append(all, hintBacklog{member: formerMembers})
-	for _, o := range s.Hints.Owed {
+	for _, o := range s.Hints.Backlogs {
 		i := slices.IndexFunc(members, func(m namedMember) bool { return m.id == o.Target })
 		if i < 0 {
 			i = len(members)
@@ -395,11 +395,11 @@ func groupHintsByMember(s repairSample, members []namedMember) []hintBacklog {
 	return all
 }
 
-func (d *hintBacklog) add(s repairSample, o hints.Owed) {
-	d.count += int64(o.Missed.Count + o.Kept.Count)
-	d.bytes += o.Missed.Bytes + o.Kept.Bytes
+func (d *hintBacklog) add(s repairSample, o hints.Backlog) {
+	d.count += int64(o.Missed.Count + o.Fallback.Count)
+	d.bytes += o.Missed.Bytes + o.Fallback.Bytes
 	d.dropped += o.Dropped
-	for _, oldest := range []time.Time{o.Missed.Oldest, o.Kept.Oldest} {
+	for _, oldest := range []time.Time{o.Missed.Oldest, o.Fallback.Oldest} {
 		if !oldest.IsZero() {
 			d.oldest = max(d.oldest, s.ageOf(oldest))
 		}

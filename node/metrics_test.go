@@ -33,10 +33,10 @@ var update = flag.Bool("update", false, "write the golden files")
 func TestMetricNames(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	if err := nodes[0].Backups().Made(schema.BackupMade{Time: time.Now()}); err != nil {
+	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
-	for range whatif.Every { // enough requests to sample peer latency, one read and one write
+	for range whatif.SampleInterval { // enough requests to sample peer latency, one read and one write
 		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
 		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
 	}
@@ -133,13 +133,13 @@ func scrapeUntil(t *testing.T, n *Node, text string) response {
 // Hint metrics are labeled by member, and the hints for all former members share one label.
 func TestGroupHintsByMember(t *testing.T) {
 	now := time.Unix(1_000, 0)
-	amount := func(count int, age time.Duration) hints.Amount {
-		return hints.Amount{Count: count, Bytes: int64(100 * count), Oldest: now.Add(-age)}
+	amount := func(count int, age time.Duration) hints.Usage {
+		return hints.Usage{Count: count, Bytes: int64(100 * count), Oldest: now.Add(-age)}
 	}
-	s := repairSample{at: now, RepairStats: core.RepairStats{Hints: hints.Stats{Owed: []hints.Owed{
-		{Target: 2, Missed: amount(3, time.Second), Kept: amount(1, 4*time.Second), Dropped: 7},
+	s := repairSample{at: now, RepairStats: core.RepairStats{Hints: hints.Stats{Backlogs: []hints.Backlog{
+		{Target: 2, Missed: amount(3, time.Second), Fallback: amount(1, 4*time.Second), Dropped: 7},
 		{Target: 8, Missed: amount(1, time.Second)},
-		{Target: 9, Kept: amount(2, 2*time.Second), Dropped: 1},
+		{Target: 9, Fallback: amount(2, 2*time.Second), Dropped: 1},
 	}}}}
 	got := groupHintsByMember(s, []namedMember{{kv.NodeID(2), "n2"}, {kv.NodeID(3), "n3"}})
 	want := []hintBacklog{{"n2", 4, 400, 4, 7}, {"n3", 0, 0, 0, 0}, {formerMembers, 3, 300, 2, 1}}

@@ -209,11 +209,11 @@ func (n *Node) startGossip() error {
 		return err
 	}
 	n.gossip, err = membership.Start(membership.Config{
-		Name: n.cfg.Name, ID: n.ID(), Start: n.Store().Starts(), Shared: shared, Curious: n.cfg.mayShareName(),
+		Name: n.cfg.Name, ID: n.ID(), Start: n.Store().Starts(), SharesName: shared, LearnLayoutFirst: n.cfg.mayShareName(),
 		Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(),
 		PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
 		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.currentSecrets(),
-		Random: randomUint64, Peers: n.PeerStore(), Gone: n.PendingLayouts().Gone,
+		Random: randomUint64, Peers: n.PeerStore(), IsGone: n.PendingLayouts().IsGone,
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions,
 		Log: n.log.Named("gossip"),
 	}, n.Views())
@@ -281,14 +281,14 @@ func (n *Node) startServers() (err error) {
 	n.registerMetrics()
 	samples := new(history)
 	n.api, err = api.New(api.Options{
-		KV: coordinator.ForClients{Coordinator: n.Coordinator()}, Watch: watchService{n}, Clock: n.Clock(),
-		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Orders: changeService{n},
+		KV: coordinator.Sampler{Coordinator: n.Coordinator()}, Watch: watchService{n}, Clock: n.Clock(),
+		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
 		Backups: n.Backups(), Overview: consoleService{n, samples}, DevSocket: n.cfg.DevSocket,
-		Copy:    resp.Copier{Programs: n.Coordinator()}.Copy,
+		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
-		Limits: api.Limits{ValueBytes: n.cfg.MaxValue}, Timeout: n.cfg.Defaults.Timeout, Late: n.lag.averageLag,
+		Limits: api.Limits{ValueBytes: n.cfg.MaxValue}, Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag,
 	})
 	if err != nil {
 		return err
@@ -301,7 +301,7 @@ func (n *Node) startServers() (err error) {
 	n.serving.Go(func() { n.recordHistory(n.running, samples) })
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })
-	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServePassed(n.adminStreams)) })
+	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
 	n.serveRedis()
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
@@ -348,7 +348,7 @@ func (n gossipDiscovery) Met(v ring.View) (met []ring.Member) {
 // because another node may now use the address. The exception is a node that a minority removed, which must
 // be contacted to settle which side remains.
 func (n *Node) resolvePeer(id kv.NodeID) (address string, ok bool) {
-	if n.PendingLayouts().Gone(id) && len(n.PendingLayouts().RemovedBy(id)) == 0 {
+	if n.PendingLayouts().IsGone(id) && len(n.PendingLayouts().RemovedBy(id)) == 0 {
 		return "", false
 	}
 	address, ok = n.gossip.Resolve(id)
@@ -374,7 +374,7 @@ func (n *Node) disconnectDeparted() {
 			return
 		}
 		if deadline.Sleep(n.running, departureGrace) == nil {
-			n.tcp.Review()
+			n.tcp.RecheckPeers()
 		}
 	}
 }

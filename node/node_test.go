@@ -22,7 +22,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	trials.AtOnce(4)
+	trials.SetParallel(4)
 	// memberlist does not wait for its last probe, which ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
@@ -311,7 +311,7 @@ func TestTypedOperationsOnRealNodes(t *testing.T) {
 	for i := range 12 {
 		clients.Go(func() {
 			for j := range 20 {
-				_, err := nodes[(i+j)%3].Coordinator().Edit(context.Background(), coordinator.Edit{Key: key, Ops: []coordinator.Op{
+				_, err := nodes[(i+j)%3].Coordinator().Mutate(context.Background(), coordinator.Mutation{Key: key, Ops: []coordinator.Op{
 					{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}},
 					{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: fmt.Sprintf("%02d-%02d", i, j)}},
 				}})
@@ -323,7 +323,7 @@ func TestTypedOperationsOnRealNodes(t *testing.T) {
 	}
 	clients.Wait()
 	for _, n := range nodes {
-		got, err := n.Coordinator().Look(context.Background(), coordinator.Look{
+		got, err := n.Coordinator().Query(context.Background(), coordinator.Query{
 			Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemSet, Limit: 1000}},
 		})
 		if err != nil {

@@ -20,7 +20,7 @@ import (
 
 // Preflight checks whether a node could start with the given configuration. It tests the certificate, the
 // ports, the disk and the seeds. It creates no files, and other nodes do not register it.
-func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding {
+func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
@@ -30,7 +30,7 @@ func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(ctx)
 	var found []doctor.Finding
-	checkDir := func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }
+	checkDir := func() error { return datadir.Check(cfg.Dir, cfg.Name) }
 	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, checkDir} {
 		if err := step(); err != nil {
 			found = append(found, cannotStart(err))
@@ -51,13 +51,13 @@ func cannotStart(err error) doctor.Finding {
 
 // checkDiskSpace checks whether the disk of the data directory has enough free space.
 func (n *Node) checkDiskSpace() []doctor.Finding {
-	free, total, err := datadir.DiskSpace(datadir.Nearest(n.cfg.Dir))
+	free, total, err := datadir.DiskSpace(datadir.NearestExisting(n.cfg.Dir))
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
 	}
 	var o storage.Options
 	n.setWatermarks(total, badgerengine.Options{MemTableSize: maxMemTableSize}.Reserve(total), &o)
-	if free >= doctor.FewTimes*o.LowWater {
+	if free >= doctor.LowSpaceFactor*o.LowWater {
 		return []doctor.Finding{{Text: humanize.Bytes(free) + " free on the disk of " + n.cfg.Dir}}
 	}
 	f := doctor.Finding{
@@ -74,7 +74,7 @@ func (n *Node) checkDiskSpace() []doctor.Finding {
 // checkSeeds tests whether the seed nodes respond. A seed at which nothing listens is not a failure, because
 // that node may be started later.
 func (n *Node) checkSeeds() (found []doctor.Finding) {
-	replies, err := membership.Knock(n.running, membership.Config{
+	replies, err := membership.ProbeSeeds(n.running, membership.Config{
 		Name: n.cfg.Name, ID: 1, Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(), PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
 		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.currentSecrets(), Random: randomUint64, Peers: noPeers{},
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions, Log: zap.NewNop(),

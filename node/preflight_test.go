@@ -19,7 +19,7 @@ func TestPreflightChecksSeeds(t *testing.T) {
 	cfg := testConfig(t, 1, 1, []string{n.gossip.Address()})
 	find := func(text string) (doctor.Finding, bool) {
 		t.Helper()
-		found := Rehearse(t.Context(), cfg, zap.NewNop())
+		found := Preflight(t.Context(), cfg, zap.NewNop())
 		for _, f := range found {
 			if strings.Contains(f.Text, text) {
 				return f, true

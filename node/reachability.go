@@ -332,7 +332,7 @@ func (l *outboundProber) dialAll() map[kv.NodeID]error {
 // dialMember checks that this node can connect to a member. If the member has a new address, it tests that
 // address, because the next connection will use it.
 func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
-	address, moved := l.tcp.Moved(id)
+	address, moved := l.tcp.AddressChanged(id)
 	if !moved {
 		return l.tcp.Reachable(ctx, id)
 	}
@@ -346,13 +346,13 @@ func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 // dialTargets returns the other members of all active layouts. It omits removed and replaced members, which
 // need not be reachable and may share their name with a new node.
 func (l *outboundProber) dialTargets() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().Present().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
+	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().ActiveView().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
 }
 
 // lastError returns the error of the last probe of a member. It returns nil if the probe succeeded, or if a
 // connection has been established since.
 func (l *outboundProber) lastError(id kv.NodeID) error {
-	if _, moved := l.tcp.Moved(id); l.tcp.Connected(id) && !moved {
+	if _, moved := l.tcp.AddressChanged(id); l.tcp.Connected(id) && !moved {
 		return nil
 	}
 	l.mu.Lock()
@@ -361,11 +361,11 @@ func (l *outboundProber) lastError(id kv.NodeID) error {
 }
 
 // listUnreachable describes the members that this node cannot connect to.
-func (l *outboundProber) listUnreachable() (all []schema.Unreached) {
+func (l *outboundProber) listUnreachable() (all []schema.UnreachablePeer) {
 	for _, m := range l.dialTargets() {
 		if err := l.lastError(m.ID); err != nil {
 			address, _ := l.gossip.Resolve(m.ID) // every member has an address
-			all = append(all, schema.Unreached{Node: m.Name, Address: address, Why: unreachableReason(err), Calls: l.tcp.Calls(m.ID)})
+			all = append(all, schema.UnreachablePeer{Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID)})
 		}
 	}
 	return all
@@ -376,7 +376,7 @@ func unreachableReason(err error) string {
 		return refused.Reason.String()
 	}
 	if errors.Is(err, syscall.ECONNREFUSED) {
-		return schema.UnreachedRefused
+		return schema.UnreachableRefused
 	}
-	return schema.UnreachedSilent
+	return schema.UnreachableSilent
 }

@@ -30,12 +30,12 @@ const (
 )
 
 // changeService plans and executes an operator's requests to change the cluster, such as join and remove. It
-// implements [admin.Orders].
+// implements [admin.Rebalancer].
 type changeService struct{ *Node }
 
 // Plan computes the rebalancing that a change request would cause, without starting it. For new nodes it also
 // tests connectivity with the members.
-func (o changeService) Plan(ctx context.Context, request rebalance.Order) (rebalance.Plan, error) {
+func (o changeService) Plan(ctx context.Context, request rebalance.ChangeRequest) (rebalance.Plan, error) {
 	known := o.Survey(ctx)
 	if joining := joiningNames(request); len(joining) > 0 {
 		for began := time.Now(); !allRespond(joining, known.All) && time.Since(began) < discoveryTimeout; known = o.Survey(ctx) {
@@ -49,11 +49,11 @@ func (o changeService) Plan(ctx context.Context, request rebalance.Order) (rebal
 }
 
 // joiningNames returns the names of the nodes that a change request would add to the cluster.
-func joiningNames(o rebalance.Order) []string {
+func joiningNames(o rebalance.ChangeRequest) []string {
 	switch {
-	case o.Kind == rebalance.OrderJoin:
+	case o.Kind == rebalance.KindJoin:
 		return o.Nodes
-	case o.Kind == rebalance.OrderReplace && len(o.Nodes) > 0:
+	case o.Kind == rebalance.KindReplace && len(o.Nodes) > 0:
 		return o.Nodes[len(o.Nodes)-1:]
 	}
 	return nil
@@ -66,17 +66,17 @@ func allRespond(names []string, all []rebalance.Node) bool {
 	})
 }
 
-// Obey plans a change request and starts the rebalancing. If basis is not empty, the plan must still be the
+// Apply plans a change request and starts the rebalancing. If basis is not empty, the plan must still be the
 // one that the operator has reviewed.
-func (o changeService) Obey(ctx context.Context, request rebalance.Order, basis string) (rebalance.Plan, error) {
+func (o changeService) Apply(ctx context.Context, request rebalance.ChangeRequest, basis string) (rebalance.Plan, error) {
 	plan, err := o.Plan(ctx, request)
 	switch {
 	case err != nil:
 		return plan, err
 	case basis != "" && basis != plan.Basis:
-		return plan, admin.ErrReplanned
+		return plan, admin.ErrPlanChanged
 	}
-	if err := o.Carry(ctx, plan); err != nil {
+	if err := o.ApplyPlan(ctx, plan); err != nil {
 		return plan, &rebalance.RefusedError{Reasons: []string{err.Error()}}
 	}
 	return plan, nil
@@ -84,14 +84,14 @@ func (o changeService) Obey(ctx context.Context, request rebalance.Order, basis 
 
 // probeConnectivity tests whether each joining node and each member can reach one another, and records the
 // failures in known.
-func (o changeService) probeConnectivity(ctx context.Context, request rebalance.Order, known rebalance.Known) {
+func (o changeService) probeConnectivity(ctx context.Context, request rebalance.ChangeRequest, known rebalance.ClusterState) {
 	var mu sync.Mutex
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentProbes)
 	members := known.View.Ahead(known.Prospect)
 	for i := range known.All {
 		n := &known.All[i]
-		if _, member := members.Member(n.ID); member || !request.Names(n.Name) || n.Status == nil {
+		if _, member := members.Member(n.ID); member || !request.Includes(n.Name) || n.Status == nil {
 			continue
 		}
 		for _, m := range known.All {
@@ -103,7 +103,7 @@ func (o changeService) probeConnectivity(ctx context.Context, request rebalance.
 					if err := o.probePath(ctx, path[0].ID, path[1].ID); err != nil {
 						mu.Lock()
 						defer mu.Unlock()
-						n.Unreached = append(n.Unreached, fmt.Sprintf("%s does not reach %s: %v", path[0].Name, path[1].Name, err))
+						n.Unreachable = append(n.Unreachable, fmt.Sprintf("%s does not reach %s: %v", path[0].Name, path[1].Name, err))
 					}
 					return nil
 				})

@@ -41,8 +41,8 @@ func TestNewcomer(t *testing.T) {
 			newcomers = nodes[0].Newcomers()
 			return len(newcomers) == 1
 		})
-		status, err := nodes[0].Consult(ctx, n.ID())
-		if err != nil || status.Wants || status.View != nodes[0].Views().Current().Digest() {
+		status, err := nodes[0].Sync(ctx, n.ID())
+		if err != nil || status.WantsToJoin || status.View != nodes[0].Views().Current().Digest() {
 			t.Errorf("%+v, %v", status, err)
 		}
 	}
@@ -141,7 +141,7 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 			if len(n.Views().Durable().Retired()) == 0 {
 				return false // this node has not received the new layout yet
 			}
-			unowned += n.RepairStats().Cleanup.Surplus
+			unowned += n.RepairStats().Cleanup.Unowned
 			for p := range uint16(partitions) {
 				held += n.Store().CountBelow(p, 255)
 			}
@@ -206,14 +206,14 @@ func TestRemovedNodeComesBack(t *testing.T) {
 		t.Errorf("the restarted node has the id %v, want a new one", n.ID())
 	}
 	waitFor(t, "the old record is in quarantine", func() bool { return n.Quarantine().Len() == 1 })
-	if became, removed := resolveQuarantined(t, n, "restore", listQuarantine(t, n)["ann"]); became != quarantine.There || !removed {
+	if became, removed := resolveQuarantined(t, n, "restore", listQuarantine(t, n)["ann"]); became != quarantine.AlreadyPresent || !removed {
 		t.Errorf("restoring a record that the others hold: %s, removed %t", became, removed)
 	}
 	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through the new node: %+v", got)
 	}
 	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) })
-	if status, err := nodes[0].Consult(ctx, n.ID()); err != nil || status.Wants {
+	if status, err := nodes[0].Sync(ctx, n.ID()); err != nil || status.WantsToJoin {
 		t.Errorf("the new node must not join automatically: %+v, %v", status, err)
 	}
 }

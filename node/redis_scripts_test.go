@@ -128,14 +128,14 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 
 // duplicatingPrograms sends each procedure twice and returns the second reply. It simulates a retry after a
 // lost reply.
-type duplicatingPrograms struct{ resp.Programs }
+type duplicatingPrograms struct{ resp.Procedures }
 
-func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Program) ([]byte, error) {
+func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Procedure) ([]byte, error) {
 	p.ID = kv.NewWriteID(time.Now(), randomUint64)
-	if _, err := r.Programs.Run(ctx, p); err != nil {
+	if _, err := r.Procedures.Run(ctx, p); err != nil {
 		return nil, err
 	}
-	return r.Programs.Run(ctx, p)
+	return r.Procedures.Run(ctx, p)
 }
 
 // lostBatches simulates a home node that dies before it has sent the messages that its scripts published.
@@ -149,7 +149,7 @@ func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	nodes[1].runner.Connect(resp.NewHub(), lostBatches{})
-	nodes[0].redis.Programs = duplicatingPrograms{nodes[0].Coordinator()}
+	nodes[0].redis.Procedures = duplicatingPrograms{nodes[0].Coordinator()}
 	runRedis(t, nodes[2], "SET first 1")
 	in := subscribeAt(t, nodes[2], "news")
 	for _, home := range nodes[:2] {

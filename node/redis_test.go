@@ -334,7 +334,7 @@ func TestBlockedClientsSurviveFailover(t *testing.T) {
 // nodes are paused.
 type unansweredCalls struct{ resp.Homes }
 
-func (unansweredCalls) Call(kv.NodeID, uint64, func(error)) {}
+func (unansweredCalls) Wake(kv.NodeID, uint64, func(error)) {}
 
 // A blocking pop returns an element that exists during its whole wait, even if no wake-up call from the home
 // node reaches any client.

@@ -76,7 +76,7 @@ func (n *Node) Rejoin(failed error) error {
 	case !mustTakeOver:
 		takeOver = &takeOverError{conflict.HeldBy, "its name is too long for two nodes to share it"}
 	}
-	dir, err := datadir.OpenDir(n.cfg.Dir, n.cfg.Name, randomUint64)
+	dir, err := datadir.Open(n.cfg.Dir, n.cfg.Name, randomUint64)
 	if err != nil {
 		return err
 	}
@@ -87,11 +87,13 @@ func (n *Node) Rejoin(failed error) error {
 
 // mayShareName reports whether the configuration allows the node to use a member's name until it has replaced
 // that member.
-func (c Config) mayShareName() bool { return c.RejoinEmpty && len(c.Name) <= membership.MaxShared }
+func (c Config) mayShareName() bool {
+	return c.RejoinEmpty && len(c.Name) <= membership.MaxSharedNameLen
+}
 
 // findNamesake returns the other member that has the same name as this node. It ignores removed members.
 func (n *Node) findNamesake() (ring.Member, bool) {
-	for _, m := range n.PendingLayouts().Present().Members() {
+	for _, m := range n.PendingLayouts().ActiveView().Members() {
 		if m.Name == n.cfg.Name && m.ID != n.ID() {
 			return m, true
 		}
@@ -101,7 +103,7 @@ func (n *Node) findNamesake() (ring.Member, bool) {
 
 // isMemberOrJoining reports whether this node is a member, or is part of the proposed layout.
 func (n *Node) isMemberOrJoining() bool {
-	_, is := n.PendingLayouts().Ahead().Member(n.ID())
+	_, is := n.PendingLayouts().PendingView().Member(n.ID())
 	return is
 }
 
@@ -110,7 +112,7 @@ func (n *Node) isMemberOrJoining() bool {
 func (n *Node) shouldShareName() (bool, error) {
 	_, taken := n.findNamesake()
 	switch {
-	case !taken || len(n.cfg.Name) > membership.MaxShared:
+	case !taken || len(n.cfg.Name) > membership.MaxSharedNameLen:
 		return false, nil
 	case n.isMemberOrJoining():
 		return true, nil
@@ -147,7 +149,7 @@ const (
 // A layout change needs a majority of the members, and completes only when all other members are up. So if
 // another member is down, or a rebalancing is waiting for the lost member, adopting the lost member's id
 // serves clients sooner.
-func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
+func chooseReplaceMode(k rebalance.ClusterState, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
 	if n := surveyedNode(k, lost.ID); n.Status != nil {
 		return replaceLater, "" // the member has replied, so it is not down despite what gossip says
 	}
@@ -178,7 +180,7 @@ func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down
 }
 
 // surveyedNode returns the survey's entry for a node, or a zero entry if the node was not surveyed.
-func surveyedNode(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
+func surveyedNode(k rebalance.ClusterState, id kv.NodeID) (n rebalance.Node) {
 	if at := slices.IndexFunc(k.All, func(n rebalance.Node) bool { return n.ID == id }); at >= 0 {
 		n = k.All[at]
 	}
@@ -187,9 +189,9 @@ func surveyedNode(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
 
 // replacementFor returns the id of the new node that is about to replace the given member, or 0 if there is
 // none.
-func replacementFor(k rebalance.Known, m ring.Member) kv.NodeID {
+func replacementFor(k rebalance.ClusterState, m ring.Member) kv.NodeID {
 	for _, n := range k.All {
-		if n.Name == m.Name && n.ID != m.ID && n.Status != nil && n.Status.Wants {
+		if n.Name == m.Name && n.ID != m.ID && n.Status != nil && n.Status.WantsToJoin {
 			return n.ID
 		}
 	}
@@ -271,7 +273,7 @@ func (s *replacer) findLostMember() (ring.Member, bool) {
 
 // requestReplacement asks a member to replace the lost member with this node. It does nothing if that member
 // can still reach the lost one.
-func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known, lost ring.Member) error {
+func (s *replacer) requestReplacement(ctx context.Context, known rebalance.ClusterState, lost ring.Member) error {
 	at := slices.IndexFunc(known.All, func(n rebalance.Node) bool {
 		_, member := known.View.Member(n.ID)
 		return member && n.Status != nil
@@ -279,7 +281,7 @@ func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known
 	if at < 0 {
 		return nil // no member replied to the survey, so try again later
 	}
-	target := "/change?" + url.Values{"order": {string(rebalance.OrderReplace)}, "nodes": {lost.Name}}.Encode()
+	target := "/change?" + url.Values{"order": {string(rebalance.KindReplace)}, "nodes": {lost.Name}}.Encode()
 	var plan rebalance.Plan
 	if err := s.callAdminAPI(ctx, known.All[at].ID, http.MethodGet, target, &plan); err != nil {
 		return err

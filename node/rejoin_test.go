@@ -67,7 +67,7 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 		return nodes[0].gossip.Alive(n.ID()) && nodes[0].gossip.Alive(nodes[2].ID()) && n.gossip.Alive(nodes[2].ID())
 	})
 	r := replacer{changeService: changeService{n}}
-	if err := r.tryReplace(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].TakesPart() {
+	if err := r.tryReplace(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].IsAdmitted() {
 		t.Errorf("a live member was replaced: %v", err)
 	}
 
@@ -76,7 +76,7 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFor(t, "the new node is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
-	if held, _, err := n.Replica().Holds(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
+	if held, _, err := n.Replica().Inspect(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
 		t.Errorf("the replacement holds %+v, error %v", held, err)
 	}
 	if why := startAndAwaitExit(t, former); !errors.Is(why, transport.ErrGone) {
@@ -128,7 +128,7 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 	case <-time.After(30 * time.Second):
 		t.Error("the process is still running after 30 s")
 	}
-	if _, member := n.Views().Current().Member(n.ID()); member && n.TakesPart() {
+	if _, member := n.Views().Current().Member(n.ID()); member && n.IsAdmitted() {
 		t.Error("the process was admitted as a member")
 	}
 	return errors.Join(err, n.Close())
@@ -150,7 +150,7 @@ func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	if err := startAndAwaitExit(t, copied); !errors.Is(err, recovery.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
 		t.Errorf("a copied directory: %v", err)
 	}
-	if !nodes[2].TakesPart() || !nodes[0].gossip.Alive(nodes[2].ID()) {
+	if !nodes[2].IsAdmitted() || !nodes[0].gossip.Alive(nodes[2].ID()) {
 		t.Error("the original node was displaced by its copy")
 	}
 
@@ -201,9 +201,9 @@ func TestRejoinRefuses(t *testing.T) {
 // surveyWithLosses returns a survey of a cluster with the members n1, n2 and so on, whose ids are 1, 2 and so
 // on. The members named in lost do not reply. For each name in replacements there is a new node, whose id is
 // the member's plus 10.
-func surveyWithLosses(t *testing.T, members int, lost, replacements string) rebalance.Known {
+func surveyWithLosses(t *testing.T, members int, lost, replacements string) rebalance.ClusterState {
 	t.Helper()
-	var k rebalance.Known
+	var k rebalance.ClusterState
 	first := make([]ring.Member, 0, members)
 	for i := range members {
 		name := "n" + string(rune('1'+i))
@@ -216,7 +216,7 @@ func surveyWithLosses(t *testing.T, members int, lost, replacements string) reba
 		k.All = append(k.All, n)
 		if strings.Contains(replacements, name) {
 			m.ID += 10
-			k.All = append(k.All, rebalance.Node{Member: m, Status: &rebalance.Status{Wants: true}})
+			k.All = append(k.All, rebalance.Node{Member: m, Status: &rebalance.Status{WantsToJoin: true}})
 		}
 	}
 	l, err := ring.Compute(ring.ClusterID{1}, 1, first, 16, nil)
@@ -236,7 +236,7 @@ func TestChooseReplaceMode(t *testing.T) {
 		members            int
 		lost, replacements string
 		down               time.Duration
-		change             func(k *rebalance.Known)
+		change             func(k *rebalance.ClusterState)
 		want               replaceMode
 		why                string
 	}{
@@ -249,7 +249,7 @@ func TestChooseReplaceMode(t *testing.T) {
 		{name: "half are lost", members: 4, lost: "n3 n4", replacements: "n3 n4", want: takeOverID, why: "2 of 4 members respond"},
 		{
 			name: "during a rebalancing", members: 3, lost: "n3", replacements: "n3", want: takeOverID, why: "in progress",
-			change: func(k *rebalance.Known) {
+			change: func(k *rebalance.ClusterState) {
 				next, err := k.View.Succeed(k.View.Newest().Members()[:2])
 				if err != nil {
 					t.Fatal(err)

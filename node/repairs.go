@@ -30,24 +30,24 @@ type repairService struct {
 // Repairs returns the node's recovery, hint, anti-entropy and garbage collection state, as served at
 // /repairs.
 func (m *repairService) Repairs() schema.RepairState {
-	st, repairs := m.Standing().Stats(), m.RepairStats()
+	st, repairs := m.Tracker().Stats(), m.RepairStats()
 	ex := repairs.AntiEntropy
 	out := schema.RepairState{
 		Node: m.cfg.Name,
-		Standing: schema.StandingState{
-			Registered: m.Registered(), Partitions: st.Partitions, Fallen: st.Fallen, FallenIn: m.Standing().FallenIn(),
-			Doubted: st.Doubted, Pulled: ex.CatchUp.Records,
+		Sync: schema.SyncState{
+			Registered: m.Registered(), Partitions: st.Partitions, CatchingUp: st.OutOfSync, CatchingUpPartitions: m.Tracker().OutOfSyncPartitions(),
+			Suspect: st.SuspectLeaves, Pulled: ex.CatchUp.Records,
 		},
-		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: repairs.ReadRepair.Healed,
+		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysRepaired, Reads: repairs.ReadRepair.Repaired,
 		Quarantined: repairs.Quarantined, Reap: m.reapState(), Machine: m.describeMachine(),
-		Homeless: m.cfg.Redis.Homeless(m.Buckets()), Copies: m.loss.reportCopies(),
+		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.reportCopies(),
 	}
 	var err error
 	if out.Backup, err = m.LastBackup(); err != nil {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))
 	}
-	if st.Fallen > 0 {
-		out.Standing.Cause = st.Cause.String()
+	if st.OutOfSync > 0 {
+		out.Sync.Cause = st.Cause.String()
 	}
 	if !ex.OldestClean.IsZero() {
 		age := time.Since(ex.OldestClean).Seconds()
@@ -72,7 +72,7 @@ func (m *repairService) ConfirmStart() error {
 	if _, member := m.Views().Current().Member(m.ID()); !member {
 		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
 	}
-	m.Standing().ConfirmStart()
+	m.Tracker().ConfirmStart()
 	return nil
 }
 
@@ -93,14 +93,14 @@ func (m *repairService) Discard(ctx context.Context, key kv.Key, hash string) (q
 
 func (m *repairService) hintStates() []schema.HintState {
 	now := time.Now()
-	pending := m.RepairStats().Hints.Owed
+	pending := m.RepairStats().Hints.Backlogs
 	out := make([]schema.HintState, 0, len(pending))
 	for _, o := range pending {
 		h := schema.HintState{
 			Node: m.NodeName(o.Target), Dropped: o.Dropped,
-			Count: uint64(o.Missed.Count + o.Kept.Count), Bytes: uint64(o.Missed.Bytes + o.Kept.Bytes),
+			Count: uint64(o.Missed.Count + o.Fallback.Count), Bytes: uint64(o.Missed.Bytes + o.Fallback.Bytes),
 		}
-		for _, oldest := range []time.Time{o.Missed.Oldest, o.Kept.Oldest} {
+		for _, oldest := range []time.Time{o.Missed.Oldest, o.Fallback.Oldest} {
 			if !oldest.IsZero() {
 				h.Oldest = max(h.Oldest, now.Sub(oldest).Seconds())
 			}
@@ -111,7 +111,7 @@ func (m *repairService) hintStates() []schema.HintState {
 }
 
 func (m *repairService) reapState() schema.ReapState {
-	s := m.Reaping()
+	s := m.ReapStats()
 	out := schema.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
 		out.Waiting, out.Blocked = time.Since(s.Oldest).Seconds(), max(0, time.Since(s.BlockedSince).Seconds())
@@ -125,7 +125,7 @@ func (m *repairService) reapState() schema.ReapState {
 
 // Repair starts an anti-entropy run over the selected data in the background. It fails if another run is in
 // progress.
-func (m *repairService) Repair(s admin.Selection) error {
+func (m *repairService) Repair(s admin.RepairScope) error {
 	sel, err := m.resolveSelection(s)
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func (m *repairService) Repair(s admin.Selection) error {
 	return nil
 }
 
-func (m *repairService) resolveSelection(s admin.Selection) (antientropy.Selection, error) {
+func (m *repairService) resolveSelection(s admin.RepairScope) (antientropy.Selection, error) {
 	sel := antientropy.Selection{Bucket: s.Bucket}
 	if s.Partition != nil {
 		p := uint16(*s.Partition)
@@ -163,7 +163,7 @@ func (m *repairService) resolveSelection(s admin.Selection) (antientropy.Selecti
 func (m *repairService) runRepair(ctx context.Context, sel antientropy.Selection) {
 	before := m.RepairStats().AntiEntropy
 	err := m.Core.Repair(ctx, sel, func(p antientropy.Progress) {
-		m.updateRun(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
+		m.updateRun(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Healed = p.Done, p.Total, p.Differ, p.Repaired })
 	})
 	after := m.RepairStats().AntiEntropy
 	m.updateRun(func(r *schema.RepairRun) {

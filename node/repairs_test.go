@@ -35,7 +35,7 @@ func TestQuarantineIsListed(t *testing.T) {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
-	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 3 {
+	if moved, err := n.Quarantine().QuarantineAll(t.Context()); err != nil || moved != 3 {
 		t.Fatalf("%d records were quarantined, error %v", moved, err)
 	}
 	scrapeUntil(t, n, "starling_quarantine_records 3\n")
@@ -70,7 +70,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	}
 
 	p := found["k1"].Partition
-	if err := n.Replica().Recover(t.Context(), p, n.Replica().Number(p)+1); err != nil {
+	if err := n.Replica().RecoverReapNumber(t.Context(), p, n.Replica().ReapNumber(p)+1); err != nil {
 		t.Fatal(err)
 	}
 	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
@@ -105,7 +105,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	ends := get("/expire/cart/bob")
 	post("/zset/game/top", `{"set": {"cid": 3}, "add": {"bob": 1.5}}`)
 	post("/counter/site/visits", `{"add": 5}`)
-	if _, err := n.Quarantine().PutAway(t.Context()); err != nil {
+	if _, err := n.Quarantine().QuarantineAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	post("/hash/cart/ann", `{"set": {"city": "Oslo"}}`)
@@ -193,7 +193,7 @@ func listQuarantine(t *testing.T, n *Node) map[string]quarantineEntry {
 
 // resolveQuarantined restores or discards a quarantined record. It returns the outcome for the record's
 // siblings, and whether the record has left quarantine.
-func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (became quarantine.Fate, removed bool) {
+func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (became quarantine.SiblingResult, removed bool) {
 	t.Helper()
 	var out struct {
 		Removed  bool `json:"removed"`
@@ -209,7 +209,7 @@ func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (
 	for i, s := range out.Siblings {
 		parts[i] = s.Became
 	}
-	return quarantine.Fate(strings.Join(parts, " ")), out.Removed
+	return quarantine.SiblingResult(strings.Join(parts, " ")), out.Removed
 }
 
 // TestRestoreFromQuarantine rolls a node's disk back to before several rounds of tombstone garbage
@@ -302,7 +302,7 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	if two.status != http.StatusMultipleChoices || !strings.Contains(two.body, "old") || !strings.Contains(two.body, "new") {
 		t.Errorf("beside another value: %d %s", two.status, two.body)
 	}
-	if became, removed := resolveQuarantined(t, n2, "restore", all["same"]); became != quarantine.There || !removed {
+	if became, removed := resolveQuarantined(t, n2, "restore", all["same"]); became != quarantine.AlreadyPresent || !removed {
 		t.Errorf("beside an equal value: %s, removed=%v", became, removed)
 	}
 	for key, want := range map[string]string{"same": "old", "replaced": "new"} {
@@ -388,7 +388,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	if err := nodes[1].Close(); err != nil {
 		t.Fatal(err)
 	}
-	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
+	if moved, err := n.Quarantine().QuarantineAll(t.Context()); err != nil || moved != 1 {
 		t.Fatalf("%d records were quarantined, error %v", moved, err)
 	}
 	k := listQuarantine(t, n)["k"]
@@ -412,7 +412,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listQuarantine(t, n)["k"] != k {
 		t.Errorf("without a quorum: %d %s", res.status, res.body)
 	}
-	if err := n.Standing().Fall(recovery.CauseSetBack); err != nil {
+	if err := n.Tracker().RecordDataLoss(recovery.CauseRollback); err != nil {
 		t.Fatal(err)
 	}
 	refused("a record that awaits review", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
@@ -425,9 +425,9 @@ type failingRequests struct {
 	failing *atomic.Bool
 }
 
-func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error) {
+func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.GetResult, error) {
 	if d.failing.Load() {
-		return coordinator.Got{}, errors.New("no replica responds")
+		return coordinator.GetResult{}, errors.New("no replica responds")
 	}
 	return d.Requests.Get(ctx, req)
 }
@@ -454,7 +454,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 		n.Quarantine().Requests = failingRequests{n.Quarantine().Requests, &failing}
 	}
 	for _, n := range []*Node{n1, n2} {
-		if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
+		if moved, err := n.Quarantine().QuarantineAll(t.Context()); err != nil || moved != 1 {
 			t.Fatalf("%d records were quarantined, error %v", moved, err)
 		}
 	}
@@ -478,7 +478,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	}
 	free()
 	for _, n := range []*Node{n1, n2} {
-		if became, removed := resolveQuarantined(t, n, "restore", k); became != quarantine.There || !removed {
+		if became, removed := resolveQuarantined(t, n, "restore", k); became != quarantine.AlreadyPresent || !removed {
 			t.Errorf("%s: %s, removed=%v", n.cfg.Name, became, removed)
 		}
 	}
@@ -493,11 +493,13 @@ func TestExpiredKeysAreReaped(t *testing.T) {
 	t.Parallel()
 	const moment = 200 * time.Millisecond
 	nodes, _ := startReapingWith(t, 3, reap.Rules{After: moment, Skew: moment, IDMemory: 5 * moment, FoldQuiet: moment})
-	under := func(name string) coordinator.Edit { return coordinator.Edit{Key: kv.Key{Bucket: "b", Name: name}} }
+	under := func(name string) coordinator.Mutation {
+		return coordinator.Mutation{Key: kv.Key{Bucket: "b", Name: name}}
+	}
 	edit := func(name string, ops ...coordinator.Op) {
 		e := under(name)
 		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), randomUint64)
-		if _, err := nodes[0].Coordinator().Edit(t.Context(), e); err != nil {
+		if _, err := nodes[0].Coordinator().Mutate(t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -74,7 +74,7 @@ func (n *Node) watchSecrets() {
 	n.serving.Go(func() { file.Run(n.running, secretsPollInterval) })
 	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPollInterval) {
 		read := file.Last()
-		if waited := file.Silent(); waited > fileReadTimeout {
+		if waited := file.PendingFor(); waited > fileReadTimeout {
 			read.problem = fmt.Sprintf("reading %s has been blocked for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
 		}
 		if n.secrets.setProblem(read.problem) {
@@ -167,7 +167,7 @@ func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 			return err
 		}
 	}
-	if err := n.gossip.Use(ordered); err != nil {
+	if err := n.gossip.SetSecrets(ordered); err != nil {
 		return err
 	}
 	n.log.Info("applied the cluster secrets", zap.String("used", next.Now), zap.Int("known", len(ordered)))
@@ -190,7 +190,7 @@ func (s *secretState) activeFingerprint() string {
 func (n *Node) tryOtherSecrets(alone time.Duration) {
 	known := n.currentSecrets()
 	if offset := int(alone/secretTryInterval) % len(known); len(known) > 1 && alone >= secretTryInterval {
-		if err := n.gossip.Use(slices.Concat(known[offset:], known[:offset])); err != nil {
+		if err := n.gossip.SetSecrets(slices.Concat(known[offset:], known[:offset])); err != nil {
 			n.log.Error("could not switch gossip to another secret", zap.Error(err))
 		}
 	}

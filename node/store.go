@@ -26,16 +26,16 @@ import (
 // openStore opens the data directory and the core on top of it. If the directory's node has left the cluster,
 // the directory gets a new id.
 func (n *Node) openStore() (err error) {
-	if n.dir, err = datadir.OpenDir(n.cfg.Dir, n.cfg.Name, randomUint64); err != nil {
+	if n.dir, err = datadir.Open(n.cfg.Dir, n.cfg.Name, randomUint64); err != nil {
 		return err
 	}
 	n.onClose(n.dir.Close)
-	if n.dir.New() {
+	if n.dir.IsNew() {
 		n.log.Info("the data directory is new: if this node has run before, stop it and mount its disk", zap.String("dir", n.cfg.Dir))
 	}
 	options := badgerengine.Options{MemTableSize: memTableSize(n.dir.Identity().Node), Logger: n.log.Named("badger")}
 	options.Compacting = n.cfg.Compacting
-	store := storage.Options{Free: n.dir.Free, Warm: n.cfg.RecordCache, Strained: n.lag.isHigh}
+	store := storage.Options{Free: n.dir.Free, WarmBytes: n.cfg.RecordCache, Overloaded: n.lag.isHigh}
 	_, disk, err := n.dir.Space()
 	if err != nil {
 		return err
@@ -50,7 +50,7 @@ func (n *Node) openStore() (err error) {
 		return err
 	}
 	n.onClose(n.Core.Close)
-	return n.dir.Recorded()
+	return n.dir.ClearPending()
 }
 
 // openCore opens the storage engine in the data directory, and creates the core.
@@ -73,13 +73,13 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	}
 	scripts := lua.NewCache()
 	n.hub, n.waits = resp.NewHub(), resp.NewWaits(identity.Node, world.Clock)
-	n.runner = resp.NewRunner(scripts, &n.waits.Lines, world.Clock, n.log.Named("redis"))
+	n.runner = resp.NewRunner(scripts, &n.waits.WaitQueues, world.Clock, n.log.Named("redis"))
 	n.Core, err = core.Open(identity.Node, world, core.Options{
 		Storage: store, Defaults: n.cfg.Defaults, Sync: !n.cfg.Async, Repairs: n.cfg.Repairs,
 		Emptied: identity.Emptied, FormerID: formerID, RequireAuth: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
 		Runner: n.runner, Scripts: scripts, Hub: n.hub, Waits: n.waits,
 	})
-	return datadir.Advise(n.cfg.Dir, err)
+	return datadir.AddAdvice(n.cfg.Dir, err)
 }
 
 // newCache returns a record cache of the given size in bytes, or nil if size is 0.
@@ -108,18 +108,18 @@ func readBootID() string {
 // full disk would crash the process, so a smaller MinFree is raised. Metadata writes still use a threshold
 // below the configured value, so that the node can start with as little free space as the operator allowed.
 func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
-	requested, minimum := n.cfg.MinFree, watermark.LeastFree(reserve)
+	requested, minimum := n.cfg.MinFree, watermark.MinLow(reserve)
 	switch {
 	case requested == 0:
-		o.LowWater = watermark.Watermark(disk, reserve)
+		o.LowWater = watermark.DefaultLow(disk, reserve)
 	case requested < minimum:
-		o.LowWater, o.FactWater = minimum, requested/2
+		o.LowWater, o.MetaWater = minimum, requested/2
 		n.log.Warn("raised min-free, because with less the storage engine could run out of space and crash the process",
 			zap.Uint64("asked", requested), zap.Uint64("used", minimum))
 	default:
 		o.LowWater = requested
 	}
-	o.HighWater = watermark.HighWatermark(disk, o.LowWater)
+	o.HighWater = watermark.High(disk, o.LowWater)
 }
 
 // reopenAsNewNode gives the data directory a new node id and opens it. It is called when the directory's node

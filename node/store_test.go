@@ -21,7 +21,7 @@ import (
 // the node can still start.
 func TestSmallMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
-	least := watermark.LeastFree(reserve)
+	least := watermark.MinLow(reserve)
 	for _, tt := range []struct {
 		requested, low, facts uint64
 		warned                int
@@ -34,9 +34,9 @@ func TestSmallMinFreeIsRaised(t *testing.T) {
 		n := &Node{cfg: Config{MinFree: tt.requested}, log: zap.New(core)}
 		var o storage.Options
 		n.setWatermarks(1<<40, reserve, &o)
-		if o.LowWater != tt.low || o.FactWater != tt.facts || logs.Len() != tt.warned {
+		if o.LowWater != tt.low || o.MetaWater != tt.facts || logs.Len() != tt.warned {
 			t.Errorf("asked for %d: low %d, facts %d, %d warnings; want %d, %d, %d",
-				tt.requested, o.LowWater, o.FactWater, logs.Len(), tt.low, tt.facts, tt.warned)
+				tt.requested, o.LowWater, o.MetaWater, logs.Len(), tt.low, tt.facts, tt.warned)
 		}
 	}
 }
@@ -63,11 +63,11 @@ func TestDamagedLog(t *testing.T) {
 		}
 		rollBackDataDir(t, nodes[2], killed)
 		nodes[2] = startNode(t, cfgs[2])
-		if fallen := nodes[2].Standing().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
+		if fallen := nodes[2].Tracker().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
 			t.Errorf("log damaged: %v, data loss detected: %v", damaged, fallen)
 		}
 		waitReady(t, nodes[2])
-		waitFor(t, "the node is in sync", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
+		waitFor(t, "the node is in sync", func() bool { return nodes[2].Tracker().Stats().OutOfSync == 0 })
 		for i := range (round + 1) * keys {
 			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
 			if res := doRequest(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {

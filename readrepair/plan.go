@@ -12,8 +12,8 @@ type Reply struct {
 	Record kv.Record
 	// InSync is false while the replica is catching up after data loss. ReapNumber is the latest round of
 	// tombstone garbage collection that the replica had applied to the key's partition.
-	Standing bool
-	Reap     uint64
+	InSync     bool
+	ReapNumber uint64
 }
 
 // Repair tells one stale replica, Target, where to pull a key from.
@@ -53,11 +53,11 @@ func planRepairs(replies []Reply) []Repair {
 func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {
-		if r.Standing {
-			highest = max(highest, r.Reap)
+		if r.InSync {
+			highest = max(highest, r.ReapNumber)
 		}
 	}
-	return func(r Reply) bool { return !r.Standing && r.Reap < highest }
+	return func(r Reply) bool { return !r.InSync && r.ReapNumber < highest }
 }
 
 // pickSources returns replicas that together have everything that r lacks. Each of them adds something that

@@ -23,11 +23,11 @@ func recordOf(actors ...vclock.Actor) (r kv.Record) {
 }
 
 func reply(from kv.NodeID, reap uint64, actors ...vclock.Actor) Reply {
-	return Reply{From: from, Record: recordOf(actors...), Standing: true, Reap: reap}
+	return Reply{From: from, Record: recordOf(actors...), InSync: true, ReapNumber: reap}
 }
 
 func outOfSync(r Reply) Reply {
-	r.Standing = false
+	r.InSync = false
 	return r
 }
 
@@ -74,7 +74,7 @@ func TestPlanIsEnough(t *testing.T) {
 		var merged kv.Record
 		for i := range n {
 			actors := rapid.SliceOfNDistinct(rapid.IntRange(1, 6), 0, 4, rapid.ID[int]).Draw(t, "writes")
-			r := Reply{From: kv.NodeID(i + 1), Standing: true}
+			r := Reply{From: kv.NodeID(i + 1), InSync: true}
 			for _, a := range actors {
 				r.Record = r.Record.Merge(recordOf(vclock.Actor(a)))
 			}

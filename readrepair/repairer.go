@@ -33,7 +33,7 @@ type Owners interface {
 type Peers interface {
 	// RequestRepair asks the node to to pull keys from the node from and merge them. held reports, per key,
 	// whether the result is durable on that node. A busy node returns an error, or a room of 0.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
+	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)
 }
 
@@ -72,12 +72,12 @@ type keyState struct {
 
 // Stats holds the counters of a [Repairer]. All except Waiting are totals since the node started.
 type Stats struct {
-	Waiting int    // number of keys waiting for a repair
-	Dropped uint64 // keys dropped because the queue was full
-	Surveys uint64 // keys that were read from all of their replicas
-	Behind  uint64 // stale replicas found
-	Healed  uint64 // stale replicas that were repaired
-	Failed  uint64 // failed repairs, plus keys whose replicas could not be read
+	Waiting  int    // number of keys waiting for a repair
+	Dropped  uint64 // keys dropped because the queue was full
+	Surveys  uint64 // keys that were read from all of their replicas
+	Behind   uint64 // stale replicas found
+	Repaired uint64 // stale replicas that were repaired
+	Failed   uint64 // failed repairs, plus keys whose replicas could not be read
 }
 
 // New returns a Repairer. It repairs nothing until [Repairer.Run] is called.
@@ -91,13 +91,13 @@ func (r *Repairer) Stats() Stats {
 	defer r.mu.Unlock()
 	return Stats{
 		Waiting: len(r.queue), Dropped: r.dropped.Load(), Surveys: r.surveys.Load(),
-		Behind: r.behind.Load(), Healed: r.repaired.Load(), Failed: r.failed.Load(),
+		Behind: r.behind.Load(), Repaired: r.repaired.Load(), Failed: r.failed.Load(),
 	}
 }
 
 // Enqueue schedules a repair of the first n replicas of key, after a read found that they differ. It does not
 // block.
-func (r *Repairer) Behind(key kv.Key, n int) {
+func (r *Repairer) Enqueue(key kv.Key, n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.keys[key]
@@ -237,7 +237,7 @@ func (r *Repairer) repairReplica(ctx context.Context, key kv.Key, p Repair) erro
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	for _, from := range p.Sources {
-		held, _, _, err := r.cfg.Peers.Nudge(ctx, p.Target, from, []kv.Key{key}, false)
+		held, _, _, err := r.cfg.Peers.RequestRepair(ctx, p.Target, from, []kv.Key{key}, false)
 		if err == nil && (len(held) != 1 || !held[0]) {
 			err = errNotStored
 		}

@@ -95,12 +95,12 @@ func (w *world) Survey(ctx context.Context, k kv.Key, n int) ([]Reply, error) {
 	}
 	var replies []Reply
 	for id := range kv.NodeID(n) {
-		replies = append(replies, Reply{From: id + 1, Record: w.holds[id+1][k], Standing: true})
+		replies = append(replies, Reply{From: id + 1, Record: w.holds[id+1][k], InSync: true})
 	}
 	return replies, nil
 }
 
-func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
+func (w *world) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
 	if _, ok := ctx.Deadline(); !ok || fallback || len(keys) != 1 {
 		return nil, 0, 0, errors.New("unexpected request")
 	}
@@ -138,7 +138,7 @@ func TestRepair(t *testing.T) {
 			w.holds[3][key(1)] = recordOf(2)
 		})
 		for range 10 {
-			w.Behind(key(1), 3)
+			w.Enqueue(key(1), 3)
 			time.Sleep(recheckDelay / 20)
 		}
 		if len(w.takeSurveys()) > 0 {
@@ -154,10 +154,10 @@ func TestRepair(t *testing.T) {
 				t.Errorf("node %d is behind", id)
 			}
 		}
-		w.expect(t, Stats{Surveys: 1, Behind: 3, Healed: 3})
-		w.Behind(key(1), 3) // the replicas are equal now
+		w.expect(t, Stats{Surveys: 1, Behind: 3, Repaired: 3})
+		w.Enqueue(key(1), 3) // the replicas are equal now
 		time.Sleep(2 * recheckDelay)
-		w.expect(t, Stats{Surveys: 2, Behind: 3, Healed: 3})
+		w.expect(t, Stats{Surveys: 2, Behind: 3, Repaired: 3})
 	})
 }
 
@@ -170,14 +170,14 @@ func TestRepairOfWideRecord(t *testing.T) {
 			r.NMax = 5
 			w.holds[2][key(1)] = r
 		})
-		w.Behind(key(1), 2)
-		w.Behind(key(1), 3)
-		w.Behind(key(1), 1)
+		w.Enqueue(key(1), 2)
+		w.Enqueue(key(1), 3)
+		w.Enqueue(key(1), 1)
 		time.Sleep(time.Second)
 		if got := w.takeSurveys(); len(got) != 2 || got[0].n != 3 || got[1].n != 5 {
 			t.Errorf("surveys: %v", got)
 		}
-		w.expect(t, Stats{Surveys: 1, Behind: 4, Healed: 4})
+		w.expect(t, Stats{Surveys: 1, Behind: 4, Repaired: 4})
 	})
 }
 
@@ -188,7 +188,7 @@ func TestSingleFlight(t *testing.T) {
 		w.locked(func() { w.slow = time.Second })
 		for range 20 {
 			for i := range 2 * workers {
-				w.Behind(key(i), 3)
+				w.Enqueue(key(i), 3)
 			}
 			time.Sleep(recheckDelay)
 		}
@@ -207,7 +207,7 @@ func TestSingleFlight(t *testing.T) {
 func TestQueueIsBounded(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		for i := range queueLen + 5 {
-			w.Behind(key(i), 3)
+			w.Enqueue(key(i), 3)
 		}
 		if took := time.Since(begin); took > 0 {
 			t.Errorf("took %v", took)
@@ -222,16 +222,16 @@ func TestQueueIsBounded(t *testing.T) {
 func TestRepairFails(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() { w.failing = errors.New("no layout") })
-		w.Behind(key(1), 3)
+		w.Enqueue(key(1), 3)
 		time.Sleep(time.Second)
 		w.expect(t, Stats{Surveys: 1, Failed: 1})
 		w.locked(func() {
 			w.failing, w.busy = nil, 2
 			w.holds[1][key(1)] = recordOf(1)
 		})
-		w.Behind(key(1), 3)
+		w.Enqueue(key(1), 3)
 		time.Sleep(time.Second)
-		w.expect(t, Stats{Surveys: 2, Behind: 2, Healed: 1, Failed: 2})
+		w.expect(t, Stats{Surveys: 2, Behind: 2, Repaired: 1, Failed: 2})
 	})
 }
 
@@ -240,7 +240,7 @@ func TestRepairEnds(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() { w.slow = time.Minute })
 		for i := range 2 * workers {
-			w.Behind(key(i), 3)
+			w.Enqueue(key(i), 3)
 		}
 		time.Sleep(time.Second)
 	})

@@ -112,7 +112,7 @@ func (c *cluster) start(i int) time.Duration {
 	m := c.nodes[i]
 	begun := time.Now()
 	var err error
-	m.dir, err = datadir.OpenDir(filepath.Join(c.dir, fmt.Sprintf("%s-%d", name(i), m.generation)), name(i), random)
+	m.dir, err = datadir.Open(filepath.Join(c.dir, fmt.Sprintf("%s-%d", name(i), m.generation)), name(i), random)
 	c.check(err)
 	engine, err := badgerengine.Open(m.dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)
@@ -141,7 +141,7 @@ func (c *cluster) start(i int) time.Duration {
 		})
 		return m.tcp, err
 	}))
-	for !m.TakesPart() && time.Since(begun) < time.Minute && c.allRunning() {
+	for !m.IsAdmitted() && time.Since(begun) < time.Minute && c.allRunning() {
 		<-time.After(time.Millisecond)
 	}
 	return time.Since(begun)
@@ -171,7 +171,7 @@ func (c *cluster) stop(i int) {
 // baselineRate returns how many records per second an otherwise idle, empty store accepts.
 func (c *cluster) baselineRate(keys int) float64 {
 	c.tb.Helper()
-	dir, err := datadir.OpenDir(filepath.Join(c.dir, "plain"), "plain", random)
+	dir, err := datadir.Open(filepath.Join(c.dir, "plain"), "plain", random)
 	c.check(err)
 	engine, err := badgerengine.Open(dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)

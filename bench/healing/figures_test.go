@@ -55,7 +55,7 @@ func (c *cluster) runAntiEntropy(t *testing.T, what string) (repaired uint64) {
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
-		repaired += last.Healed
+		repaired += last.Repaired
 	}
 	t.Logf("%s: %v of CPU, %d bytes sent, %d keys repaired, %v", what, (cpuTime() - cpu).Round(time.Millisecond),
 		c.bytesSent()-before, repaired, time.Since(begun).Round(time.Millisecond))
@@ -84,8 +84,8 @@ func (c *cluster) measureRebuild(t *testing.T) {
 
 // isRebuilt reports whether node 0 has detected its data loss and caught up on all partitions.
 func (c *cluster) isRebuilt() bool {
-	st := c.nodes[0].Standing().Stats()
-	return c.nodes[0].TakesPart() && st.Falls > 0 && st.Fallen == 0
+	st := c.nodes[0].Tracker().Stats()
+	return c.nodes[0].IsAdmitted() && st.DataLosses > 0 && st.OutOfSync == 0
 }
 
 func (c *cluster) countRecords(i int) (n uint64) {

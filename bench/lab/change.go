@@ -118,8 +118,8 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 				defer close(complete)
 				begun := time.Now()
 				var plan rebalance.Plan
-				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.OrderJoin) + "&nodes=" + newNode.Name
-				err := t.Ask(ctx, http.MethodPost, target, &plan)
+				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.KindJoin) + "&nodes=" + newNode.Name
+				err := t.Request(ctx, http.MethodPost, target, &plan)
 				if err == nil && kill {
 					err = c.killWhileCopying(t, newNode)(ctx)
 				}
@@ -155,7 +155,7 @@ func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 	last := time.Now()
 	return waitUntil(c.Patience, "rebalancing has not finished", func(ctx context.Context) (bool, error) {
 		var now schema.Cluster
-		if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
+		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
 			return err == nil, err
 		}
 		if len(now.Change.InForce) > 1 {

@@ -99,12 +99,12 @@ func (c *Compare) runComparison(ctx context.Context, p *Program, systems func(di
 		return out, err
 	}
 	for _, s := range chosen {
-		p.Sayf("%s", describeSystem(s.Name, s.Version, s.Setting, s.Missing))
+		p.Logf("%s", describeSystem(s.Name, s.Version, s.Setting, s.Missing))
 	}
 	report, err := bench.Compare(ctx, bench.Comparison{
 		Systems: chosen, Rows: rows, Rounds: c.Rounds, Keys: c.Keys, LargeKeys: c.LargeKeys, KeySize: c.KeySize,
 		Overwrites: c.Overwrites, Settle: c.Settle, WarmUp: c.WarmUp, Duration: time.Duration(c.Seconds * float64(time.Second)), Seed: c.Seed,
-		Log: func(text string) { p.Sayf("%s", text) }, Preload: p.Fill, Save: c.saveReport,
+		Log: func(text string) { p.Logf("%s", text) }, Preload: p.Fill, Save: c.saveReport,
 	})
 	return Outcome{report, comparisonTable(report)}, err
 }
@@ -228,12 +228,12 @@ const exitWithParent = "--exit-with-stdin"
 
 // skeletonNode returns the command lines for the nodes of the skeleton, the minimal reference store.
 func skeletonNode(plan devcluster.Plan) Args {
-	return func(h devcluster.Home, n devcluster.Node) []string {
+	return func(h devcluster.Workspace, n devcluster.Node) []string {
 		args := []string{
 			"bench", bench.Skeleton, exitWithParent, "--name=" + n.Name, "--dir=" + h.Data(n.Name),
 			"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer,
 		}
-		for _, other := range plan.Layout() {
+		for _, other := range plan.AllNodes() {
 			if other.Name != n.Name {
 				args = append(args, "--others="+other.Peer)
 			}
@@ -243,7 +243,7 @@ func skeletonNode(plan devcluster.Plan) Args {
 }
 
 // echoNode returns the command line of the echo server.
-func echoNode(_ devcluster.Home, n devcluster.Node) []string {
+func echoNode(_ devcluster.Workspace, n devcluster.Node) []string {
 	return []string{"bench", bench.Echo, exitWithParent, "--listen=" + n.Listen, "--admin=" + n.Admin}
 }
 

@@ -136,7 +136,7 @@ func (c *Gray) nodeArgs(p *Program, plan devcluster.Plan) Args {
 	settings := c.nodeSettings()
 	settings["plain-peers"] = yes
 	serve := p.Serve(plan, settings)
-	return func(h devcluster.Home, n devcluster.Node) []string {
+	return func(h devcluster.Workspace, n devcluster.Node) []string {
 		if n.Name != faultyNode {
 			return serve(h, n)
 		}

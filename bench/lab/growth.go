@@ -185,7 +185,7 @@ func (r *GrowthRow) measureRound(ctx context.Context, clusters []*trial) error {
 // routedDial returns a dial function whose connections send each request to the first replica of its key.
 func (t *trial) routedDial(ctx context.Context) (bench.Dial, error) {
 	var c schema.Cluster
-	if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {
+	if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {
 		return nil, err
 	}
 	if c.Layout == nil || bits.OnesCount(uint(len(c.Layout.Partitions))) != 1 {

@@ -26,13 +26,13 @@ type Program struct {
 	Serve func(plan devcluster.Plan, settings map[string]string) Args
 	Env   []string // environment of the node processes
 	// Request sends a request without a body to a node, and decodes the JSON response.
-	Ask func(ctx context.Context, method, target string, into any) error
+	Request func(ctx context.Context, method, target string, into any) error
 	// Replicas compares all replicas of all keys, as starling status --replicas does.
 	Replicas func(ctx context.Context, endpoint string) (json.RawMessage, error)
 	// Logf prints a progress message. Progress starts a progress display for a number of writes: done
 	// advances it and may be called concurrently, and end closes it.
-	Sayf  func(format string, args ...any)
-	Count func(what string, writes int64) (done func(more int), end func())
+	Logf     func(format string, args ...any)
+	Progress func(what string, writes int64) (done func(more int), end func())
 }
 
 // Outcome is the result of an experiment, as a report for JSON output and as a table.
@@ -54,7 +54,7 @@ type UsageError struct{ error }
 func usageErrorf(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
 
 // Args returns the command line of a node.
-type Args func(devcluster.Home, devcluster.Node) []string
+type Args func(devcluster.Workspace, devcluster.Node) []string
 
 // Cluster is a group of node processes that run this binary.
 type Cluster struct {
@@ -75,14 +75,14 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	if err := plan.Validate(); err != nil {
 		return nil, usageErrorf("%w", err)
 	}
-	if err := devcluster.CheckPorts(ctx, plan.Layout()); err != nil {
+	if err := devcluster.CheckPorts(ctx, plan.AllNodes()); err != nil {
 		return nil, err
 	}
 	program, err := os.Executable()
 	if err != nil {
 		return nil, err
 	}
-	home, err := devcluster.OpenHome(dir, plan)
+	home, err := devcluster.OpenWorkspace(dir, plan)
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +95,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	ready, ended := make(chan struct{}, 1), make(chan error, 1)
 	go func() {
 		err := devcluster.Run(running, devcluster.Config{
-			Nodes: plan.Layout(), Home: home, Program: program, Env: p.Env,
+			Nodes: plan.AllNodes(), Workspace: home, Program: program, Env: p.Env,
 			Args: func(n devcluster.Node) []string { return args(home, n) },
 			Report: func(devcluster.Event) { // the first event means that all nodes are ready
 				notify.Set(ready)
@@ -144,12 +144,12 @@ func (c *Cluster) Endpoints() []string {
 
 // sendOp sends a command to the supervisor of the nodes, and waits until it is done.
 func (c *Cluster) sendOp(ctx context.Context, op devcluster.Op, node string) ([]devcluster.Status, error) {
-	return devcluster.Ask(ctx, c.socket, op, node)
+	return devcluster.Send(ctx, c.socket, op, node)
 }
 
 // Fill runs a preload and shows its progress.
 func (p *Program) Fill(ctx context.Context, what string, fill bench.Preload) error {
-	done, end := p.Count(what, fill.Total())
+	done, end := p.Progress(what, fill.Total())
 	defer end()
 	if also := fill.Report; also != nil {
 		fill.Report = func(more int) {

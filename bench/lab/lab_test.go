@@ -63,7 +63,7 @@ func TestGrayTable(t *testing.T) {
 	}
 	phase.Extra = 0.06
 	r := &GrayReport{Healthy: healthy, Faults: []GrayFault{{Fault: "slow", During: phase, After: healthy}}}
-	r.Faults[0].Onset.Timeline = []bench.Second{{At: 0.25, Latency: bench.Latency{P99: 9}}, {At: 0.5, Done: 1}}
+	r.Faults[0].Onset.Timeline = []bench.Interval{{At: 0.25, Latency: bench.Latency{P99: 9}}, {At: 0.5, Done: 1}}
 	var table Table
 	r.checkGoals(&table)
 	out := formatTable(table)

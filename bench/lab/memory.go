@@ -160,7 +160,7 @@ func (m *memoryTrial) takeSample(ctx context.Context, what string, keys int64) e
 	defer m.mu.Unlock()
 	m.report.Looks = append(m.report.Looks, MemoryLine{what, keys, now, max(m.peak, now.Anon), counters.Sum("go_memstats_heap_alloc_bytes")})
 	m.peak = 0
-	m.Sayf("%s: %s keys: %s of anonymous memory", what, formatCount(keys), humanize.Bytes(uint64(now.Anon)))
+	m.Logf("%s: %s keys: %s of anonymous memory", what, formatCount(keys), humanize.Bytes(uint64(now.Anon)))
 	return nil
 }
 

@@ -260,7 +260,7 @@ func (t *trial) phaseStep(into *bench.Phase, name string, change func(*bench.Con
 		}
 		*into = bench.NewPhase(name, &result, after.Since(before))
 		t.phases = append(t.phases, *into)
-		t.Sayf("%s: %s a second, p50 %.2f ms, p99 %.2f ms, p99.9 %.2f ms", name,
+		t.Logf("%s: %s a second, p50 %.2f ms, p99 %.2f ms, p99.9 %.2f ms", name,
 			formatCount(into.Throughput), into.Latency.P50, into.Latency.P99, into.Latency.P999)
 		return nil
 	}

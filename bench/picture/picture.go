@@ -52,7 +52,7 @@ func (s *svg) drawLatencies(title string, all []curve) {
 }
 
 // drawThroughput draws the requests per second over time.
-func (s *svg) drawThroughput(seconds []bench.Second) {
+func (s *svg) drawThroughput(seconds []bench.Interval) {
 	done := make([]point, 0, len(seconds))
 	var most point
 	for _, second := range seconds {

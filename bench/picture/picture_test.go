@@ -49,7 +49,7 @@ func TestRun(t *testing.T) {
 	r := bench.Result{
 		Workload: w, Connections: 64, Curve: curveOf(0.3),
 		ByKind:   map[string]bench.ByKind{"read": {Curve: curveOf(0.2)}, "update": {Curve: curveOf(0.4)}},
-		Timeline: []bench.Second{{At: 1, Length: 1, Done: 9000}, {At: 2, Length: 1, Done: 12000}, {At: 3, Length: 1, Done: 11000}},
+		Timeline: []bench.Interval{{At: 1, Length: 1, Done: 9000}, {At: 2, Length: 1, Done: 12000}, {At: 3, Length: 1, Done: 11000}},
 	}
 	checkGolden(t, "run.svg", Run(r))
 }
@@ -75,7 +75,7 @@ func TestComparison(t *testing.T) {
 func TestEmptyRuns(t *testing.T) {
 	for name, r := range map[string]bench.Result{
 		"nothing":    {},
-		"one point":  {Curve: []bench.Point{{Percentile: 10, Latency: 1}}, Timeline: []bench.Second{{At: 1, Length: 1}}},
+		"one point":  {Curve: []bench.Point{{Percentile: 10, Latency: 1}}, Timeline: []bench.Interval{{At: 1, Length: 1}}},
 		"one height": {Curve: []bench.Point{{Percentile: 10, Latency: 1}, {Percentile: 50, Latency: 1}}},
 	} {
 		svg := Run(r)

@@ -25,7 +25,7 @@ var errNotIsolated = errors.New("this process does not have its own network and 
 
 // CheckIsolation returns nil if [RunIsolated] can work on this machine, and otherwise an error that says what
 // is missing.
-func CanIsolate(ctx context.Context) error {
+func CheckIsolation(ctx context.Context) error {
 	if os.Geteuid() != 0 {
 		return errors.New("needs root")
 	}

@@ -28,61 +28,61 @@ func (d *interceptor) admit(method string, key kv.Key, o *coordinator.Options) e
 	return d.injectedError(method, key)
 }
 
-func (d *interceptor) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (d *interceptor) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	method := http.MethodGet
 	if g.NoValues {
 		method = http.MethodHead
 	}
 	if err := d.admit(method, g.Key, &g.Options); err != nil {
-		return coordinator.Got{}, err
+		return coordinator.GetResult{}, err
 	}
 	return d.coordinator.Get(ctx, g)
 }
 
-func (d *interceptor) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (d *interceptor) Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 	method := http.MethodPut
 	if p.Tombstone {
 		method = http.MethodDelete
 	}
 	if err := d.admit(method, p.Key, &p.Options); err != nil {
-		return coordinator.PutDone{}, err
+		return coordinator.PutResult{}, err
 	}
 	return d.coordinator.Put(ctx, p)
 }
 
-func (d *interceptor) Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+func (d *interceptor) Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	method := http.MethodPost
 	if e.Ops[0].Exclusive {
 		method = http.MethodPut
 	}
 	if err := d.admit(method, e.Key, &e.Options); err != nil {
-		return coordinator.Edited{}, err
+		return coordinator.MutationResult{}, err
 	}
-	return d.coordinator.Edit(ctx, e)
+	return d.coordinator.Mutate(ctx, e)
 }
 
-func (d *interceptor) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+func (d *interceptor) Clear(ctx context.Context, e coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := d.admit(http.MethodDelete, e.Key, &e.Options); err != nil {
 		return 0, err
 	}
 	return d.coordinator.Clear(ctx, e, kinds...)
 }
 
-func (d *interceptor) Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
+func (d *interceptor) Expire(ctx context.Context, e coordinator.Mutation, after time.Duration) (ends int64, err error) {
 	if err := d.admit(http.MethodPost, e.Key, &e.Options); err != nil {
 		return 0, err
 	}
 	return d.coordinator.Expire(ctx, e, after)
 }
 
-func (d *interceptor) Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error) {
+func (d *interceptor) Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error) {
 	if err := d.admit(http.MethodGet, l.Key, &l.Options); err != nil {
-		return coordinator.Looked{}, err
+		return coordinator.QueryResult{}, err
 	}
-	return d.coordinator.Look(ctx, l)
+	return d.coordinator.Query(ctx, l)
 }
 
-func (d *interceptor) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+func (d *interceptor) ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error) {
 	if err := d.admit(http.MethodGet, q.Key, &q.Options); err != nil {
 		return nil, false, err
 	}
@@ -96,9 +96,9 @@ func (d *interceptor) Count(ctx context.Context, o coordinator.Options, key kv.K
 	return d.coordinator.Count(ctx, o, key, kind)
 }
 
-func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	if err := d.admit(http.MethodGet, kv.Key{Bucket: l.Bucket}, &l.Options); err != nil {
-		return coordinator.Listed{}, err
+		return coordinator.ListResult{}, err
 	}
 	return d.coordinator.List(ctx, l)
 }

@@ -41,7 +41,7 @@ type node struct {
 	store       *storage.Store
 	peers       *peer.Client // connects only to the node's own replica
 	coordinator *coordinator.Coordinator
-	watches     *watch.Watches
+	watches     *watch.Hub
 	api         *api.Server
 	listener    net.Listener
 	serving     sync.WaitGroup
@@ -64,7 +64,7 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 	}
 	log := zap.NewNop()
 	own, err := replica.New(replica.Config{
-		Self: self, Store: n.store, View: member.View, Ahead: member.View, Standing: member, Suspect: member.Doubt,
+		Self: self, Store: n.store, View: member.View, PendingView: member.View, Tracker: member, ScheduleCheck: member.MarkSuspect,
 		Clock: n.clock, Log: log,
 	})
 	if err != nil {
@@ -90,11 +90,11 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 		Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
 		Gate: access.NewGate(access.Config{
-			Table: func() (access.Table, access.Hearing) { return access.Table{}, access.Heard },
+			Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
 			Admin: func(string) bool { return false }, Now: time.Now,
 		}),
 		// These are used only by the admin port, which this node does not have.
-		Repairs: struct{ repairs }{}, Orders: struct{ admin.Orders }{}, Backups: struct{ admin.Backups }{}, Access: struct{ admin.Access }{},
+		Repairs: struct{ repairs }{}, Rebalancer: struct{ admin.Rebalancer }{}, Backups: struct{ admin.Backups }{}, Access: struct{ admin.Access }{},
 		Overview: struct{ admin.Overview }{},
 	})
 	if err != nil {
@@ -124,7 +124,7 @@ func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
 func (inspector) Checks() []schema.Check { return nil }
 
 // singleMember is the cluster state of one member that is always in sync. It implements [message.Cluster],
-// [peer.Views] and [replica.Standing].
+// [peer.Views] and [replica.SyncTracker].
 type singleMember struct{ view ring.View }
 
 func (a singleMember) View() ring.View { return a.view }
@@ -135,13 +135,13 @@ func (singleMember) Alive(kv.NodeID) bool { return true }
 
 func (singleMember) Registered() bool { return true }
 
-func (singleMember) Standing(uint16, []kv.NodeID) bool { return true }
+func (singleMember) InSync(uint16, []kv.NodeID) bool { return true }
 
-func (singleMember) Doubted(uint16, uint8) bool { return false }
+func (singleMember) IsSuspect(uint16, uint8) bool { return false }
 
-func (singleMember) Doubts() int { return 0 }
+func (singleMember) SuspectCount() int { return 0 }
 
-func (singleMember) Doubt(uint16, uint8) {}
+func (singleMember) MarkSuspect(uint16, uint8) {}
 
 func (singleMember) BeforeUnsynced() error { return nil }
 
@@ -170,7 +170,7 @@ func (b *buckets) get(name string) (bucket.Entry, error) {
 func (b *buckets) Put(_ context.Context, name string, c bucket.Change) (unheard []string, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	c.Default = defaults.N
+	c.DefaultN = defaults.N
 	b.table, err = b.table.Put(name, c, self, b.now())
 	return nil, err
 }
@@ -206,8 +206,8 @@ func (w watchNodes) Partition(key kv.Key) uint16 { return uint16(w.view.Partitio
 
 func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
 
-func (w watchNodes) News(ctx context.Context, _ kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
-	return w.node.watches.News(ctx, req)
+func (w watchNodes) Changes(ctx context.Context, _ kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
+	return w.node.watches.Changes(ctx, req)
 }
 
 func (w watchNodes) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {

@@ -37,7 +37,7 @@ func (r StoreRequest) Append(dst []byte) []byte {
 	for _, b := range r.Blobs {
 		dst = wire.AppendBytes(vclock.AppendDot(dst, b.Dot), b.Data)
 	}
-	return appendStoreExtra(dst, r.Together)
+	return appendStoreExtra(dst, r.Extra)
 }
 
 // DecodeStoreRequest reads what [StoreRequest.Append] writes. Record and blobs
@@ -53,14 +53,14 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	for range rd.Count(10, maxBlobs) {
 		r.Blobs = append(r.Blobs, kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)})
 	}
-	r.Together = readStoreExtra(rd)
+	r.Extra = readStoreExtra(rd)
 	return r, closeMessage(rd, "store request")
 }
 
 // Append appends the encoding of r.
 func (r ValueRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Key)
-	dst = wire.AppendBool(dst, r.StandIn)
+	dst = wire.AppendBool(dst, r.Fallback)
 	dst = vclock.AppendDot(dst, r.Dot)
 	dst = binary.AppendUvarint(dst, r.Length)
 	return binary.BigEndian.AppendUint64(dst, r.Checksum)
@@ -71,7 +71,7 @@ func DecodeValueRequest(b []byte) (ValueRequest, error) {
 	rd := wire.NewReader(b)
 	var r ValueRequest
 	r.Fence, r.Key = readHeader(rd)
-	r.StandIn = rd.Bool()
+	r.Fallback = rd.Bool()
 	r.Dot = vclock.ReadDot(rd)
 	r.Length, r.Checksum = rd.Uvarint(), rd.Uint64()
 	return r, closeMessage(rd, "value request")
@@ -81,7 +81,7 @@ func DecodeValueRequest(b []byte) (ValueRequest, error) {
 func (r ForwardRequest) Append(dst []byte) []byte {
 	p := r.Put
 	dst = appendHeader(dst, r.Fence, p.Key)
-	dst = binary.BigEndian.AppendUint64(dst, uint64(r.StandInFor))
+	dst = binary.BigEndian.AppendUint64(dst, uint64(r.FallbackFor))
 	dst = wire.AppendBool(dst, r.Fresh)
 	dst = appendOptions(dst, p.Options)
 	dst = wire.AppendBool(dst, p.Tombstone)
@@ -91,28 +91,28 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = appendToken(dst, p.Token)
 	dst = wire.AppendString(dst, p.ContentType)
 	dst = binary.AppendUvarint(dst, uint64(p.TTL))
-	dst = appendOps(wire.AppendBytes(appendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Premise)
-	if r.Widths == 0 && r.Trip == nil {
+	dst = appendOps(wire.AppendBytes(appendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Precondition)
+	if r.Factors == 0 && r.Retry == nil {
 		return dst
 	}
 	if len(p.Ops) == 0 {
 		dst = append(dst, noOps[:]...)
 	}
-	return r.Trip.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Widths)))
+	return r.Retry.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Factors)))
 }
 
-func (t *Trip) appendTo(dst []byte) []byte {
+func (t *RetryInfo) appendTo(dst []byte) []byte {
 	if t == nil {
 		return dst
 	}
-	return append(wire.AppendBool(wire.AppendBool(dst, t.Again), t.Anyway), t.Since[:]...)
+	return append(wire.AppendBool(wire.AppendBool(dst, t.MayHaveRun), t.NoRedirect), t.EndedBefore[:]...)
 }
 
-func readRetryInfo(rd *wire.Reader) *Trip {
+func readRetryInfo(rd *wire.Reader) *RetryInfo {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
-	return &Trip{Again: rd.Bool(), Anyway: rd.Bool(), Since: readWriteID(rd)}
+	return &RetryInfo{MayHaveRun: rd.Bool(), NoRedirect: rd.Bool(), EndedBefore: readWriteID(rd)}
 }
 
 // noOps is the encoding of an empty list of operations: a zero clock and a zero count. It is written only if
@@ -144,7 +144,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	var r ForwardRequest
 	p := &r.Put
 	r.Fence, p.Key = readHeader(rd)
-	r.StandInFor = kv.NodeID(rd.Uint64())
+	r.FallbackFor = kv.NodeID(rd.Uint64())
 	r.Fresh = rd.Bool()
 	p.Options = readOptions(rd)
 	p.Tombstone, p.Overwrite = rd.Bool(), rd.Bool()
@@ -155,10 +155,10 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	p.TTL = time.Duration(rd.Uvarint())
 	p.Meta = readMeta(rd)
 	p.Value = rd.Bytes(maxValueBytes)
-	r.Clock, p.Ops, p.Premise = readOps(rd)
+	r.Clock, p.Ops, p.Precondition = readOps(rd)
 	if rd.Len() > 0 {
-		r.Widths = bucket.Widths(rd.Uint16())
-		r.Trip = readRetryInfo(rd)
+		r.Factors = bucket.Factors(rd.Uint16())
+		r.Retry = readRetryInfo(rd)
 	}
 	if p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL {
 		rd.Fail(wire.ErrBadValue)
@@ -167,22 +167,22 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 }
 
 // Append appends the encoding of d.
-func (d PutDone) Append(dst []byte) []byte {
+func (d PutResult) Append(dst []byte) []byte {
 	dst = appendToken(dst, d.Token)
 	dst = vclock.AppendDot(dst, d.Dot)
 	dst = binary.BigEndian.AppendUint64(dst, d.ETag)
 	dst = binary.AppendUvarint(dst, uint64(d.Siblings))
 	dst = append(dst, d.WriteID[:]...)
-	return AppendOpsDone(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
+	return AppendOpResults(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
 }
 
 // DecodePutResult reads what [PutResult.Append] writes.
-func DecodePutDone(b []byte) (PutDone, error) {
+func DecodePutResult(b []byte) (PutResult, error) {
 	rd := wire.NewReader(b)
-	d := PutDone{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
+	d := PutResult{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
 	d.WriteID = readWriteID(rd)
 	d.Acked, d.Hinted = readStrings(rd), readStrings(rd)
-	ReadOpsDone(rd, &d)
+	ReadOpResults(rd, &d)
 	return d, closeMessage(rd, "reply to a forwarded write")
 }
 
@@ -358,7 +358,7 @@ func ReadFence(rd *wire.Reader) Fence {
 func (r LeaseRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, r.ID), r.Holder)
-	return wire.AppendBool(dst, r.Ends)
+	return wire.AppendBool(dst, r.Release)
 }
 
 // DecodeLeaseRequest reads what [LeaseRequest.Append] writes.
@@ -366,24 +366,24 @@ func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
 	rd := wire.NewReader(b)
 	var r LeaseRequest
 	r.Fence, r.Key = readHeader(rd)
-	r.ID, r.Holder, r.Ends = rd.Uint64(), rd.Uint64(), rd.Bool()
+	r.ID, r.Holder, r.Release = rd.Uint64(), rd.Uint64(), rd.Bool()
 	return r, closeExtensible(rd, "lease request")
 }
 
 // Append appends the encoding of r.
 func (r RunRequest) Append(dst []byte) []byte {
-	dst = appendHeader(dst, r.Fence, r.Program.Key)
-	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Program.Options)
-	return r.Trip.appendTo(append(wire.AppendBytes(dst, r.Program.Body), r.Program.ID[:]...))
+	dst = appendHeader(dst, r.Fence, r.Procedure.Key)
+	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Procedure.Options)
+	return r.Retry.appendTo(append(wire.AppendBytes(dst, r.Procedure.Body), r.Procedure.ID[:]...))
 }
 
 // DecodeRunRequest reads what [RunRequest.Append] writes. The body shares b's storage.
 func DecodeRunRequest(b []byte) (RunRequest, error) {
 	rd := wire.NewReader(b)
 	var r RunRequest
-	r.Fence, r.Program.Key = readHeader(rd)
-	r.Clock, r.Program.Options = kv.HLC(rd.Uint64()), readOptions(rd)
-	r.Program.Body, r.Program.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
-	r.Trip = readRetryInfo(rd)
+	r.Fence, r.Procedure.Key = readHeader(rd)
+	r.Clock, r.Procedure.Options = kv.HLC(rd.Uint64()), readOptions(rd)
+	r.Procedure.Body, r.Procedure.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
+	r.Retry = readRetryInfo(rd)
 	return r, closeExtensible(rd, "run request")
 }

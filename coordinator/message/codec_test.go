@@ -29,11 +29,11 @@ var decoders = map[string]func([]byte) (encodable, error){
 	"fetch-request":   func(b []byte) (encodable, error) { return DecodeFetchRequest(b) },
 	"fetch-reply":     func(b []byte) (encodable, error) { return DecodeFetchReply(b) },
 	"fetch-same":      func(b []byte) (encodable, error) { return DecodeFetchReply(b) },
-	"fetch-unless":    func(b []byte) (encodable, error) { return DecodeFetchUnless(b) },
+	"fetch-unless":    func(b []byte) (encodable, error) { return DecodeConditionalFetch(b) },
 	"store-request":   func(b []byte) (encodable, error) { return DecodeStoreRequest(b) },
 	"value-request":   func(b []byte) (encodable, error) { return DecodeValueRequest(b) },
 	"forward-request": func(b []byte) (encodable, error) { return DecodeForwardRequest(b) },
-	"put-done":        func(b []byte) (encodable, error) { return DecodePutDone(b) },
+	"put-done":        func(b []byte) (encodable, error) { return DecodePutResult(b) },
 }
 
 func dot(actor vclock.Actor, counter uint64) vclock.Dot {
@@ -51,17 +51,17 @@ func goldenMessages() map[string]encodable {
 	fence := Fence{Digest: 0x0102030405060708, Full: []byte{}}
 	token := vclock.Token{Seen: vclock.Clock{dot(1, 2)}, Floor: vclock.Clock{dot(1, 2), dot(3, 300)}}
 	return map[string]encodable{
-		"fetch-request": FetchRequest{Fence: Fence{Digest: 1, Full: []byte("view")}, Key: key, StandIn: true, Reap: 300},
-		"fetch-reply":   FetchReply{Record: record, Standing: true, Reap: 9},
-		"fetch-same":    FetchReply{Same: true, Standing: true, Reap: 9},
-		"fetch-unless":  FetchUnless{FetchRequest{Fence: fence, Key: key, Reap: 300, Known: 0xfeed}},
+		"fetch-request": FetchRequest{Fence: Fence{Digest: 1, Full: []byte("view")}, Key: key, Fallback: true, Reap: 300},
+		"fetch-reply":   FetchReply{Record: record, InSync: true, Reap: 9},
+		"fetch-same":    FetchReply{Same: true, InSync: true, Reap: 9},
+		"fetch-unless":  ConditionalFetch{FetchRequest{Fence: fence, Key: key, Reap: 300, KnownDigest: 0xfeed}},
 		"store-request": StoreRequest{
 			Fence: fence, Key: key, Target: 0xfeed, Durability: DurabilityAsync, Reap: 9,
 			Record: kv.AppendRecord(nil, record), Blobs: []kv.Blob{{Dot: dot(1, 2), Data: []byte("blob")}},
 		},
-		"value-request": ValueRequest{Fence: fence, Key: key, StandIn: true, Dot: dot(1, 2), Length: 1 << 20, Checksum: 0xfeed},
+		"value-request": ValueRequest{Fence: fence, Key: key, Fallback: true, Dot: dot(1, 2), Length: 1 << 20, Checksum: 0xfeed},
 		"forward-request": ForwardRequest{
-			Fence: fence, StandInFor: 0xfeed, Fresh: true,
+			Fence: fence, FallbackFor: 0xfeed, Fresh: true,
 			Put: Put{
 				Key: key, Value: []byte("hello"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "color", Value: "red"}, {Name: "size"}},
 				Options: Options{
@@ -71,7 +71,7 @@ func goldenMessages() map[string]encodable {
 				Condition: Condition{IfMatch: []uint64{}, IfNoneMatch: []uint64{1, 2}, IfAbsent: true},
 			},
 		},
-		"put-done": PutDone{
+		"put-done": PutResult{
 			Token: token, Dot: dot(3, 300), ETag: 0xfeed, Siblings: 2, Acked: []string{"n1", "n2"}, Hinted: []string{"n4 for n3"}, WriteID: id,
 		},
 	}
@@ -200,18 +200,18 @@ func anyMeta(t *rapid.T) []kv.Meta {
 var anyMessage = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{
-			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "fallback"),
+			Fence: anyFence(t), Key: anyKey(t), Fallback: rapid.Bool().Draw(t, "fallback"),
 			Reap: rapid.Uint64().Draw(t, "reap"),
 		}
 	},
 	"fetch-reply": func(t *rapid.T) encodable {
-		return FetchReply{Record: anyRecord(t), Standing: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
+		return FetchReply{Record: anyRecord(t), InSync: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
 	},
 	"fetch-same": func(t *rapid.T) encodable {
-		return FetchReply{Same: true, Standing: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
+		return FetchReply{Same: true, InSync: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
 	},
 	"fetch-unless": func(t *rapid.T) encodable {
-		return FetchUnless{FetchRequest{Fence: anyFence(t), Key: anyKey(t), Known: rapid.Uint64().Draw(t, "known")}}
+		return ConditionalFetch{FetchRequest{Fence: anyFence(t), Key: anyKey(t), KnownDigest: rapid.Uint64().Draw(t, "known")}}
 	},
 	"store-request": func(t *rapid.T) encodable {
 		return StoreRequest{
@@ -221,7 +221,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 	},
 	"value-request": func(t *rapid.T) encodable {
 		return ValueRequest{
-			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "fallback"), Dot: anyDot(t),
+			Fence: anyFence(t), Key: anyKey(t), Fallback: rapid.Bool().Draw(t, "fallback"), Dot: anyDot(t),
 			Length: rapid.Uint64().Draw(t, "length"), Checksum: rapid.Uint64().Draw(t, "checksum"),
 		}
 	},
@@ -232,7 +232,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 			value, ttl = []byte{}, 0
 		}
 		return ForwardRequest{
-			Fence: anyFence(t), StandInFor: kv.NodeID(rapid.Uint64().Draw(t, "for")), Fresh: rapid.Bool().Draw(t, "fresh"),
+			Fence: anyFence(t), FallbackFor: kv.NodeID(rapid.Uint64().Draw(t, "for")), Fresh: rapid.Bool().Draw(t, "fresh"),
 			Put: Put{
 				Key: anyKey(t), Options: anyOptions(t), Tombstone: tombstone, Value: value, TTL: ttl,
 				ContentType: anyText(t), Meta: anyMeta(t), Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t)},
@@ -241,7 +241,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 		}
 	},
 	"put-done": func(t *rapid.T) encodable {
-		return PutDone{
+		return PutResult{
 			Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t)}, Dot: anyDot(t), ETag: rapid.Uint64().Draw(t, "etag"),
 			Siblings: rapid.IntRange(0, 100).Draw(t, "siblings"), WriteID: anyWriteID(t),
 			Acked: anyList(t, anyText), Hinted: anyList(t, anyText),
@@ -274,11 +274,11 @@ func TestMessagesRoundTrip(t *testing.T) {
 // A forwarded write can carry additional replication factors, with or without operations before them.
 func TestForwardCarriesFactors(t *testing.T) {
 	good, _ := goldenMessages()["forward-request"].(ForwardRequest)
-	good.Widths = 20
+	good.Factors = 20
 	mutation := good
 	mutation.Put.Value, mutation.Clock, mutation.Put.Ops = []byte{}, 7, []Op{{Verb: VerbSet, Value: []byte("v")}}
 	for _, want := range []ForwardRequest{good, mutation} {
-		if got, err := DecodeForwardRequest(want.Append(nil)); err != nil || !reflect.DeepEqual(got.Widths, want.Widths) ||
+		if got, err := DecodeForwardRequest(want.Append(nil)); err != nil || !reflect.DeepEqual(got.Factors, want.Factors) ||
 			len(got.Put.Ops) != len(want.Put.Ops) || got.Clock != want.Clock {
 			t.Errorf("%+v, %v", got, err)
 		}

@@ -66,15 +66,15 @@ func (e *StaleReapError) Error() string {
 
 // StaleHomeError is returned by a replica that knows a later epoch of the key's partition, which means that
 // another node has become the key's home (the replica that orders its writes). The request was not executed.
-type StaleHomeError struct{ Number uint64 }
+type StaleHomeError struct{ Epoch uint64 }
 
 // Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
 // SiblingError reports that a value that was written exclusively has a concurrent sibling. Unlike other
 // errors, it means that the replica has stored the whole request.
-type BesideError struct {
-	First bool // the exclusive value is older than all its siblings
+type SiblingError struct {
+	Oldest bool // the exclusive value is older than all its siblings
 }
 
 // BadRequest returns the error for an invalid request.
@@ -100,11 +100,11 @@ func AppendError(dst []byte, err error) []byte {
 	var client *kv.Error
 	var missing *MissingBlobsError
 	var reap *StaleReapError
-	var sibling *BesideError
+	var sibling *SiblingError
 	var home *StaleHomeError
 	switch {
 	case errors.As(err, &home):
-		return binary.AppendUvarint(append(dst, errorHome), home.Number)
+		return binary.AppendUvarint(append(dst, errorHome), home.Epoch)
 	case errors.As(err, &reap):
 		return binary.AppendUvarint(append(dst, errorReap), reap.Number)
 	case errors.As(err, &missing):
@@ -118,7 +118,7 @@ func AppendError(dst []byte, err error) []byte {
 	case errors.Is(err, ErrNotOwner):
 		return append(dst, errorNotOwner)
 	case errors.As(err, &sibling):
-		return wire.AppendBool(append(dst, errorSibling), sibling.First)
+		return wire.AppendBool(append(dst, errorSibling), sibling.Oldest)
 	case errors.As(err, &client):
 		text, jsonErr := json.Marshal(client)
 		if jsonErr == nil {
@@ -143,9 +143,9 @@ func DecodeError(b []byte) error {
 	case errorNotOwner:
 		return MarkNotRun(ErrNotOwner)
 	case errorSibling:
-		return &BesideError{First: rd.Bool()}
+		return &SiblingError{Oldest: rd.Bool()}
 	case errorHome:
-		home := &StaleHomeError{Number: rd.Uvarint()}
+		home := &StaleHomeError{Epoch: rd.Uvarint()}
 		if err := rd.Close(); err != nil {
 			return fmt.Errorf("decode the epoch of a later home: %w", err)
 		}
@@ -183,4 +183,4 @@ func decodeClientError(rd *wire.Reader) error {
 }
 
 // Error implements the error interface.
-func (e *BesideError) Error() string { return "the exclusive value has a concurrent sibling" }
+func (e *SiblingError) Error() string { return "the exclusive value has a concurrent sibling" }

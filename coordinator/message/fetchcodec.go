@@ -10,7 +10,7 @@ import (
 // Append appends the encoding of r without KnownDigest and Epoch. [ConditionalFetch] and [FetchByHome] add
 // those.
 func (r FetchRequest) Append(dst []byte) []byte {
-	return appendItemQuery(binary.AppendUvarint(wire.AppendBool(appendHeader(dst, r.Fence, r.Key), r.StandIn), r.Reap), r.Under)
+	return appendItemQuery(binary.AppendUvarint(wire.AppendBool(appendHeader(dst, r.Fence, r.Key), r.Fallback), r.Reap), r.ItemQuery)
 }
 
 // DecodeFetchRequest reads what [FetchRequest.Append] writes.
@@ -18,17 +18,17 @@ func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	rd := wire.NewReader(b)
 	var r FetchRequest
 	r.Fence, r.Key = readHeader(rd)
-	r.StandIn, r.Reap = rd.Bool(), rd.Uvarint()
-	r.Under = readItemQuery(rd)
+	r.Fallback, r.Reap = rd.Bool(), rd.Uvarint()
+	r.ItemQuery = readItemQuery(rd)
 	return r, closeMessage(rd, "fetch request")
 }
 
 // ConditionalFetch is a [FetchRequest] whose encoding includes KnownDigest.
-type FetchUnless struct{ FetchRequest }
+type ConditionalFetch struct{ FetchRequest }
 
 // Append appends the encoding of r.
-func (r FetchUnless) Append(dst []byte) []byte {
-	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.Known))
+func (r ConditionalFetch) Append(dst []byte) []byte {
+	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.KnownDigest))
 }
 
 // FetchByHome is a [FetchRequest] whose encoding includes KnownDigest and the epoch of the sending home.
@@ -36,15 +36,15 @@ type FetchByHome struct{ FetchRequest }
 
 // Append appends the encoding of r.
 func (r FetchByHome) Append(dst []byte) []byte {
-	return FetchUnless(r).Append(binary.BigEndian.AppendUint64(dst, r.Home))
+	return ConditionalFetch(r).Append(binary.BigEndian.AppendUint64(dst, r.Epoch))
 }
 
 // DecodeFetchByHome reads what [FetchByHome.Append] writes.
 func DecodeFetchByHome(b []byte) (FetchByHome, error) {
 	rd := wire.NewReader(b)
 	home := rd.Uint64()
-	r, err := DecodeFetchUnless(rd.Rest())
-	r.Home = home
+	r, err := DecodeConditionalFetch(rd.Rest())
+	r.Epoch = home
 	return FetchByHome(r), err
 }
 
@@ -53,7 +53,7 @@ type StoreByHome struct{ StoreRequest }
 
 // Append appends the encoding of r.
 func (r StoreByHome) Append(dst []byte) []byte {
-	return r.StoreRequest.Append(binary.BigEndian.AppendUint64(dst, r.Home))
+	return r.StoreRequest.Append(binary.BigEndian.AppendUint64(dst, r.Epoch))
 }
 
 // DecodeStoreByHome reads what [StoreByHome.Append] writes.
@@ -61,17 +61,17 @@ func DecodeStoreByHome(b []byte) (StoreByHome, error) {
 	rd := wire.NewReader(b)
 	home := rd.Uint64()
 	r, err := DecodeStoreRequest(rd.Rest())
-	r.Home = home
+	r.Epoch = home
 	return StoreByHome{r}, err
 }
 
 // DecodeConditionalFetch reads what [ConditionalFetch.Append] writes.
-func DecodeFetchUnless(b []byte) (FetchUnless, error) {
+func DecodeConditionalFetch(b []byte) (ConditionalFetch, error) {
 	rd := wire.NewReader(b)
 	known := rd.Uint64()
 	r, err := DecodeFetchRequest(rd.Rest())
-	r.Known = known
-	return FetchUnless{r}, err
+	r.KnownDigest = known
+	return ConditionalFetch{r}, err
 }
 
 // Flag bits in the first byte of an encoded [FetchReply]. The lowest bit is InSync.
@@ -83,23 +83,23 @@ const (
 // Append appends the encoding of r.
 func (r FetchReply) Append(dst []byte) []byte {
 	first := len(dst)
-	dst = wire.AppendBool(dst, r.Standing)
+	dst = wire.AppendBool(dst, r.InSync)
 	dst = binary.AppendUvarint(dst, r.Reap)
 	if r.Same {
 		dst[first] += replySame
 	}
-	if r.Under != nil {
+	if r.ItemResult != nil {
 		dst[first] += replyItems
 	}
 	switch {
-	case r.Same && r.Under == nil:
+	case r.Same && r.ItemResult == nil:
 		return dst
 	case r.Same:
-		return appendItemResult(dst, r.Under)
-	case r.Under == nil:
+		return appendItemResult(dst, r.ItemResult)
+	case r.ItemResult == nil:
 		return kv.AppendRecord(dst, r.Record)
 	}
-	return appendItemResult(appendSizedRecord(dst, r.Record), r.Under)
+	return appendItemResult(appendSizedRecord(dst, r.Record), r.ItemResult)
 }
 
 // DecodeFetchReply reads what [FetchReply.Append] writes. The record shares
@@ -107,7 +107,7 @@ func (r FetchReply) Append(dst []byte) []byte {
 func DecodeFetchReply(b []byte) (FetchReply, error) {
 	rd := wire.NewReader(b)
 	first := rd.Byte()
-	r := FetchReply{Standing: first&1 != 0, Reap: rd.Uvarint()}
+	r := FetchReply{InSync: first&1 != 0, Reap: rd.Uvarint()}
 	if first > replySame+replyItems+1 {
 		rd.Fail(wire.ErrBadValue)
 	}
@@ -115,9 +115,9 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 	switch hasItems := first&replyItems != 0; {
 	case rd.Err() != nil:
 	case hasItems && r.Same:
-		r.Under = readItemResult(rd)
+		r.ItemResult = readItemResult(rd)
 	case hasItems:
-		r.Record, r.Under = readSizedRecord(rd), readItemResult(rd)
+		r.Record, r.ItemResult = readSizedRecord(rd), readItemResult(rd)
 	case !r.Same:
 		var err error
 		r.Record, err = kv.DecodeRecord(rd.Rest())
@@ -128,7 +128,7 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 
 // Append appends the encoding of r.
 func (r ExactRequest) Append(dst []byte) []byte {
-	return r.FetchRequest.Append(wire.AppendBytes(dst, r.Trip.appendTo(nil)))
+	return r.FetchRequest.Append(wire.AppendBytes(dst, r.Retry.appendTo(nil)))
 }
 
 // DecodeExactRequest reads what [ExactRequest.Append] writes.
@@ -136,7 +136,7 @@ func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 	rd := wire.NewReader(b)
 	retry := wire.NewReader(rd.Bytes(maxTextBytes))
 	if t := readRetryInfo(retry); t != nil && retry.Close() == nil {
-		r.Trip = *t
+		r.Retry = *t
 	} else {
 		rd.Fail(wire.ErrBadValue)
 	}
@@ -151,7 +151,7 @@ const maxFetches = 1024
 
 // FetchRequests is a batch of fetches that go to one replica in one message. Their fences carry only the
 // digest of the view.
-type FetchRequests []FetchUnless
+type FetchRequests []ConditionalFetch
 
 // FetchReplies are the replies to [FetchRequests], in the same order.
 type FetchReplies []FetchReply
@@ -160,7 +160,7 @@ type FetchReplies []FetchReply
 func (all FetchRequests) Append(dst []byte) []byte { return appendEach(dst, all) }
 
 // DecodeFetchRequests reads what [FetchRequests.Append] writes.
-func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeFetchUnless) }
+func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeConditionalFetch) }
 
 // Append appends the encoding of all.
 func (all FetchReplies) Append(dst []byte) []byte { return appendEach(dst, all) }

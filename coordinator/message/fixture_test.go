@@ -36,62 +36,62 @@ func goldenCases() map[string]goldenCase {
 		Kind: kv.KindValue, N: 3, Stamp: 0x018bcfe5687b0000, Length: 2, Checksum: kv.Checksum([]byte("hi")), Inline: []byte("hi"),
 	}}}
 	item := Item{Kind: kv.ItemHash, Name: "color"}
-	retry := Trip{Again: true, Since: id}
+	retry := RetryInfo{MayHaveRun: true, EndedBefore: id}
 	options := Options{N: 3, R: quorum.Quorum, W: quorum.EachQuorum, Timeout: time.Second, Durability: DurabilitySync, Hedge: HedgeOff}
 	fetch := FetchRequest{Fence: fence, Key: key, Reap: 7}
-	items := func(u Under) FetchRequest { return FetchRequest{Fence: fence, Key: key, Under: &u} }
-	store := StoreRequest{Fence: fence, Key: key, Record: kv.AppendRecord(nil, record), Together: &Together{
-		Clock: 99, Records: []EncodedRecord{{Key: item.Of(key), Record: kv.AppendRecord(nil, record)}}, Alone: []vclock.Dot{dot(3, 300)},
+	items := func(u ItemQuery) FetchRequest { return FetchRequest{Fence: fence, Key: key, ItemQuery: &u} }
+	store := StoreRequest{Fence: fence, Key: key, Record: kv.AppendRecord(nil, record), Extra: &StoreExtra{
+		Clock: 99, Records: []EncodedRecord{{Key: item.Of(key), Record: kv.AppendRecord(nil, record)}}, ExclusiveDots: []vclock.Dot{dot(3, 300)},
 	}}
 	storeByHome := store
-	storeByHome.Home = 5 << 32
+	storeByHome.Epoch = 5 << 32
 	leaves := make([]merkle.Node, merkle.Leaves)
 	leaves[1] = 0xfeed
 	return map[string]goldenCase{
 		"run-request": newGoldenCase(RunRequest{
-			Fence: fence, Clock: 99, Trip: &retry, Program: Program{Options: options, Key: key, Body: []byte("body"), ID: id},
+			Fence: fence, Clock: 99, Retry: &retry, Procedure: Procedure{Options: options, Key: key, Body: []byte("body"), ID: id},
 		}, DecodeRunRequest),
-		"lease-request": newGoldenCase(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Ends: true}, DecodeLeaseRequest),
+		"lease-request": newGoldenCase(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Release: true}, DecodeLeaseRequest),
 		"list-request": newGoldenCase(ListRequest{
-			Fence: fence, Bucket: "carts", Prefix: "a", After: "ab", N: 3, Limit: 500, At: 99, Latest: true,
+			Fence: fence, Bucket: "carts", Prefix: "a", After: "ab", N: 3, Limit: 500, At: 99, LastWriteWins: true,
 		}, DecodeListRequest),
-		"list-reply": newGoldenCase(ListReply{More: true, Behind: []uint16{4, 300}, Names: []NameState{
+		"list-reply": newGoldenCase(ListReply{More: true, OutOfSync: []uint16{4, 300}, Names: []NameState{
 			{Name: "ann", Digest: 0xfeed, Presence: Presence{Values: 2}}, {Name: "bob", Digest: 1, Presence: Presence{Items: 6}},
 		}}, DecodeListReply),
-		"exact-request": newGoldenCase(ExactRequest{FetchRequest: fetch, Trip: retry}, DecodeExactRequest),
-		"items-request": newGoldenCase(items(Under{
-			Clock: 99, Items: []Item{item}, Counts: []kv.ItemKind{kv.ItemSet, kv.ItemList}, IfNone: true,
-			Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 200, Any: 5, Alike: 0xfeed}},
+		"exact-request": newGoldenCase(ExactRequest{FetchRequest: fetch, Retry: retry}, DecodeExactRequest),
+		"items-request": newGoldenCase(items(ItemQuery{
+			Clock: 99, Items: []Item{item}, Counts: []kv.ItemKind{kv.ItemSet, kv.ItemList}, CountIfEmpty: true,
+			Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 200, RandomStart: 5, Digest: 0xfeed}},
 			Scores: &kv.Scores{From: math.Inf(-1), To: 1.5, Reverse: true, Skip: 7, Limit: 10, After: &kv.Place{Score: -2, Name: "ann"}},
 		}), DecodeFetchRequest),
-		"items-recent": newGoldenCase(items(Under{Ranges: []Range{{Kind: kv.ItemList, Limit: 9}}, Recent: true}), DecodeFetchRequest),
-		"items-reply": newGoldenCase(FetchReply{Record: record, Standing: true, Reap: 9, Under: &Found{
+		"items-recent": newGoldenCase(items(ItemQuery{Ranges: []Range{{Kind: kv.ItemList, Limit: 9}}, Recent: true}), DecodeFetchRequest),
+		"items-reply": newGoldenCase(FetchReply{Record: record, InSync: true, Reap: 9, ItemResult: &ItemResult{
 			Clock: 99, Items: []kv.Record{record, {}},
-			Pages:  []Page{{Names: []string{"a"}, Records: []kv.Record{record}, More: true}, {Alike: true}},
+			Pages:  []Page{{Names: []string{"a"}, Records: []kv.Record{record}, More: true}, {DigestMatch: true}},
 			Counts: []ItemCount{{Known: true, Items: kv.Items{Records: 3, Shown: 2, Sum: 0xfeed, Last: 98}}},
-			Places: []kv.Place{{Score: 1.5, Name: "ann"}}, MorePlaces: true, Within: 40, Counted: true,
+			Places: []kv.Place{{Score: 1.5, Name: "ann"}}, MorePlaces: true, ScoreCount: 40, HasScoreCount: true,
 		}}, DecodeFetchReply),
-		"leaves-request": newGoldenCase(items(Under{Leaves: 3}), DecodeFetchRequest),
-		"leaves-reply":   newGoldenCase(FetchReply{Standing: true, Under: &Found{Leaves: leaves}}, DecodeFetchReply),
+		"leaves-request": newGoldenCase(items(ItemQuery{Leaves: 3}), DecodeFetchRequest),
+		"leaves-reply":   newGoldenCase(FetchReply{InSync: true, ItemResult: &ItemResult{Leaves: leaves}}, DecodeFetchReply),
 		"items-store":    newGoldenCase(store, DecodeStoreRequest),
-		"items-forward": newGoldenCase(ForwardRequest{Fence: fence, Clock: 99, Widths: bucket.Width(5), Trip: &retry, Put: Put{
-			Options: options, Key: key, Value: []byte{}, WriteID: id, Premise: PremiseKind, Ops: []Op{
+		"items-forward": newGoldenCase(ForwardRequest{Fence: fence, Clock: 99, Factors: bucket.FactorsOf(5), Retry: &retry, Put: Put{
+			Options: options, Key: key, Value: []byte{}, WriteID: id, Precondition: PreconditionKind, Ops: []Op{
 				{Verb: VerbSet, Item: item, Value: []byte("red"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true},
 				{Verb: VerbAdd, Value: []byte{}, Amount: kv.Number{Whole: -3, Fraction: 0.5}, Whole: true, Ends: 1_700_000_000_000},
 			},
 		}}, DecodeForwardRequest),
-		"items-done": newGoldenCase(PutDone{
-			WriteID: id, Acked: []string{"n1"}, Ops: []OpDone{{Was: true, Number: kv.Number{Whole: 4}}}, Ends: 1_700_000_000_000,
+		"items-done": newGoldenCase(PutResult{
+			WriteID: id, Acked: []string{"n1"}, Ops: []OpDone{{Was: true, Number: kv.Number{Whole: 4}}}, Expiry: 1_700_000_000_000,
 			Kinds: []kv.ItemKind{0, kv.ItemHash},
-		}, DecodePutDone),
+		}, DecodePutResult),
 		"fetch-by-home": newGoldenCase(FetchByHome{
-			FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed},
+			FetchRequest: FetchRequest{Fence: fence, Key: key, Epoch: 5 << 32, KnownDigest: 0xfeed},
 		}, DecodeFetchByHome),
 		"store-by-home": newGoldenCase(StoreByHome{StoreRequest: storeByHome}, DecodeStoreByHome),
 		"batch-request": newGoldenCase(FetchRequests{
-			{FetchRequest: FetchRequest{Fence: fence, Key: key, Known: 0xfeed}}, {FetchRequest: items(Under{Items: []Item{item}})},
+			{FetchRequest: FetchRequest{Fence: fence, Key: key, KnownDigest: 0xfeed}}, {FetchRequest: items(ItemQuery{Items: []Item{item}})},
 		}, DecodeFetchRequests),
-		"batch-reply": newGoldenCase(FetchReplies{{Same: true, Standing: true}, {Record: record, Reap: 9}}, DecodeFetchReplies),
+		"batch-reply": newGoldenCase(FetchReplies{{Same: true, InSync: true}, {Record: record, Reap: 9}}, DecodeFetchReplies),
 	}
 }
 

@@ -13,31 +13,31 @@ func FuzzItemsAndHomes(f *testing.F) {
 	plain := goldenMessages()
 	fetch, found := goldenMessage[FetchRequest](plain, "fetch-request"), goldenMessage[FetchReply](plain, "fetch-reply")
 	store, forward := goldenMessage[StoreRequest](plain, "store-request"), goldenMessage[ForwardRequest](plain, "forward-request")
-	done, item := goldenMessage[PutDone](plain, "put-done"), Item{Kind: kv.ItemSet, Name: "milk"}
-	retry := &Trip{Again: true, Since: done.WriteID}
+	done, item := goldenMessage[PutResult](plain, "put-done"), Item{Kind: kv.ItemSet, Name: "milk"}
+	retry := &RetryInfo{MayHaveRun: true, EndedBefore: done.WriteID}
 	ops := []Op{{Verb: VerbSet, Item: item, Value: []byte("v"), Meta: forward.Put.Meta}, {Verb: VerbExpire, Ends: 5}}
-	fetch.Under = &Under{
+	fetch.ItemQuery = &ItemQuery{
 		Items: []Item{item}, Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 9}},
 		Counts: []kv.ItemKind{kv.ItemSet}, Scores: &kv.Scores{To: 2, Limit: 3, After: &kv.Place{}}, Leaves: 3,
 	}
-	found.Under = &Found{Items: []kv.Record{found.Record}, Pages: []Page{{Names: []string{"a"}, Records: []kv.Record{found.Record}}}}
-	store.Together = &Together{Records: []EncodedRecord{{Key: item.Of(key), Record: store.Record}}, Alone: []vclock.Dot{dot(1, 2)}}
-	forward.Put.Ops, forward.Trip = ops, retry
+	found.ItemResult = &ItemResult{Items: []kv.Record{found.Record}, Pages: []Page{{Names: []string{"a"}, Records: []kv.Record{found.Record}}}}
+	store.Extra = &StoreExtra{Records: []EncodedRecord{{Key: item.Of(key), Record: store.Record}}, ExclusiveDots: []vclock.Dot{dot(1, 2)}}
+	forward.Put.Ops, forward.Retry = ops, retry
 	done.Ops, done.Kinds = []OpDone{{Was: true}}, []kv.ItemKind{kv.ItemSet}
 	wiretest.Fuzz(f,
 		wiretest.Message(DecodeFetchRequests, FetchRequests{{fetch}}),
-		wiretest.Message(DecodeFetchReplies, FetchReplies{{Same: true, Under: found.Under}}),
+		wiretest.Message(DecodeFetchReplies, FetchReplies{{Same: true, ItemResult: found.ItemResult}}),
 		wiretest.Message(DecodeForwardRequest, forward),
-		wiretest.Message(DecodePutDone, done),
+		wiretest.Message(DecodePutResult, done),
 		wiretest.Message(DecodeFetchReplies, FetchReplies{found}),
 		wiretest.Message(DecodeFetchByHome, FetchByHome{fetch}),
 		wiretest.Message(DecodeStoreByHome, StoreByHome{store}),
-		wiretest.Message(DecodeExactRequest, ExactRequest{FetchRequest: fetch, Trip: *retry}),
+		wiretest.Message(DecodeExactRequest, ExactRequest{FetchRequest: fetch, Retry: *retry}),
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", Prefix: "p", After: "q", N: 3, Limit: 9}),
-		wiretest.Message(DecodeListReply, ListReply{More: true, Behind: []uint16{7}, Names: []NameState{{Name: "a"}, {Name: "b"}}}),
+		wiretest.Message(DecodeListReply, ListReply{More: true, OutOfSync: []uint16{7}, Names: []NameState{{Name: "a"}, {Name: "b"}}}),
 		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),
 		wiretest.Message(DecodeRunRequest, RunRequest{
-			Program: Program{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Trip: retry,
+			Procedure: Procedure{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Retry: retry,
 		}),
 		wiretest.Of(DecodeOps, func(ops []Op) []byte { return AppendOps(nil, ops) }, ops),
 	)

@@ -17,7 +17,7 @@ import (
 // appendItemQuery appends the encoding of u, or nothing if u is nil. It follows the fields that release 0.1
 // knows, and is never sent to a node of that release.
 
-func appendItemQuery(dst []byte, u *Under) []byte {
+func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 	if u == nil {
 		return dst
 	}
@@ -29,9 +29,9 @@ func appendItemQuery(dst []byte, u *Under) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(u.Ranges)))
 	for _, r := range u.Ranges {
 		dst = wire.AppendString(wire.AppendString(append(dst, byte(r.Kind)), r.From), r.To)
-		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.Any)), r.Alike)
+		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.RandomStart)), r.Digest)
 	}
-	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.IfNone), u.Scores)
+	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.CountIfEmpty), u.Scores)
 	if u.Leaves != 0 { // never sent to a node whose release lacks this field
 		dst = append(dst, tagLeaves, u.Leaves)
 	} else if u.Recent { // likewise never sent to an older release
@@ -56,21 +56,21 @@ const (
 	minItemBytes = 2
 )
 
-func readItemQuery(rd *wire.Reader) *Under {
+func readItemQuery(rd *wire.Reader) *ItemQuery {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
-	u := &Under{Clock: kv.HLC(rd.Uint64())}
+	u := &ItemQuery{Clock: kv.HLC(rd.Uint64())}
 	for range rd.Count(minItemBytes, MaxItems) {
 		u.Items = append(u.Items, ReadItem(rd))
 	}
 	for range rd.Count(13, MaxRanges) {
 		u.Ranges = append(u.Ranges, Range{
 			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, MaxItems),
-			Any: readUvarint32(rd), Alike: rd.Uint64(),
+			RandomStart: readUvarint32(rd), Digest: rd.Uint64(),
 		})
 	}
-	u.Counts, u.IfNone, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
+	u.Counts, u.CountIfEmpty, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
 	if rd.Err() == nil && rd.Len() > 0 {
 		tag := rd.Byte()
 		if tag == tagLeaves {
@@ -96,7 +96,7 @@ func ReadItem(rd *wire.Reader) Item {
 	return Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(maxItemName)}
 }
 
-func appendItemResult(dst []byte, h *Found) []byte {
+func appendItemResult(dst []byte, h *ItemResult) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(h.Clock))
 	dst = binary.AppendUvarint(dst, uint64(len(h.Items)))
 	for _, r := range h.Items {
@@ -104,13 +104,13 @@ func appendItemResult(dst []byte, h *Found) []byte {
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(h.Pages)))
 	for _, p := range h.Pages {
-		dst = binary.AppendUvarint(wire.AppendBool(wire.AppendBool(dst, p.More), p.Alike), uint64(len(p.Names)))
+		dst = binary.AppendUvarint(wire.AppendBool(wire.AppendBool(dst, p.More), p.DigestMatch), uint64(len(p.Names)))
 		for i, name := range p.Names {
 			dst = appendSizedRecord(wire.AppendString(dst, name), p.Records[i])
 		}
 	}
 	dst = appendPlaces(appendItemCounts(dst, h.Counts), h.Places, h.MorePlaces)
-	dst = binary.AppendUvarint(wire.AppendBool(dst, h.Counted), h.Within)
+	dst = binary.AppendUvarint(wire.AppendBool(dst, h.HasScoreCount), h.ScoreCount)
 	for _, n := range h.Leaves {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(n))
 	}
@@ -124,13 +124,13 @@ func appendSizedRecord(dst []byte, r kv.Record) []byte {
 	return wire.AppendBytes(dst, kv.AppendRecord(nil, r))
 }
 
-func readItemResult(rd *wire.Reader) *Found {
-	h := &Found{Clock: kv.HLC(rd.Uint64())}
+func readItemResult(rd *wire.Reader) *ItemResult {
+	h := &ItemResult{Clock: kv.HLC(rd.Uint64())}
 	for range rd.Count(1, MaxItems) {
 		h.Items = append(h.Items, readSizedRecord(rd))
 	}
 	for range rd.Count(3, MaxRanges) {
-		p := Page{More: rd.Bool(), Alike: rd.Bool()}
+		p := Page{More: rd.Bool(), DigestMatch: rd.Bool()}
 		for range rd.Count(2, MaxItems) {
 			p.Names = append(p.Names, rd.String(maxItemName))
 			p.Records = append(p.Records, readSizedRecord(rd))
@@ -139,7 +139,7 @@ func readItemResult(rd *wire.Reader) *Found {
 	}
 	h.Counts = readItemCounts(rd)
 	h.Places, h.MorePlaces = readPlaces(rd)
-	h.Counted, h.Within = rd.Bool(), rd.Uvarint()
+	h.HasScoreCount, h.ScoreCount = rd.Bool(), rd.Uvarint()
 	if rd.Err() == nil && rd.Len() > 0 {
 		h.Leaves = make([]merkle.Node, merkle.Leaves)
 		for i := range h.Leaves {
@@ -161,7 +161,7 @@ func readSizedRecord(rd *wire.Reader) kv.Record {
 	return r
 }
 
-func appendStoreExtra(dst []byte, t *Together) []byte {
+func appendStoreExtra(dst []byte, t *StoreExtra) []byte {
 	if t == nil {
 		return dst
 	}
@@ -170,28 +170,28 @@ func appendStoreExtra(dst []byte, t *Together) []byte {
 	for _, s := range t.Records {
 		dst = wire.AppendBytes(kv.AppendKey(dst, s.Key), s.Record)
 	}
-	dst = binary.AppendUvarint(dst, uint64(len(t.Alone)))
-	for _, d := range t.Alone {
+	dst = binary.AppendUvarint(dst, uint64(len(t.ExclusiveDots)))
+	for _, d := range t.ExclusiveDots {
 		dst = vclock.AppendDot(dst, d)
 	}
 	return dst
 }
 
-func readStoreExtra(rd *wire.Reader) *Together {
+func readStoreExtra(rd *wire.Reader) *StoreExtra {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
-	t := &Together{Clock: kv.HLC(rd.Uint64())}
+	t := &StoreExtra{Clock: kv.HLC(rd.Uint64())}
 	for range rd.Count(5, MaxItems) {
 		t.Records = append(t.Records, EncodedRecord{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
 	}
 	for range rd.Count(9, MaxOps) {
-		t.Alone = append(t.Alone, vclock.ReadDot(rd))
+		t.ExclusiveDots = append(t.ExclusiveDots, vclock.ReadDot(rd))
 	}
 	return t
 }
 
-func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Premise) []byte {
+func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Precondition) []byte {
 	if len(ops) == 0 {
 		return dst
 	}
@@ -210,7 +210,7 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Premise) []byte 
 	return append(dst, byte(precondition))
 }
 
-func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Premise) {
+func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Precondition) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return 0, nil, 0
 	}
@@ -225,7 +225,7 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Premise) {
 		ops = append(ops, op)
 	}
 	if len(ops) > 0 {
-		return clock, ops, Premise(rd.Byte())
+		return clock, ops, Precondition(rd.Byte())
 	}
 	if clock != 0 || rd.Len() == 0 {
 		rd.Fail(wire.ErrBadValue)
@@ -240,7 +240,7 @@ func readVarint(rd *wire.Reader) int64 {
 
 // AppendOpResults appends the encoding of d's Ops, Expiry and Kinds. It appends nothing if d has no
 // operations.
-func AppendOpsDone(dst []byte, d PutDone) []byte {
+func AppendOpResults(dst []byte, d PutResult) []byte {
 	if len(d.Ops) == 0 {
 		return dst
 	}
@@ -248,7 +248,7 @@ func AppendOpsDone(dst []byte, d PutDone) []byte {
 	for _, op := range d.Ops {
 		dst = kv.AppendNumber(wire.AppendBool(dst, op.Was), op.Number)
 	}
-	dst = append(binary.AppendVarint(dst, d.Ends), byte(len(d.Kinds)))
+	dst = append(binary.AppendVarint(dst, d.Expiry), byte(len(d.Kinds)))
 	for _, k := range d.Kinds {
 		dst = append(dst, byte(k))
 	}
@@ -256,7 +256,7 @@ func AppendOpsDone(dst []byte, d PutDone) []byte {
 }
 
 // ReadOpResults decodes the output of [AppendOpResults] into d.
-func ReadOpsDone(rd *wire.Reader, d *PutDone) {
+func ReadOpResults(rd *wire.Reader, d *PutResult) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return
 	}
@@ -266,7 +266,7 @@ func ReadOpsDone(rd *wire.Reader, d *PutDone) {
 	if len(d.Ops) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	d.Ends = readVarint(rd)
+	d.Expiry = readVarint(rd)
 	for range rd.Count(1, len(ItemKinds)+1) {
 		d.Kinds = append(d.Kinds, kv.ItemKind(rd.Byte()))
 	}
@@ -286,7 +286,7 @@ func readUvarint32(rd *wire.Reader) uint32 {
 // AppendOps appends the encoding of ops. Unlike a mutation, the list may have more than [MaxOps] operations.
 func AppendOps(dst []byte, ops []Op) []byte {
 	for chunk := range slices.Chunk(ops, MaxOps) {
-		dst = wire.AppendBytes(dst, appendOps(nil, 0, chunk, PremiseNone))
+		dst = wire.AppendBytes(dst, appendOps(nil, 0, chunk, PreconditionNone))
 	}
 	return dst
 }

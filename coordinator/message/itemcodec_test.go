@@ -25,7 +25,7 @@ func anyNumber(t *rapid.T) kv.Number {
 }
 
 func anyPage(t *rapid.T) Page {
-	p := Page{More: rapid.Bool().Draw(t, "more"), Alike: rapid.Bool().Draw(t, "alike")}
+	p := Page{More: rapid.Bool().Draw(t, "more"), DigestMatch: rapid.Bool().Draw(t, "alike")}
 	for range rapid.IntRange(0, 3).Draw(t, "names") {
 		p.Names, p.Records = append(p.Names, anyText(t)), append(p.Records, anyRecord(t))
 	}
@@ -35,31 +35,31 @@ func anyPage(t *rapid.T) Page {
 // itemMessages holds generators for the messages that are sent only to nodes which support items.
 var itemMessages = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
-		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), Under: &Under{
+		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), ItemQuery: &ItemQuery{
 			Clock: anyStamp(t), Items: anyList(t, anyItem), Ranges: anyList(t, func(t *rapid.T) Range {
-				r := Range{Kind: anyItem(t).Kind, From: anyText(t), To: anyText(t), Alike: 9}
-				r.Limit, r.Any = rapid.IntRange(0, MaxRange).Draw(t, "limit"), rapid.Uint32().Draw(t, "any")
+				r := Range{Kind: anyItem(t).Kind, From: anyText(t), To: anyText(t), Digest: 9}
+				r.Limit, r.RandomStart = rapid.IntRange(0, MaxRange).Draw(t, "limit"), rapid.Uint32().Draw(t, "any")
 				return r
 			}),
-			Counts: anyList(t, func(t *rapid.T) kv.ItemKind { return anyItem(t).Kind }), IfNone: rapid.Bool().Draw(t, "if none"),
+			Counts: anyList(t, func(t *rapid.T) kv.ItemKind { return anyItem(t).Kind }), CountIfEmpty: rapid.Bool().Draw(t, "if none"),
 			Scores: rapid.SampledFrom([]*kv.Scores{
 				nil, {From: math.Inf(-1), To: 1.5, Limit: 10}, {To: 3, Reverse: true, Skip: 7, After: &kv.Place{Score: -2, Name: "ann"}},
 			}).Draw(t, "scores"),
 		}}
 	},
 	"fetch-reply": func(t *rapid.T) encodable {
-		return FetchReply{Record: anyRecord(t), Standing: rapid.Bool().Draw(t, "standing"), Reap: 9, Under: &Found{
+		return FetchReply{Record: anyRecord(t), InSync: rapid.Bool().Draw(t, "standing"), Reap: 9, ItemResult: &ItemResult{
 			Clock: anyStamp(t), Items: anyList(t, anyRecord), Pages: anyList(t, anyPage),
 			Counts: anyList(t, func(t *rapid.T) ItemCount {
 				return ItemCount{Known: true, Items: kv.Items{Records: rapid.Uint64().Draw(t, "records"), Last: anyStamp(t)}}
 			}),
 			Places:     anyList(t, func(t *rapid.T) kv.Place { return kv.Place{Score: rapid.Float64().Draw(t, "score"), Name: anyText(t)} }),
-			MorePlaces: rapid.Bool().Draw(t, "more places"), Within: rapid.Uint64().Draw(t, "within"), Counted: true,
+			MorePlaces: rapid.Bool().Draw(t, "more places"), ScoreCount: rapid.Uint64().Draw(t, "within"), HasScoreCount: true,
 		}}
 	},
 	"store-request": func(t *rapid.T) encodable {
-		return StoreRequest{Fence: anyFence(t), Key: anyKey(t), Record: anyBytes(t), Together: &Together{
-			Clock: anyStamp(t), Alone: anyList(t, anyDot), Records: anyList(t, func(t *rapid.T) EncodedRecord {
+		return StoreRequest{Fence: anyFence(t), Key: anyKey(t), Record: anyBytes(t), Extra: &StoreExtra{
+			Clock: anyStamp(t), ExclusiveDots: anyList(t, anyDot), Records: anyList(t, func(t *rapid.T) EncodedRecord {
 				item := anyItem(t)
 				return EncodedRecord{Key: item.Of(anyKey(t)), Record: anyBytes(t)}
 			}),
@@ -78,9 +78,9 @@ var itemMessages = map[string]func(*rapid.T) encodable{
 	},
 	"put-done": func(t *rapid.T) encodable {
 		done := func(t *rapid.T) OpDone { return OpDone{Was: rapid.Bool().Draw(t, "was"), Number: anyNumber(t)} }
-		return PutDone{
+		return PutResult{
 			Token: vclock.Token{Seen: anyClock(t)}, WriteID: anyWriteID(t), Ops: append(anyList(t, done), done(t)),
-			Ends: rapid.Int64().Draw(t, "ends"),
+			Expiry: rapid.Int64().Draw(t, "ends"),
 		}
 	},
 }

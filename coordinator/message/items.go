@@ -9,14 +9,14 @@ import (
 
 // ItemQuery selects items of a key, such as set members or hash fields. A replica returns them along with the
 // key's own record.
-type Under struct {
+type ItemQuery struct {
 	Clock  kv.HLC // the sender's hybrid logical time, to which the replica advances its clock
 	Items  []Item
 	Ranges []Range
 	Counts []kv.ItemKind // the kinds of items to count
 	// CountIfEmpty makes the replica skip Counts if any of the other requested data exists.
-	IfNone bool
-	Scores *kv.Scores // the members of the sorted set to list, or nil
+	CountIfEmpty bool
+	Scores       *kv.Scores // the members of the sorted set to list, or nil
 	// Leaves, if not 0, requests the leaves of the partition's Merkle tree for the records whose replication
 	// factor is at least Leaves.
 	Leaves uint8
@@ -30,16 +30,16 @@ type Under struct {
 
 // ShouldCount reports whether a replica must fill in the requested counts. found holds its other results for
 // u, and value says whether the key has a visible value on that replica.
-func (u *Under) Counted(value bool, found *Found) bool {
+func (u *ItemQuery) ShouldCount(value bool, found *ItemResult) bool {
 	isVisible := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
-	case !u.IfNone:
+	case !u.CountIfEmpty:
 		return true
 	case len(u.Items)+len(u.Ranges) == 0:
 		return !value
 	}
 	return !slices.ContainsFunc(found.Items, isVisible) &&
-		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.Alike || slices.ContainsFunc(p.Records, isVisible) })
+		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.DigestMatch || slices.ContainsFunc(p.Records, isVisible) })
 }
 
 // Range selects items of one kind, in the bytewise order of their names.
@@ -50,22 +50,22 @@ type Range struct {
 	Limit int    // the maximum number of records to return
 	// RandomStart, if not 0, is a random number from which each replica derives the position at which to
 	// start. If the replicas differ, the result may be stale, and the caller must read the items by name.
-	Any uint32
+	RandomStart uint32
 	// Digest, if not 0, is the combined digest of the sender's own items of this kind. A replica with the
 	// same digest sets [Page.DigestMatch] and lists no items.
-	Alike uint64
+	Digest uint64
 }
 
 // StartIndex returns the index at which a listing of the range starts, given the number of items in it.
-func (r *Range) Begin(items int) int {
-	if r.Any == 0 || items == 0 {
+func (r *Range) StartIndex(items int) int {
+	if r.RandomStart == 0 || items == 0 {
 		return 0
 	}
-	return int(uint64(r.Any) % uint64(items))
+	return int(uint64(r.RandomStart) % uint64(items))
 }
 
 // ItemResult is a replica's reply to an [ItemQuery].
-type Found struct {
+type ItemResult struct {
 	Clock kv.HLC
 	Items []kv.Record
 	Pages []Page // one page for each requested range
@@ -77,9 +77,9 @@ type Found struct {
 	MorePlaces bool
 	// ScoreCount is the number of members in the score range, if the query has a limit of 0. It is valid only
 	// if HasScoreCount is set.
-	Within  uint64
-	Counted bool
-	Leaves  []merkle.Node // all leaves of the Merkle tree, if the query requested them
+	ScoreCount    uint64
+	HasScoreCount bool
+	Leaves        []merkle.Node // all leaves of the Merkle tree, if the query requested them
 }
 
 // Page holds the first items of a [Range], including removed items. More is set if more items may follow.
@@ -88,12 +88,12 @@ type Page struct {
 	Records []kv.Record
 	More    bool
 	// DigestMatch is set if the replica holds the same items as the sender. The page then lists no items.
-	Alike bool
+	DigestMatch bool
 }
 
 // WithRecords returns a copy of t that holds the records of all changes except the first, which travels in
 // the [StoreRequest] itself.
-func (t Together) WithRecords(all []Made) *Together {
+func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	t.Records = make([]EncodedRecord, 0, len(all)-1)
 	for _, m := range all[1:] {
 		t.Records = append(t.Records, EncodedRecord{Key: m.Slot.Key, Record: m.Encoded})
@@ -103,21 +103,21 @@ func (t Together) WithRecords(all []Made) *Together {
 
 // ForNode returns the query to send to a node. If self is set, the node is the sender, and the result omits
 // the digests of the ranges.
-func (u *Under) ForNode(self bool) *Under {
+func (u *ItemQuery) ForNode(self bool) *ItemQuery {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
 	}
 	own := *u
 	own.Ranges = make([]Range, len(u.Ranges))
 	for i, r := range u.Ranges {
-		r.Alike = 0
+		r.Digest = 0
 		own.Ranges[i] = r
 	}
 	return &own
 }
 
 // IsAnsweredBy reports whether found has a result for every item and range that u requests.
-func (u *Under) IsAnsweredBy(found *Found) bool {
+func (u *ItemQuery) IsAnsweredBy(found *ItemResult) bool {
 	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
 }
 
@@ -142,7 +142,7 @@ func (p *Page) FindRecord(name string) kv.Record {
 
 // LogSummary returns the summary of the group's log record, which a replica appends after the requested items
 // (see [FetchRequest.WantsLogSummary]). asked is the number of requested items.
-func (f *Found) LogSummary(asked int) (summary kv.Record, ok bool) {
+func (f *ItemResult) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false
 	}
@@ -151,7 +151,7 @@ func (f *Found) LogSummary(asked int) (summary kv.Record, ok bool) {
 
 // HasSameData reports whether two replicas returned the same data. If one replica truncated a list, only the
 // common prefix of the two lists is compared.
-func (f *Found) HasSameData(o *Found) bool {
+func (f *ItemResult) HasSameData(o *ItemResult) bool {
 	sameCount := func(a, b ItemCount) bool { return !a.Known || !b.Known || a.Alike(b.Items) }
 	samePage := func(a, b Page) bool {
 		return samePrefix(a.Names, b.Names, a.More, b.More) &&

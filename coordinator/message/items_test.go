@@ -15,25 +15,25 @@ func TestShouldCount(t *testing.T) {
 	one, ranges := []Item{{Kind: kv.ItemHash, Name: "f"}}, []Range{{Kind: kv.ItemSet}}
 	for _, tt := range []struct {
 		name  string
-		query Under
+		query ItemQuery
 		own   kv.Record
-		found Found
+		found ItemResult
 		want  bool
 	}{
-		{"always", Under{}, value, Found{}, true},
-		{"a value", Under{IfNone: true}, value, Found{}, false},
-		{"no value", Under{IfNone: true}, kv.Record{}, Found{}, true},
-		{"a deleted value", Under{IfNone: true}, deleted, Found{}, true},
-		{"a value, but no item", Under{IfNone: true, Items: one}, value, Found{Items: []kv.Record{deleted}}, true},
-		{"an item", Under{IfNone: true, Items: one}, kv.Record{}, Found{Items: []kv.Record{value}}, false},
-		{"an empty range", Under{IfNone: true, Ranges: ranges}, value, Found{Pages: []Page{{}}}, true},
+		{"always", ItemQuery{}, value, ItemResult{}, true},
+		{"a value", ItemQuery{CountIfEmpty: true}, value, ItemResult{}, false},
+		{"no value", ItemQuery{CountIfEmpty: true}, kv.Record{}, ItemResult{}, true},
+		{"a deleted value", ItemQuery{CountIfEmpty: true}, deleted, ItemResult{}, true},
+		{"a value, but no item", ItemQuery{CountIfEmpty: true, Items: one}, value, ItemResult{Items: []kv.Record{deleted}}, true},
+		{"an item", ItemQuery{CountIfEmpty: true, Items: one}, kv.Record{}, ItemResult{Items: []kv.Record{value}}, false},
+		{"an empty range", ItemQuery{CountIfEmpty: true, Ranges: ranges}, value, ItemResult{Pages: []Page{{}}}, true},
 		{
-			"a range", Under{IfNone: true, Ranges: ranges}, kv.Record{},
-			Found{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false,
+			"a range", ItemQuery{CountIfEmpty: true, Ranges: ranges}, kv.Record{},
+			ItemResult{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false,
 		},
-		{"a digest match", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
+		{"a digest match", ItemQuery{CountIfEmpty: true, Ranges: ranges}, kv.Record{}, ItemResult{Pages: []Page{{DigestMatch: true}}}, false},
 	} {
-		if got := tt.query.Counted(tt.own.Shows(0), &tt.found); got != tt.want {
+		if got := tt.query.ShouldCount(tt.own.Shows(0), &tt.found); got != tt.want {
 			t.Errorf("%s: ShouldCount = %v", tt.name, got)
 		}
 	}

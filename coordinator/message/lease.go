@@ -23,8 +23,8 @@ type LeaseRequest struct {
 	ID    uint64 // identifies the lease; random, and never zero
 	// Holder identifies the requesting process. A process runs its own procedures on a key one at a time, so
 	// it may get a new lease while it is still releasing the previous one.
-	Holder uint64
-	Ends   bool // release the lease instead of acquiring it
+	Holder  uint64
+	Release bool // release the lease instead of acquiring it
 }
 
 // ErrLeased is returned by a replica that has granted the key's lease to another node.
@@ -32,13 +32,13 @@ var ErrLeased = errors.New("another node is running a procedure on the key")
 
 // LeaseTable holds the leases that one replica has granted. It is safe for concurrent use. The zero value
 // grants leases immediately.
-type Leases struct {
+type LeaseTable struct {
 	mu      sync.Mutex
 	granted map[kv.Key]grant
 	swept   int // the size of the table after expired leases were last dropped
 	// NotBefore is the earliest time to grant a lease. All leases from before the node's restart have expired
 	// by then.
-	From time.Time
+	NotBefore time.Time
 }
 
 type grant struct {
@@ -56,22 +56,22 @@ const reservationTime = 4 * MaxLeasePause
 
 // Handle grants or releases a lease. It returns [ErrLeased] if the lease is held by, or reserved for, another
 // process, or if the time is before NotBefore.
-func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
+func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	held := l.granted[req.Key]
 	reserved := held.next != 0 && now.Sub(held.refusedAt) < reservationTime
 	switch {
-	case req.Ends && held.id != req.ID: // this lease has already been released or replaced
+	case req.Release && held.id != req.ID: // this lease has already been released or replaced
 		return nil
-	case req.Ends && !reserved:
+	case req.Release && !reserved:
 		delete(l.granted, req.Key)
 		return nil
-	case req.Ends:
+	case req.Release:
 		held.id, held.holder = 0, 0
 		l.granted[req.Key] = held
 		return nil
-	case now.Before(l.From):
+	case now.Before(l.NotBefore):
 		return ErrLeased
 	case held.id != 0 && held.holder != req.Holder && now.Before(held.until):
 		held.next, held.refusedAt = req.Holder, now
@@ -89,7 +89,7 @@ func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 }
 
 // dropExpired removes expired leases whenever the table has doubled in size.
-func (l *Leases) dropExpired(now time.Time) {
+func (l *LeaseTable) dropExpired(now time.Time) {
 	if len(l.granted) < 2*l.swept+64 {
 		return
 	}

@@ -10,13 +10,13 @@ import (
 
 func TestLeases(t *testing.T) {
 	now := time.Unix(100, 0)
-	acquire := func(l *Leases, holder, id uint64, at time.Duration) bool {
-		return l.Answer(LeaseRequest{Key: cart, ID: id, Holder: holder}, now.Add(at)) == nil
+	acquire := func(l *LeaseTable, holder, id uint64, at time.Duration) bool {
+		return l.Handle(LeaseRequest{Key: cart, ID: id, Holder: holder}, now.Add(at)) == nil
 	}
-	release := func(l *Leases, id uint64, at time.Duration) bool {
-		return l.Answer(LeaseRequest{Key: cart, ID: id, Ends: true}, now.Add(at)) == nil
+	release := func(l *LeaseTable, id uint64, at time.Duration) bool {
+		return l.Handle(LeaseRequest{Key: cart, ID: id, Release: true}, now.Add(at)) == nil
 	}
-	var l Leases
+	var l LeaseTable
 	for i, tt := range []struct {
 		got, want bool
 	}{
@@ -32,14 +32,14 @@ func TestLeases(t *testing.T) {
 		{acquire(&l, 1, 6, time.Second+LeaseTime), true}, // the unreleased lease has expired
 		{release(&l, 6, 2*LeaseTime), true},
 		{acquire(&l, 2, 7, 2*LeaseTime), true},
-		{acquire(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
+		{acquire(&LeaseTable{NotBefore: now.Add(time.Second)}, 1, 1, 0), false},
 	} {
 		if tt.got != tt.want {
 			t.Errorf("case %d: the request succeeded: %v, want the opposite", i, tt.got)
 		}
 	}
 	for i := range 10_000 {
-		_ = l.Answer(LeaseRequest{Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, ID: 1, Holder: 1}, now.Add(time.Duration(i)*time.Second))
+		_ = l.Handle(LeaseRequest{Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, ID: 1, Holder: 1}, now.Add(time.Duration(i)*time.Second))
 	}
 	if len(l.granted) > 200 {
 		t.Errorf("the table keeps %d leases, want expired ones dropped", len(l.granted))

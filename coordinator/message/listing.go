@@ -13,14 +13,14 @@ const MaxList = 1000
 // ListRequest asks a node to list, in name order, those keys of a bucket for which it is a replica. The reply
 // includes deleted keys.
 type ListRequest struct {
-	Fence  Fence
-	Bucket string
-	Prefix string // list only names with this prefix
-	After  string // list only names after this one
-	N      int    // list only keys for which the node is among the first N replicas
-	Limit  int    // the maximum number of names to return
-	At     kv.HLC // keys that have expired by this time count as deleted
-	Latest bool   // the bucket resolves conflicts by last write wins
+	Fence         Fence
+	Bucket        string
+	Prefix        string // list only names with this prefix
+	After         string // list only names after this one
+	N             int    // list only keys for which the node is among the first N replicas
+	Limit         int    // the maximum number of names to return
+	At            kv.HLC // keys that have expired by this time count as deleted
+	LastWriteWins bool   // the bucket resolves conflicts by last write wins
 }
 
 // ListReply is a node's reply to a [ListRequest].
@@ -29,7 +29,7 @@ type ListReply struct {
 	More  bool        // more names follow the last one in Names
 	// OutOfSync lists the partitions in which the node may lack data. Its reply does not count toward a
 	// quorum for them.
-	Behind []uint16
+	OutOfSync []uint16
 }
 
 // NameState is a node's summary of one key. Nodes with the same data return the same summary.
@@ -85,7 +85,7 @@ func (r ListRequest) Append(dst []byte) []byte {
 		dst = wire.AppendString(dst, s)
 	}
 	dst = binary.AppendUvarint(append(dst, byte(r.N)), uint64(r.Limit))
-	return wire.AppendBool(binary.AppendUvarint(dst, uint64(r.At)), r.Latest)
+	return wire.AppendBool(binary.AppendUvarint(dst, uint64(r.At)), r.LastWriteWins)
 }
 
 // DecodeListRequest reads what [ListRequest.Append] writes. It ignores trailing bytes, which a later release may have
@@ -94,14 +94,14 @@ func DecodeListRequest(b []byte) (ListRequest, error) {
 	rd := wire.NewReader(b)
 	r := ListRequest{Fence: ReadFence(rd)}
 	r.Bucket, r.Prefix, r.After = rd.String(kv.MaxBucketBytes), rd.String(kv.MaxKeyBytes), rd.String(kv.MaxKeyBytes)
-	r.N, r.Limit, r.At, r.Latest = readN(rd), rd.Count(0, MaxList), kv.HLC(rd.Uvarint()), rd.Bool()
+	r.N, r.Limit, r.At, r.LastWriteWins = readN(rd), rd.Count(0, MaxList), kv.HLC(rd.Uvarint()), rd.Bool()
 	return r, closeExtensible(rd, "list request")
 }
 
 // Append appends the encoding of r.
 func (r ListReply) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(wire.AppendBool(dst, r.More), uint64(len(r.Behind)))
-	for _, p := range r.Behind {
+	dst = binary.AppendUvarint(wire.AppendBool(dst, r.More), uint64(len(r.OutOfSync)))
+	for _, p := range r.OutOfSync {
 		dst = binary.BigEndian.AppendUint16(dst, p)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(r.Names)))
@@ -117,7 +117,7 @@ func DecodeListReply(b []byte) (ListReply, error) {
 	rd := wire.NewReader(b)
 	r := ListReply{More: rd.Bool()}
 	for range rd.Count(2, maxPartitions) {
-		r.Behind = append(r.Behind, rd.Uint16())
+		r.OutOfSync = append(r.OutOfSync, rd.Uint16())
 	}
 	n := rd.Count(minNameBytes, maxListed)
 	r.Names = make([]NameState, 0, n)

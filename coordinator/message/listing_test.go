@@ -16,7 +16,7 @@ func TestListMessages(t *testing.T) {
 		req := ListRequest{
 			Fence: Fence{Digest: rapid.Uint64().Draw(t, "fence")}, Bucket: text.Draw(t, "bucket"), Prefix: text.Draw(t, "prefix"),
 			After: text.Draw(t, "after"), N: rapid.IntRange(1, kv.MaxN).Draw(t, "n"), Limit: rapid.IntRange(0, MaxList).Draw(t, "limit"),
-			At: kv.HLC(rapid.Uint64().Draw(t, "at")), Latest: rapid.Bool().Draw(t, "latest"),
+			At: kv.HLC(rapid.Uint64().Draw(t, "at")), LastWriteWins: rapid.Bool().Draw(t, "latest"),
 		}
 		req.Fence.Full = []byte{}
 		got, err := DecodeListRequest(append(req.Append(nil), 1, 2)) // trailing bytes that a later release might add
@@ -25,7 +25,7 @@ func TestListMessages(t *testing.T) {
 		}
 		names := rapid.SliceOfNDistinct(rapid.StringN(1, 3, -1), 0, 5, rapid.ID[string]).Draw(t, "names")
 		slices.Sort(names)
-		reply := ListReply{Names: []NameState{}, Behind: rapid.SliceOfN(rapid.Uint16(), 1, 3).Draw(t, "behind")}
+		reply := ListReply{Names: []NameState{}, OutOfSync: rapid.SliceOfN(rapid.Uint16(), 1, 3).Draw(t, "behind")}
 		for _, name := range names {
 			s := NameState{Name: name, Digest: rapid.Uint64().Draw(t, "digest")}
 			s.Values, s.Items = rapid.IntRange(0, 9).Draw(t, "values"), rapid.Byte().Draw(t, "items")

@@ -11,8 +11,8 @@ import (
 
 // Size limits for one mutation, which each replica stores in one transaction.
 const (
-	MaxOps       = 1000
-	MaxEditBytes = 512 << 10 // total size of names and values, if there are several operations
+	MaxOps           = 1000
+	MaxMutationBytes = 512 << 10 // total size of names and values, if there are several operations
 )
 
 type (
@@ -41,28 +41,28 @@ const (
 
 // Precondition restricts the kinds of data that a key may hold for a mutation to succeed. It is part of the
 // wire format, so its values are never reused.
-type Premise uint8
+type Precondition uint8
 
 // The preconditions of a mutation. With all but PreconditionNone, the reply lists the kinds of data that the
 // key held.
 const (
-	PremiseNone  Premise = 0 // no precondition
-	PremiseAny   Premise = 1 // always holds
-	PremiseKind  Premise = 2 // the key is empty, or has the kind of the first operation
-	PremiseSome  Premise = 3 // the key is not empty
-	PremiseValue Premise = 4 // the key has no items
+	PreconditionNone    Precondition = 0 // no precondition
+	PreconditionAny     Precondition = 1 // always holds
+	PreconditionKind    Precondition = 2 // the key is empty, or has the kind of the first operation
+	PreconditionExists  Precondition = 3 // the key is not empty
+	PreconditionNoItems Precondition = 4 // the key has no items
 )
 
 // Check returns an error if the precondition does not hold for a key with the given kinds of data. wanted is
 // the kind of the mutation's first operation.
-func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) error {
+func (p Precondition) Check(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) error {
 	e := &kv.Error{Outcome: kv.NotApplied}
 	switch {
-	case p == PremiseKind && len(kinds) > 0 && !slices.Contains(kinds, wanted):
+	case p == PreconditionKind && len(kinds) > 0 && !slices.Contains(kinds, wanted):
 		e.Code, e.Message = kv.CodeWrongKind, fmt.Sprintf("%v holds a different kind of data", key)
-	case p == PremiseSome && len(kinds) == 0:
+	case p == PreconditionExists && len(kinds) == 0:
 		e.Code, e.Message = kv.CodeNotFound, fmt.Sprintf("%v does not exist", key)
-	case p == PremiseValue && slices.ContainsFunc(kinds, func(k kv.ItemKind) bool { return k != 0 }):
+	case p == PreconditionNoItems && slices.ContainsFunc(kinds, func(k kv.ItemKind) bool { return k != 0 }):
 		e.Code, e.Message = kv.CodePrecondition, fmt.Sprintf("%v holds a collection, not only a value", key)
 	default:
 		return nil
@@ -83,12 +83,12 @@ var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList,
 // Both checks use the state of the replicas after the procedure has finished, so the procedure misses no
 // write that was acknowledged before then. A write that is stored at the same time is concurrent with the
 // procedure's writes.
-type Seen struct {
-	Ends int64 // the key's expiry time
+type ReadSet struct {
+	Expiry int64 // the key's expiry time
 	// Stamps holds, for each operation, the timestamp that its item had, or 0 if the item did not exist.
 	Stamps []kv.HLC
 	// Reads holds the items that the procedure has read by name but not written, at most [MaxItemReads].
-	Read []Reading
+	Reads []ItemRead
 	// Kinds lists the kinds of items that the procedure has read other than by name, for example as a range.
 	// If items of such a kind may have changed since the procedure began, Recheck is called to repeat those
 	// reads. Its error matches [ErrChanged] if a result differs.
@@ -97,7 +97,7 @@ type Seen struct {
 }
 
 // ItemRead holds the timestamp that an item had when a procedure read it, or 0 if the item did not exist.
-type Reading struct {
+type ItemRead struct {
 	Item  Item
 	Stamp kv.HLC
 }
@@ -106,11 +106,11 @@ type Reading struct {
 const MaxItemReads = MaxOps
 
 // ItemsRead returns the items in Reads, without the key's own value. s may be nil.
-func (s *Seen) ItemsRead() (names []Item) {
+func (s *ReadSet) ItemsRead() (names []Item) {
 	if s == nil {
 		return nil
 	}
-	for _, r := range s.Read {
+	for _, r := range s.Reads {
 		if r.Item.Kind != 0 {
 			names = append(names, r.Item)
 		}
@@ -120,7 +120,7 @@ func (s *Seen) ItemsRead() (names []Item) {
 
 // CheckKinds returns nil if the procedure's reads of ranges and counts are still valid. before and after hold
 // the checksums of the items at the start of the procedure and at present.
-func (s *Seen) CheckKinds(ctx context.Context, before, after []ItemSum) error {
+func (s *ReadSet) CheckKinds(ctx context.Context, before, after []ItemSum) error {
 	for _, kind := range s.Kinds {
 		at := slices.Index(ItemKinds, kind)
 		if at < 0 || at >= len(before) || at >= len(after) || !before[at].Known || before[at] != after[at] {

@@ -28,7 +28,7 @@ type Consequence uint8
 const (
 	Final    Consequence = iota // every other node would return the same error
 	Harmless                    // the node did nothing, and another may succeed
-	Doubtful                    // the write may have been applied, or may still be applied later
+	InDoubt                     // the write may have been applied, or may still be applied later
 )
 
 // ConsequenceOf classifies the error of a node that was asked to coordinate a write.
@@ -40,7 +40,7 @@ func ConsequenceOf(err error) Consequence {
 	case isKV:
 		return Final
 	}
-	return Doubtful
+	return InDoubt
 }
 
 // blamesNode reports whether an error code describes a problem of the node or its connectivity, rather than a

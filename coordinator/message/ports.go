@@ -33,7 +33,7 @@ type Replicas interface {
 
 // Forwarder sends requests to another node, which coordinates them as a replica of the key.
 type Forwarder interface {
-	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error))
+	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutResult, error))
 	// Run runs a procedure on the node. It fails with [ErrOutdated] if the node's release does not support
 	// procedures.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
@@ -74,8 +74,8 @@ type Local interface {
 	Raise(ctx context.Context, partition uint16, to uint64) error
 	// HomeEpoch returns the latest epoch of a home that this node knows for a partition. RaiseHomeEpoch
 	// durably raises it, so that the node refuses requests from earlier homes.
-	HomeNumber(partition uint16) uint64
-	RaiseHome(ctx context.Context, partition uint16, to uint64) error
+	HomeEpoch(partition uint16) uint64
+	RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error
 	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
 	Stalled() time.Duration
 }
@@ -84,7 +84,7 @@ type Local interface {
 type AssignRequest struct {
 	Slots      []kv.Slot // the storage locations to update, which all belong to one key
 	Fence      uint64    // the digest of the request's view
-	Home       uint64    // this node's epoch as the home of the partition; 0 without homes
+	Epoch      uint64    // this node's epoch as the home of the partition; 0 without homes
 	Durability Durability
 	Size       int  // the approximate number of bytes that the update adds
 	Removes    bool // the update only removes data
@@ -92,19 +92,19 @@ type AssignRequest struct {
 	// because losing them in a crash loses no data.
 	Redundant bool
 	// Decide computes the changed records, which are stored atomically. It must not block.
-	Decide func(at Held) ([]Made, error)
+	Decide func(at SlotState) ([]RecordChange, error)
 	Done   func(error)
 }
 
 // SlotState is a consistent snapshot of the slots of an [AssignRequest], which is passed to Decide.
-type Held struct {
+type SlotState struct {
 	Records []kv.Record // one record for each slot, in the same order
 	Session uint64      // the store's current session, in which new actors are created
 	// Reap is the partition's reap number at the time of the snapshot. Data that was read under a lower
 	// number must not be merged into the records, and the records must be sent under this number.
 	Reap uint64
 	// InSync is set if the node has not lost any data that it once stored.
-	Standing bool
+	InSync bool
 }
 
 // Repairs receives reports of stale replicas. Its methods are called concurrently and must not block. No request fails
@@ -112,10 +112,10 @@ type Held struct {
 type Repairs interface {
 	// ReportMissed reports that the replica target has not acknowledged a write of the key. It is called
 	// after this node's own commit of that write has finished.
-	Missed(target kv.NodeID, partition uint16, key kv.Key)
+	ReportMissed(target kv.NodeID, partition uint16, key kv.Key)
 	// ReportStale reports that the replicas of a key with replication factor n returned different data to a
 	// read.
-	Behind(key kv.Key, n int)
+	ReportStale(key kv.Key, n int)
 }
 
 // Cluster gives the coordinator the placement of keys and the liveness of nodes.
@@ -129,7 +129,7 @@ type Cluster interface {
 }
 
 // RecordChange is the new state of one record after a write.
-type Made struct {
+type RecordChange struct {
 	Slot    kv.Slot
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record

@@ -30,16 +30,16 @@ type Put struct {
 	WriteID   kv.WriteID
 	// FirstAttempt asserts that no earlier attempt with this write id can have been applied. The write may
 	// then replace values that are newer than the id, which matters if the client's clock is behind.
-	First     bool
-	Condition Condition
+	FirstAttempt bool
+	Condition    Condition
 	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.
-	Ops     []Op
-	Premise Premise // must hold for Ops to be applied
+	Ops          []Op
+	Precondition Precondition // must hold for Ops to be applied
 
 	// ReadSet and InitialSums are set only by the coordinator, for the writes of a procedure. They are not
 	// encoded.
-	Seen       *Seen
-	OpenedSums []ItemSum // the checksums of the items when the procedure began
+	ReadSet     *ReadSet
+	InitialSums []ItemSum // the checksums of the items when the procedure began
 }
 
 // Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged
@@ -72,7 +72,7 @@ func (c Condition) IsZero() bool {
 }
 
 // PutResult is the result of a successful [Put].
-type PutDone struct {
+type PutResult struct {
 	Token    vclock.Token
 	Dot      vclock.Dot
 	ETag     uint64
@@ -81,7 +81,7 @@ type PutDone struct {
 	Hinted   []string // the fallback nodes that acknowledged, each as "FALLBACK for REPLICA"
 	WriteID  kv.WriteID
 	Ops      []OpDone // the result of each operation of a mutation, in order
-	Ends     int64    // the key's expiry time after a mutation, in Unix milliseconds; 0 for never
+	Expiry   int64    // the key's expiry time after a mutation, in Unix milliseconds; 0 for never
 
 	Kinds []kv.ItemKind // the kinds of data that the key held, for a mutation with a precondition
 }
@@ -134,7 +134,7 @@ func (p Put) PreReadCount() quorum.Count {
 // CheckHome rejects options that are unsafe in a bucket with homes, because two homes of a key could both
 // complete a write. n is the cluster's default.
 func (p Put) CheckHome(b *bucket.Entry, n int) error {
-	if n = b.Wide(n); p.N != n {
+	if n = b.NOrDefault(n); p.N != n {
 		return BadRequest("n=%d is not allowed: all keys of this bucket use n=%d because it has home=true: omit n", p.N, n)
 	}
 	if p.Sloppy || !p.W.Overlaps(p.W, p.N) || p.W.ByZone() {

@@ -46,19 +46,19 @@ type FetchRequest struct {
 	Fence Fence
 	Key   kv.Key
 	// Fallback also requests the records that the node holds as a fallback for other replicas.
-	StandIn bool
+	Fallback bool
 	// Reap is a reap number (a round of tombstone garbage collection) of the key's partition, which the
 	// replica must adopt before it reads the record. It is zero if the sender requires none.
 	Reap uint64
 	// ItemQuery, if not nil, also requests items of the key.
-	Under *Under
+	ItemQuery *ItemQuery
 	// Epoch is the epoch of the home that sends the request, or zero if the sender is not a home. The replica
 	// refuses earlier epochs from then on.
-	Home uint64
+	Epoch uint64
 	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record sets
 	// Same in its reply and omits the record. If ItemQuery is set, the sender's record must have a visible
 	// value.
-	Known uint64
+	KnownDigest uint64
 }
 
 // FetchReply holds a replica's record of a key. External values, which are too large for the record, are not
@@ -66,41 +66,41 @@ type FetchRequest struct {
 type FetchReply struct {
 	Record kv.Record
 	// InSync is set if the replica has all its data, so that its reply counts toward a quorum.
-	Standing bool
+	InSync bool
 	// Reap is the reap number under which the record was read.
 	Reap uint64
 	// ItemResult holds the items that the request's ItemQuery selected.
-	Under *Found
+	ItemResult *ItemResult
 	// Same is set if the replica's record has the request's KnownDigest. Record is then omitted.
 	Same bool
 	// Digest is the [kv.Digest] of Record, or zero if it is not known. It is not encoded.
 	Digest uint64
 }
 
-// Holds reports whether the replica holds a record of the key.
-func (r FetchReply) Holds() bool { return r.Same || !r.Record.Absent() }
+// HasRecord reports whether the replica holds a record of the key.
+func (r FetchReply) HasRecord() bool { return r.Same || !r.Record.Absent() }
 
 // HasExternalValues reports whether the reply refers to values that are stored outside their records, and
 // that must be fetched separately.
 func (r FetchReply) HasExternalValues() bool {
-	return r.Record.Outside() || r.Under != nil && slices.ContainsFunc(r.Under.Items, kv.Record.Outside)
+	return r.Record.Outside() || r.ItemResult != nil && slices.ContainsFunc(r.ItemResult.Items, kv.Record.Outside)
 }
 
 // WantsLogSummary reports whether a replica appends [kv.LogSummary] to the items of its reply, in a bucket
 // with homes. The summary is omitted if the request has no item query, comes from the home, or reads only the
 // value in the group's log record.
 func (r FetchRequest) WantsLogSummary() bool {
-	u := r.Under
-	if u == nil || r.Home != 0 || u.ByHome {
+	u := r.ItemQuery
+	if u == nil || r.Epoch != 0 || u.ByHome {
 		return false
 	}
-	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.IfNone
+	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.CountIfEmpty
 }
 
 // DigestToOffer returns the value for KnownDigest, given this node's own reply. It returns 0 if the replica
 // must send its record in any case.
 func (r FetchRequest) DigestToOffer(own *FetchReply) uint64 {
-	if r.StandIn || r.Under != nil && !own.Record.Shows(0) {
+	if r.Fallback || r.ItemQuery != nil && !own.Record.Shows(0) {
 		return 0
 	}
 	return own.Digest
@@ -112,12 +112,12 @@ type StoreRequest struct {
 	Key        kv.Key
 	Target     kv.NodeID // the replica for which the receiver is a fallback; zero if the receiver is a replica
 	Durability Durability
-	Home       uint64 // the epoch of the home that ordered the write; 0 without a home
+	Epoch      uint64 // the epoch of the home that ordered the write; 0 without a home
 	Reap       uint64
 	Record     []byte // the record in its canonical encoding
 	Blobs      []kv.Blob
 	// Extra, if not nil, holds further records that are stored atomically with Record.
-	Together *Together
+	Extra *StoreExtra
 }
 
 // EncodedRecord is a further record of a [StoreRequest], which the replica stores atomically with the first.
@@ -128,19 +128,19 @@ type EncodedRecord struct {
 
 // StoreExtra is the optional part of a [StoreRequest]: further records to store atomically with the first,
 // and exclusive values to check.
-type Together struct {
+type StoreExtra struct {
 	Clock   kv.HLC // the sender's hybrid logical time
 	Records []EncodedRecord
 	// ExclusiveDots identifies the values that were written exclusively. If one of them has a sibling, the
 	// replica stores the request and replies with a [SiblingError].
-	Alone []vclock.Dot
+	ExclusiveDots []vclock.Dot
 }
 
 // ValueRequest asks a replica for one external value, which is too large to be kept in its record.
 type ValueRequest struct {
 	Fence    Fence
 	Key      kv.Key
-	StandIn  bool
+	Fallback bool
 	Dot      vclock.Dot
 	Length   uint64
 	Checksum uint64
@@ -152,36 +152,36 @@ type ForwardRequest struct {
 	Put   Put
 	// FallbackFor is the replica for which the receiver acts as a fallback, or zero if the receiver is a
 	// replica itself.
-	StandInFor kv.NodeID
+	FallbackFor kv.NodeID
 	// Fresh is set if the write id was generated for this attempt, so that no earlier attempt can exist.
 	Fresh bool
 	// Clock is the sender's hybrid logical time. It is sent only with a mutation.
 	Clock kv.HLC
 	// Factors holds the bucket's other replication factors while its n changes. The write must also reach its
 	// quorum among the replicas for each of them.
-	Widths bucket.Widths
+	Factors bucket.Factors
 	// Retry is set if the receiver must order the write as the home of the key.
-	Trip *Trip
+	Retry *RetryInfo
 }
 
 // RetryInfo tells the home of a key about the sender's earlier attempts at a request.
-type Trip struct {
-	Again  bool // another replica may have executed the request
-	Anyway bool // the sender has tried the earlier replicas, so the receiver must not forward the request to them
+type RetryInfo struct {
+	MayHaveRun bool // another replica may have executed the request
+	NoRedirect bool // the sender has tried the earlier replicas, so the receiver must not forward the request to them
 	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
-	Since kv.WriteID
+	EndedBefore kv.WriteID
 }
 
 // ExactRequest asks the home of a key for a linearizable read, whose result no later read contradicts.
 type ExactRequest struct {
 	FetchRequest
 
-	Trip Trip
+	Retry RetryInfo
 }
 
 // Procedure is a request to run code on a key, such as a Redis script or APPEND. It runs on a replica while
 // no other procedure runs on that key anywhere, and changes the key atomically or not at all.
-type Program struct {
+type Procedure struct {
 	Options
 	Key  kv.Key
 	Body []byte // the code and its arguments, which the replica's [home.Runner] interprets
@@ -192,8 +192,8 @@ type Program struct {
 
 // RunRequest asks a replica to run a procedure.
 type RunRequest struct {
-	Fence   Fence
-	Clock   kv.HLC // the sender's hybrid logical time
-	Program Program
-	Trip    *Trip // nil if the sender's release does not support homes
+	Fence     Fence
+	Clock     kv.HLC // the sender's hybrid logical time
+	Procedure Procedure
+	Retry     *RetryInfo // nil if the sender's release does not support homes
 }

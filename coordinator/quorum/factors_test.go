@@ -15,7 +15,7 @@ import (
 func TestQuorumsOverlapAcrossFactors(t *testing.T) {
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(7)...))
 	rapid.Check(t, func(t *rapid.T) {
-		anyFactor := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
+		anyFactor := func() bucket.Factors { return bucket.FactorsOf(rapid.IntRange(1, 9).Draw(t, "n")) }
 		common := anyFactor()
 		request := func() *Tally {
 			factors := common
@@ -27,9 +27,9 @@ func TestQuorumsOverlapAcrossFactors(t *testing.T) {
 				t.Fatal(err)
 			}
 			if rapid.Bool().Draw(t, "a number") {
-				return p.WithWidths(factors).NewTally(Exactly(Quorum.Of(p.N)))
+				return p.WithFactors(factors).NewTally(Exactly(Quorum.Of(p.N)))
 			}
-			return p.WithWidths(factors).NewTally(Quorum)
+			return p.WithFactors(factors).NewTally(Quorum)
 		}
 		read, write := request(), request()
 		for _, id := range rapid.Permutation(view.Owners(view.Partition(key.Hash()), kv.MaxN)).Draw(t, "answers") {

@@ -20,8 +20,8 @@ type Plan struct {
 	// Factors holds other replication factors that the bucket's keys may have been written with. The request
 	// must also reach its count among the replicas for each of them, which Groups lists after the replicas
 	// for N. MaxN is the largest replication factor, or 0 if there is only one.
-	Widths bucket.Widths
-	MaxN   int
+	Factors bucket.Factors
+	MaxN    int
 }
 
 // NewPlan returns the plan for a key with n replicas. It fails if the view has no layout.
@@ -45,7 +45,7 @@ func (p Plan) Owners(k int) []kv.NodeID { return slices.Clone(p.View.Owners(p.Pa
 
 // RestrictTo returns the plan for a read of a single replica.
 func (p Plan) RestrictTo(id kv.NodeID) Plan {
-	p.Groups, p.Widths, p.MaxN = [][]kv.NodeID{{id}}, 0, 0
+	p.Groups, p.Factors, p.MaxN = [][]kv.NodeID{{id}}, 0, 0
 	return p
 }
 
@@ -57,7 +57,7 @@ func (p Plan) Owns(id kv.NodeID) bool {
 // Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the newest layout's
 // preference list.
 func (p Plan) Fallbacks() []kv.NodeID {
-	return hints.StandIns(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
+	return hints.FallbackNodes(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
 }
 
 // Keeps reports whether the node id should hold r, given the largest n that r was written with.
@@ -116,8 +116,8 @@ func invalidCount(format string, args ...any) error {
 
 // WithFactors returns a plan that also counts replies among the replicas for every replication factor in w. A
 // request under that plan overlaps with requests that used any of those factors.
-func (p Plan) WithWidths(w bucket.Widths) Plan {
-	if w == 0 || w == bucket.Width(p.N) { // the common case: the bucket has a single n
+func (p Plan) WithFactors(w bucket.Factors) Plan {
+	if w == 0 || w == bucket.FactorsOf(p.N) { // the common case: the bucket has a single n
 		return p
 	}
 	layouts := len(p.View.Active())
@@ -131,7 +131,7 @@ func (p Plan) WithWidths(w bucket.Widths) Plan {
 		}
 		p.MaxN = max(p.MaxN, n, p.N)
 	}
-	p.Widths |= w
+	p.Factors |= w
 	return p
 }
 

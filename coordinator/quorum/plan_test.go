@@ -79,7 +79,7 @@ func TestPlanNames(t *testing.T) {
 	}
 	tally := NewTally(Exactly(2), [][]kv.NodeID{{1, 2, 3, 99}})
 	tally.Yes(1)
-	tally.StandIn(2, 7)
+	tally.RecordFallback(2, 7)
 	tally.No(3, &kv.Error{Code: kv.CodeDiskFull, Message: "the disk is full", Outcome: kv.NotApplied})
 	acked, hinted := p.ListAcks(tally)
 	failed := p.listFailures(tally, tally.Owners())

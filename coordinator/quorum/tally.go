@@ -72,7 +72,7 @@ func (t *Tally) Yes(owner kv.NodeID) { t.setVote(Vote{Owner: owner, Yes: true}) 
 
 // RecordFallback records that the fallback node by has succeeded in place of owner. The call is ignored if by
 // is a replica itself, or already counts for another replica.
-func (t *Tally) StandIn(owner, by kv.NodeID) {
+func (t *Tally) RecordFallback(owner, by kv.NodeID) {
 	v, _ := t.VoteOf(owner)
 	taken := slices.ContainsFunc(t.Votes, func(v Vote) bool { return v.Fallback == by })
 	if !v.Yes && !taken && !slices.Contains(t.Owners(), by) {
@@ -99,7 +99,7 @@ func (t *Tally) Record(owner kv.NodeID, err error) {
 // MarkSilent records a timeout for each node in asked that has not replied.
 func (t *Tally) MarkSilent(asked []kv.NodeID) {
 	for _, id := range asked {
-		if !t.Answered(id) {
+		if !t.HasReplied(id) {
 			t.No(id, ErrNoReply)
 		}
 	}
@@ -171,7 +171,7 @@ func (t *Tally) Owners() []kv.NodeID {
 }
 
 // HasReplied reports whether a success or a failure is recorded for a replica.
-func (t *Tally) Answered(owner kv.NodeID) bool {
+func (t *Tally) HasReplied(owner kv.NodeID) bool {
 	_, ok := t.VoteOf(owner)
 	return ok
 }

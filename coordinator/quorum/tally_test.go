@@ -123,7 +123,7 @@ func TestTallyMatchesModel(t *testing.T) {
 				tally.No(owner, errConnRefused)
 				d.replies = append(d.replies, fmt.Sprintf("no %d", owner))
 			case 2:
-				tally.StandIn(owner, by)
+				tally.RecordFallback(owner, by)
 				d.replies = append(d.replies, fmt.Sprintf("%d for %d", by, owner))
 			}
 			if got := tally.Progress(); (got == Reached) != d.isReached(d.replies) || (got == Lost) != d.isLost() {
@@ -249,7 +249,7 @@ func applyReply(t *testing.T, tally *Tally, f []string) {
 		if len(f) != 3 || f[1] != "for" {
 			t.Fatalf("cannot read %q", f)
 		}
-		tally.StandIn(parseNode(t, f[2]), who)
+		tally.RecordFallback(parseNode(t, f[2]), who)
 	}
 }
 

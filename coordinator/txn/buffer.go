@@ -21,21 +21,21 @@ import (
 // Source reads and writes the stored records of one key. [coordinator.Txn] implements it. The records that it
 // returns include their large values.
 type Source interface {
-	Open(ctx context.Context) (coordinator.Opened, error)
+	Open(ctx context.Context) (coordinator.KeyState, error)
 	Items(ctx context.Context, items []kv.Item) ([]kv.Record, error)
 	// Range returns a page of the visible items in a range.
 	Range(ctx context.Context, r coordinator.Range) (coordinator.Page, error)
-	ByScore(ctx context.Context, q kv.Scores) (found []coordinator.Scored, more bool, err error)
+	ByScore(ctx context.Context, q kv.Scores) (found []coordinator.ScoredMember, more bool, err error)
 	CountScores(ctx context.Context, q kv.Scores) (uint64, error)
 	Count(ctx context.Context, kind kv.ItemKind) (uint64, error)
-	Edit(ctx context.Context, ops []kv.Op, readSet coordinator.Seen) error
-	Confirm(ctx context.Context, readSet coordinator.Seen) error
+	Mutate(ctx context.Context, ops []kv.Op, readSet coordinator.ReadSet) error
+	Confirm(ctx context.Context, readSet coordinator.ReadSet) error
 }
 
 // WriteBuffer is a procedure's private view of one key: the stored records with the procedure's uncommitted
 // writes applied. Its time is fixed at the first access, so nothing expires while the procedure runs. It is
 // not safe for concurrent use.
-type Draft struct {
+type WriteBuffer struct {
 	source Source
 	key    kv.Key
 	clock  *kv.Clock
@@ -77,8 +77,8 @@ func (i *item) existed() bool { return i.stored.Shows(0) }
 
 func (i *item) exists() bool { return i.current.Shows(0) }
 
-func (i *item) toEntry(name string) coordinator.Shown {
-	s, _ := coordinator.ShownOf(name, i.current, bucket.LWW, 0)
+func (i *item) toEntry(name string) coordinator.Entry {
+	s, _ := coordinator.EntryOf(name, i.current, bucket.LWW, 0)
 	if i.op.Verb == kv.VerbSet { // the record does not hold a large value, but the operation does
 		s.Data = i.op.Value
 	}
@@ -154,8 +154,8 @@ var errTooLargeToClear = &kv.Error{
 }
 
 // New returns an empty write buffer for a key, which reads the stored records from source.
-func New(source Source, key kv.Key, clock *kv.Clock) *Draft {
-	return &Draft{source: source, key: key, clock: clock}
+func New(source Source, key kv.Key, clock *kv.Clock) *WriteBuffer {
+	return &WriteBuffer{source: source, key: key, clock: clock}
 }
 
 // errOtherKey is returned when a procedure on a single key accesses a different key.
@@ -175,7 +175,7 @@ func badRequest(reason string) error {
 }
 
 // open checks that key is the buffer's key, and reads its state from the source on the first call.
-func (buf *Draft) open(ctx context.Context, key kv.Key) error {
+func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	if key != buf.key {
 		return errOtherKey
 	}
@@ -187,7 +187,7 @@ func (buf *Draft) open(ctx context.Context, key kv.Key) error {
 		return err
 	}
 	buf.author = kv.Author{
-		Stamp: buf.clock.Stamp(), Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.Home,
+		Stamp: buf.clock.Stamp(), Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
 	}
 	buf.author.Over = got.Own.Over(buf.author.Stamp)
 	own := buf.author.Lives(kv.Item{}, got.Own)
@@ -206,7 +206,7 @@ var itemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList,
 
 // loadItem returns the buffered state of an item, or of the key's value. It reads the item from the source if
 // necessary.
-func (buf *Draft) loadItem(ctx context.Context, at kv.Item) (*item, error) {
+func (buf *WriteBuffer) loadItem(ctx context.Context, at kv.Item) (*item, error) {
 	if err := buf.loadItems(ctx, []kv.Item{at}); err != nil {
 		return nil, err
 	}
@@ -218,7 +218,7 @@ func (buf *Draft) loadItem(ctx context.Context, at kv.Item) (*item, error) {
 }
 
 // loadItems adds the given items to the buffer, and reads any that are not there yet from the source.
-func (buf *Draft) loadItems(ctx context.Context, items []kv.Item) error {
+func (buf *WriteBuffer) loadItems(ctx context.Context, items []kv.Item) error {
 	var missing []kv.Item
 	for _, i := range items {
 		if i.Kind == 0 {
@@ -248,7 +248,7 @@ func (buf *Draft) loadItems(ctx context.Context, items []kv.Item) error {
 }
 
 // addStored adds an item with its stored record r to the buffer, unless the buffer already has the item.
-func (buf *Draft) addStored(at kv.Item, r kv.Record, listed bool) {
+func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) {
 	c := &buf.kinds[at.Kind]
 	if tail, ok := r.NameTail(); ok && listed {
 		c.noteTail(at.Name, string(tail.Value.Inline))
@@ -262,7 +262,7 @@ func (buf *Draft) addStored(at kv.Item, r kv.Record, listed bool) {
 }
 
 // loadAll reads all items of a kind into the buffer, and returns the sorted names of the visible ones.
-func (buf *Draft) loadAll(ctx context.Context, kind kv.ItemKind) ([]string, error) {
+func (buf *WriteBuffer) loadAll(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 	c := &buf.kinds[kind]
 	buf.dependOnAbsence(c)
 	var size uint64
@@ -300,7 +300,7 @@ func nextStart(p coordinator.Page) string {
 }
 
 // hasItems reports whether the key has visible items of a kind, including the buffered writes.
-func (buf *Draft) hasItems(ctx context.Context, kind kv.ItemKind) (bool, error) {
+func (buf *WriteBuffer) hasItems(ctx context.Context, kind kv.ItemKind) (bool, error) {
 	c := &buf.kinds[kind]
 	if c.visible > 0 {
 		return true, nil
@@ -313,7 +313,7 @@ func (buf *Draft) hasItems(ctx context.Context, kind kv.ItemKind) (bool, error) 
 	return n > uint64(c.removed), err
 }
 
-func (buf *Draft) visibleKinds(ctx context.Context) (kinds []kv.ItemKind, err error) {
+func (buf *WriteBuffer) visibleKinds(ctx context.Context) (kinds []kv.ItemKind, err error) {
 	if buf.own.exists() {
 		kinds = append(kinds, 0)
 	}
@@ -330,7 +330,7 @@ func (buf *Draft) visibleKinds(ctx context.Context) (kinds []kv.ItemKind, err er
 }
 
 // Pending returns the number of buffered operations and their approximate size in bytes.
-func (buf *Draft) Pending() (ops, size int) {
+func (buf *WriteBuffer) Pending() (ops, size int) {
 	add := func(i *item) {
 		if i.op.Verb != 0 {
 			ops, size = ops+1, size+i.op.Size()
@@ -347,14 +347,14 @@ func (buf *Draft) Pending() (ops, size int) {
 
 // Commit stores all buffered writes atomically. The error matches [coordinator.ErrChanged] if data that the
 // procedure has read has changed since.
-func (buf *Draft) Commit(ctx context.Context) error {
+func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	if !buf.opened {
 		return nil
 	}
 	ops, readSet := buf.collectOps()
 	buf.completeReadSet(&readSet)
 	if len(ops) > 0 {
-		return buf.source.Edit(ctx, ops, readSet)
+		return buf.source.Mutate(ctx, ops, readSet)
 	}
 	if buf.reads == 0 || buf.reads == 1 && !buf.usedOpenState { // a single read is a consistent snapshot, and needs no validation
 		return nil
@@ -364,8 +364,8 @@ func (buf *Draft) Commit(ctx context.Context) error {
 
 // collectOps returns the buffered writes as operations, and a read set with the timestamps that their items
 // had.
-func (buf *Draft) collectOps() (ops []kv.Op, readSet coordinator.Seen) {
-	readSet.Ends = buf.own.stored.End()
+func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) {
+	readSet.Expiry = buf.own.stored.End()
 	for _, kind := range itemKinds {
 		ops = slices.Grow(ops, buf.kinds[kind].changed)
 	}
@@ -383,7 +383,7 @@ func (buf *Draft) collectOps() (ops []kv.Op, readSet coordinator.Seen) {
 	if !buf.own.isUnchanged() {
 		add(&buf.own, buf.own.op)
 	}
-	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || buf.own.current.End() != readSet.Ends || buf.author.TTL != 0) {
+	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || buf.own.current.End() != readSet.Expiry || buf.author.TTL != 0) {
 		add(&buf.own, buf.expiryOp)
 	}
 	if len(ops) > 1 { // a conflict would withdraw only the exclusive value, and leave the other writes

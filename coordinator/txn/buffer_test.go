@@ -38,16 +38,16 @@ func newFakeSource() *fakeSource {
 	return &fakeSource{records: map[kv.Item]kv.Record{}, clock: kv.NewClock(func() time.Time { return noon })}
 }
 
-func (c *fakeSource) newBuffer() *Draft { return New(c, key, c.clock) }
+func (c *fakeSource) newBuffer() *WriteBuffer { return New(c, key, c.clock) }
 
-func (c *fakeSource) entryOf(i kv.Item) coordinator.Shown {
-	s, _ := coordinator.ShownOf(i.Name, c.records[i], bucket.LWW, 0)
+func (c *fakeSource) entryOf(i kv.Item) coordinator.Entry {
+	s, _ := coordinator.EntryOf(i.Name, c.records[i], bucket.LWW, 0)
 	return s
 }
 
 func (c *fakeSource) visibleNames(kind kv.ItemKind) (names []string) {
 	for i := range c.records {
-		if i.Kind == kind && c.entryOf(i).There {
+		if i.Kind == kind && c.entryOf(i).Exists {
 			names = append(names, i.Name)
 		}
 	}
@@ -62,9 +62,9 @@ func (c *fakeSource) countRead() {
 	}
 }
 
-func (c *fakeSource) Open(context.Context) (got coordinator.Opened, err error) {
+func (c *fakeSource) Open(context.Context) (got coordinator.KeyState, err error) {
 	c.countRead()
-	got.Own, got.TTL, got.Home = c.records[kv.Item{}], c.ttl, c.home
+	got.Own, got.TTL, got.AtHome = c.records[kv.Item{}], c.ttl, c.home
 	for _, kind := range itemKinds {
 		if len(c.visibleNames(kind)) > 0 {
 			got.Kinds = append(got.Kinds, kind)
@@ -98,7 +98,7 @@ func (c *fakeSource) Range(_ context.Context, r coordinator.Range) (p coordinato
 	return p, nil
 }
 
-func (c *fakeSource) ByScore(_ context.Context, q kv.Scores) (found []coordinator.Scored, more bool, err error) {
+func (c *fakeSource) ByScore(_ context.Context, q kv.Scores) (found []coordinator.ScoredMember, more bool, err error) {
 	c.countRead()
 	for _, name := range c.visibleNames(kv.ItemZSet) {
 		score, err := kv.ParseNumber(string(c.entryOf(kv.Item{Kind: kv.ItemZSet, Name: name}).Data))
@@ -106,10 +106,10 @@ func (c *fakeSource) ByScore(_ context.Context, q kv.Scores) (found []coordinato
 			return nil, false, err
 		}
 		if q.Holds(kv.Place{Score: score.Float(), Name: name}) {
-			found = append(found, coordinator.Scored{Name: name, Score: score})
+			found = append(found, coordinator.ScoredMember{Name: name, Score: score})
 		}
 	}
-	slices.SortFunc(found, func(a, b coordinator.Scored) int {
+	slices.SortFunc(found, func(a, b coordinator.ScoredMember) int {
 		return q.Order(kv.Place{Score: a.Score.Float(), Name: a.Name}, kv.Place{Score: b.Score.Float(), Name: b.Name})
 	})
 	found = found[min(q.Skip, len(found)):]
@@ -127,10 +127,10 @@ func (c *fakeSource) Count(_ context.Context, kind kv.ItemKind) (uint64, error) 
 	return uint64(len(c.visibleNames(kind))), nil
 }
 
-func (c *fakeSource) Confirm(ctx context.Context, readSet coordinator.Seen) error {
+func (c *fakeSource) Confirm(ctx context.Context, readSet coordinator.ReadSet) error {
 	c.countRead()
-	changed := func(r coordinator.Reading) bool { return c.entryOf(r.Item).Stamp != r.Stamp }
-	if readSet.Ends != c.records[kv.Item{}].End() || slices.ContainsFunc(readSet.Read, changed) {
+	changed := func(r coordinator.ItemRead) bool { return c.entryOf(r.Item).Stamp != r.Stamp }
+	if readSet.Expiry != c.records[kv.Item{}].End() || slices.ContainsFunc(readSet.Reads, changed) {
 		return coordinator.ErrChanged
 	}
 	if len(readSet.Kinds) > 0 {
@@ -139,7 +139,7 @@ func (c *fakeSource) Confirm(ctx context.Context, readSet coordinator.Seen) erro
 	return nil
 }
 
-func (c *fakeSource) Edit(ctx context.Context, ops []kv.Op, readSet coordinator.Seen) error {
+func (c *fakeSource) Mutate(ctx context.Context, ops []kv.Op, readSet coordinator.ReadSet) error {
 	c.commits++
 	if err := c.Confirm(ctx, readSet); err != nil {
 		return err
@@ -177,7 +177,7 @@ func (c *fakeSource) dump() string {
 }
 
 // call runs one operation on a write buffer, and returns its result as text.
-type call func(*Draft) string
+type call func(*WriteBuffer) string
 
 func drawCall(t *rapid.T) call {
 	ctx := context.Background()
@@ -188,8 +188,8 @@ func drawCall(t *rapid.T) call {
 	}
 	n := rapid.Int64Range(0, 5).Draw(t, "number")
 	mutate := func(ops ...kv.Op) call {
-		return func(buf *Draft) string {
-			done, err := buf.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
+		return func(buf *WriteBuffer) string {
+			done, err := buf.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
 			return fmt.Sprintf("%v, %v", done.Ops, err)
 		}
 	}
@@ -203,8 +203,8 @@ func drawCall(t *rapid.T) call {
 	case 3:
 		return mutate(kv.Op{Verb: kv.VerbRemove, Item: at})
 	case 4:
-		return func(buf *Draft) string {
-			kinds, err := buf.Stands(ctx, coordinator.Options{}, key)
+		return func(buf *WriteBuffer) string {
+			kinds, err := buf.KindsOf(ctx, coordinator.Options{}, key)
 			if len(kinds) == 0 || err != nil { // an empty key cannot get an expiry
 				return fmt.Sprint("nothing, ", err)
 			}
@@ -215,19 +215,19 @@ func drawCall(t *rapid.T) call {
 			return mutate(kv.Op{Verb: kv.VerbExpire, Ends: expiry})(buf)
 		}
 	case 5:
-		return func(buf *Draft) string {
-			removed, err := buf.Clear(ctx, coordinator.Edit{Key: key}, at.Kind)
+		return func(buf *WriteBuffer) string {
+			removed, err := buf.Clear(ctx, coordinator.Mutation{Key: key}, at.Kind)
 			return fmt.Sprint(removed, err)
 		}
 	case 6:
-		return func(buf *Draft) string {
+		return func(buf *WriteBuffer) string {
 			count, err := buf.Count(ctx, coordinator.Options{}, key, max(1, at.Kind))
 			return fmt.Sprint(count, err)
 		}
 	case 7:
-		q := coordinator.ByScore{Scores: kv.Scores{From: 1, To: 4, Limit: int(n) + 1, Reverse: n%2 == 0}, Key: key}
+		q := coordinator.ScoreQuery{Scores: kv.Scores{From: 1, To: 4, Limit: int(n) + 1, Reverse: n%2 == 0}, Key: key}
 		q.Skip = rapid.IntRange(0, 5).Draw(t, "skip")
-		return func(buf *Draft) string {
+		return func(buf *WriteBuffer) string {
 			found, more, err := buf.ByScore(ctx, q)
 			all := q
 			all.Skip = 0
@@ -235,26 +235,26 @@ func drawCall(t *rapid.T) call {
 			return fmt.Sprint(found, more, err, count, failed)
 		}
 	}
-	l := coordinator.Look{Key: key, Kinds: true, Ranges: []coordinator.Range{{Kind: max(1, at.Kind), From: "b", Limit: int(n) + 1}}}
+	l := coordinator.Query{Key: key, Kinds: true, Ranges: []coordinator.Range{{Kind: max(1, at.Kind), From: "b", Limit: int(n) + 1}}}
 	if n%2 == 0 && at.Kind != 0 {
 		l.Ranges, l.Items = nil, []kv.Item{at}
 	} else if n == 5 {
 		l.Ranges = nil
 	}
-	return func(buf *Draft) string {
-		got, err := buf.Look(ctx, l)
+	return func(buf *WriteBuffer) string {
+		got, err := buf.Query(ctx, l)
 		text := fmt.Appendf(nil, "%v, %v", got.Kinds, err)
 		entries := got.Items
 		if len(l.Items)+len(l.Ranges) == 0 {
-			entries = []coordinator.Shown{got.Own}
-			text = fmt.Appendf(text, " until %d", got.Ends)
+			entries = []coordinator.Entry{got.Own}
+			text = fmt.Appendf(text, " until %d", got.Expiry)
 		}
 		for _, p := range got.Pages {
 			entries = append(entries, p.Items...)
 			text = fmt.Appendf(text, " next %s", p.Next)
 		}
 		for _, s := range entries {
-			text = fmt.Appendf(text, " %s=%s %v", s.Name, s.Data, s.There)
+			text = fmt.Appendf(text, " %s=%s %v", s.Name, s.Data, s.Exists)
 		}
 		return string(text)
 	}
@@ -271,10 +271,10 @@ func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 			buf, commits := buffered.newBuffer(), buffered.commits
 			for range rapid.IntRange(1, 15).Draw(t, "steps") {
 				if rapid.IntRange(0, 3).Draw(t, "undone") == 0 { // operations that are rolled back must leave no trace
-					buf.Keep()
+					buf.Savepoint()
 					drawCall(t)(buf)
 					drawCall(t)(buf)
-					buf.Undo()
+					buf.Rollback()
 				}
 				step := drawCall(t)
 				single := separate.newBuffer()
@@ -316,7 +316,7 @@ func TestBucketTTL(t *testing.T) {
 		c.ttl = time.Hour
 		buf := c.newBuffer()
 		for _, op := range tt.ops {
-			if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
+			if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: []kv.Op{op}}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -324,9 +324,9 @@ func TestBucketTTL(t *testing.T) {
 		if tt.want != 0 {
 			want = noon.Add(tt.want).UnixMilli()
 		}
-		got, err := buf.Look(t.Context(), coordinator.Look{Key: key})
-		if err != nil || got.Ends != want {
-			t.Errorf("%s: the procedure sees the expiry %d, want %d, %v", name, got.Ends, want, err)
+		got, err := buf.Query(t.Context(), coordinator.Query{Key: key})
+		if err != nil || got.Expiry != want {
+			t.Errorf("%s: the procedure sees the expiry %d, want %d, %v", name, got.Expiry, want, err)
 		}
 		if err := buf.Commit(t.Context()); err != nil || c.records[kv.Item{}].End() != want {
 			t.Errorf("%s: the key expires at %d, want %d, %v", name, c.records[kv.Item{}].End(), want, err)
@@ -403,25 +403,25 @@ func TestConcurrentWriteIsSerialized(t *testing.T) {
 // commit fail. A write of a field that the procedure has not read does not.
 func TestReadSetDetectsConflicts(t *testing.T) {
 	field := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
-	write := func(t *testing.T, buf *Draft, name, value string) {
+	write := func(t *testing.T, buf *WriteBuffer, name, value string) {
 		t.Helper()
 		op := kv.Op{Verb: kv.VerbSet, Item: field(name), Value: []byte(value)}
-		if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
+		if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: []kv.Op{op}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for name, tt := range map[string]struct {
-		read  func(*Draft) error
+		read  func(*WriteBuffer) error
 		other string // the field that another client writes
 		again bool
 	}{
-		"a field":         {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("a")}}) }, "a", true},
-		"a missing field": {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("c")}}) }, "c", true},
-		"another field":   {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("a")}}) }, "c", false},
-		"all fields": {func(buf *Draft) error {
-			return runQuery(buf, coordinator.Look{Ranges: []coordinator.Range{{Kind: kv.ItemHash, Limit: 10}}})
+		"a field":         {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("a")}}) }, "a", true},
+		"a missing field": {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("c")}}) }, "c", true},
+		"another field":   {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("a")}}) }, "c", false},
+		"all fields": {func(buf *WriteBuffer) error {
+			return runQuery(buf, coordinator.Query{Ranges: []coordinator.Range{{Kind: kv.ItemHash, Limit: 10}}})
 		}, "c", true},
-		"the number": {func(buf *Draft) error {
+		"the number": {func(buf *WriteBuffer) error {
 			_, err := buf.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash)
 			return err
 		}, "c", true},
@@ -446,15 +446,15 @@ func TestReadSetDetectsConflicts(t *testing.T) {
 	}
 }
 
-func runQuery(buf *Draft, l coordinator.Look) error {
+func runQuery(buf *WriteBuffer, l coordinator.Query) error {
 	l.Key = key
-	_, err := buf.Look(context.Background(), l)
+	_, err := buf.Query(context.Background(), l)
 	return err
 }
 
 func TestOtherKeysAreRefused(t *testing.T) {
 	buf := newFakeSource().newBuffer()
-	_, err := buf.Look(t.Context(), coordinator.Look{Key: kv.Key{Bucket: key.Bucket, Name: "b"}})
+	_, err := buf.Query(t.Context(), coordinator.Query{Key: kv.Key{Bucket: key.Bucket, Name: "b"}})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest {
 		t.Errorf("another key: %v", err)
 	}
@@ -474,7 +474,7 @@ func TestLargeCollections(t *testing.T) {
 	buf := c.newBuffer()
 	hash := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
 	ops := []kv.Op{{Verb: kv.VerbRemove, Item: hash("000007")}, {Verb: kv.VerbSet, Item: hash("new")}}
-	if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: ops}); err != nil {
+	if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: ops}); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := buf.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash); n != fields || err != nil {
@@ -483,11 +483,11 @@ func TestLargeCollections(t *testing.T) {
 	if c.itemReads > 2 {
 		t.Errorf("changing two fields took %d reads", c.itemReads)
 	}
-	got, err := buf.Look(t.Context(), coordinator.Look{Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemHash, From: "000005", Limit: 3}}})
+	got, err := buf.Query(t.Context(), coordinator.Query{Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemHash, From: "000005", Limit: 3}}})
 	if err != nil || len(got.Pages[0].Items) != 3 || got.Pages[0].Items[2].Name != "000008" {
 		t.Errorf("a range around the removed field: %v, %v", got.Pages, err)
 	}
-	if n, err := buf.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash); n != fields || err != nil {
+	if n, err := buf.Clear(t.Context(), coordinator.Mutation{Key: key}, kv.ItemHash); n != fields || err != nil {
 		t.Errorf("%d fields were removed, %v", n, err)
 	}
 }
@@ -499,7 +499,7 @@ type memberCounter struct {
 	members int
 }
 
-func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator.Scored, bool, error) {
+func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator.ScoredMember, bool, error) {
 	found, more, err := c.fakeSource.ByScore(ctx, q)
 	c.members += len(found)
 	return found, more, err
@@ -519,15 +519,15 @@ func TestPopsReadFewMembers(t *testing.T) {
 	buf := New(c, key, c.clock)
 	for range 2 {
 		for i := range members {
-			found, _, err := buf.ByScore(t.Context(), coordinator.ByScore{Key: key, Scores: kv.Scores{To: 9, Limit: 1}})
+			found, _, err := buf.ByScore(t.Context(), coordinator.ScoreQuery{Key: key, Scores: kv.Scores{To: 9, Limit: 1}})
 			if err != nil || len(found) != 1 || found[0].Name != member(i).Name {
 				t.Fatalf("pop %d: %v, %v", i, found, err)
 			}
-			if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbRemove, Item: member(i)}}}); err != nil {
+			if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: []kv.Op{{Verb: kv.VerbRemove, Item: member(i)}}}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		buf.Undo()
+		buf.Rollback()
 	}
 	if c.members > 10*members {
 		t.Errorf("%d pops read %d members", 2*members, c.members)
@@ -539,20 +539,20 @@ func TestJournalKeepsOneEntryForEachItem(t *testing.T) {
 	buf := newFakeSource().newBuffer()
 	set := func(value string) {
 		t.Helper()
-		if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbSet, Value: []byte(value)}}}); err != nil {
+		if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: []kv.Op{{Verb: kv.VerbSet, Value: []byte(value)}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	set("kept")
-	buf.Keep()
+	buf.Savepoint()
 	for range 1000 {
 		set("undone")
 	}
 	if len(buf.journal) != 1 {
 		t.Errorf("the journal has %d entries for one value", len(buf.journal))
 	}
-	buf.Undo()
-	if got, err := buf.Look(t.Context(), coordinator.Look{Key: key}); err != nil || string(got.Own.Data) != "kept" {
+	buf.Rollback()
+	if got, err := buf.Query(t.Context(), coordinator.Query{Key: key}); err != nil || string(got.Own.Data) != "kept" {
 		t.Errorf("after the rollback the value is %q, %v", got.Own.Data, err)
 	}
 }

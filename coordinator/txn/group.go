@@ -13,17 +13,17 @@ import (
 // Group is a procedure's private view of a group, which is a set of keys that can change together atomically.
 // It has one [WriteBuffer] for each key. It is not safe for concurrent use.
 type Group struct {
-	txn     *coordinator.Turn
-	buffers map[kv.Key]*Draft
-	order   []*Draft // the buffers in the order of their first use
+	txn     *coordinator.Txn
+	buffers map[kv.Key]*WriteBuffer
+	order   []*WriteBuffer // the buffers in the order of their first use
 }
 
 // NewGroup returns an empty Group. t must be the transaction on the key that represents the group.
-func NewGroup(t *coordinator.Turn) *Group { return &Group{txn: t, buffers: map[kv.Key]*Draft{}} }
+func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv.Key]*WriteBuffer{}} }
 
 // bufferFor returns the write buffer of a key, and creates it on first use. It fails for a key outside the
 // group.
-func (g *Group) bufferFor(key kv.Key) (*Draft, error) {
+func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	buf := g.buffers[key]
 	if buf != nil {
 		return buf, nil
@@ -51,27 +51,27 @@ func (g *Group) Commit(ctx context.Context) error {
 			continue
 		}
 		if ops, readSet := buf.collectOps(); len(ops) > 0 {
-			changes = append(changes, coordinator.Change{Key: buf.key, Ops: ops, Ends: readSet.Ends})
+			changes = append(changes, coordinator.Change{Key: buf.key, Ops: ops, Expiry: readSet.Expiry})
 		}
 	}
 	if len(changes) == 0 {
 		return nil
 	}
-	return g.txn.EditAll(ctx, changes)
+	return g.txn.MutateAll(ctx, changes)
 }
 
 // Savepoint calls [WriteBuffer.Savepoint] for all keys, and reports whether any of them has changed.
-func (g *Group) Keep() (changed bool) {
+func (g *Group) Savepoint() (changed bool) {
 	for _, buf := range g.order {
-		changed = buf.Keep() || changed
+		changed = buf.Savepoint() || changed
 	}
 	return changed
 }
 
 // Rollback discards all writes since the last [Group.Savepoint].
-func (g *Group) Undo() {
+func (g *Group) Rollback() {
 	for _, buf := range g.order {
-		buf.Undo()
+		buf.Rollback()
 	}
 }
 
@@ -85,25 +85,25 @@ func (g *Group) Pending() (ops, size int) {
 }
 
 // Query calls [WriteBuffer.Query] on the buffer of the request's key.
-func (g *Group) Look(ctx context.Context, q coordinator.Look) (got coordinator.Looked, err error) {
+func (g *Group) Query(ctx context.Context, q coordinator.Query) (got coordinator.QueryResult, err error) {
 	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return got, err
 	}
-	return buf.Look(ctx, q)
+	return buf.Query(ctx, q)
 }
 
 // Mutate calls [WriteBuffer.Mutate] on the buffer of the request's key.
-func (g *Group) Edit(ctx context.Context, m coordinator.Edit) (done coordinator.Edited, err error) {
+func (g *Group) Mutate(ctx context.Context, m coordinator.Mutation) (done coordinator.MutationResult, err error) {
 	buf, err := g.bufferFor(m.Key)
 	if err != nil {
 		return done, err
 	}
-	return buf.Edit(ctx, m)
+	return buf.Mutate(ctx, m)
 }
 
 // Put calls [WriteBuffer.Put] on the buffer of the request's key.
-func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
+func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutResult, err error) {
 	buf, err := g.bufferFor(p.Key)
 	if err != nil {
 		return done, err
@@ -112,7 +112,7 @@ func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.Pu
 }
 
 // Clear calls [WriteBuffer.Clear] on the buffer of the request's key.
-func (g *Group) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+func (g *Group) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	buf, err := g.bufferFor(m.Key)
 	if err != nil {
 		return 0, err
@@ -121,16 +121,16 @@ func (g *Group) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.ItemK
 }
 
 // KindsOf calls [WriteBuffer.KindsOf] on the buffer of key.
-func (g *Group) Stands(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
+func (g *Group) KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	buf, err := g.bufferFor(key)
 	if err != nil {
 		return nil, err
 	}
-	return buf.Stands(ctx, o, key)
+	return buf.KindsOf(ctx, o, key)
 }
 
 // ByScore calls [WriteBuffer.ByScore] on the buffer of the request's key.
-func (g *Group) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+func (g *Group) ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error) {
 	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return nil, false, err
@@ -139,7 +139,7 @@ func (g *Group) ByScore(ctx context.Context, q coordinator.ByScore) (found []coo
 }
 
 // CountScores calls [WriteBuffer.CountScores] on the buffer of the request's key.
-func (g *Group) CountScores(ctx context.Context, q coordinator.ByScore) (uint64, error) {
+func (g *Group) CountScores(ctx context.Context, q coordinator.ScoreQuery) (uint64, error) {
 	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return 0, err
@@ -158,7 +158,7 @@ func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, ki
 
 // List returns a page of the keys of a bucket whose keys all form one group. The page reflects the buffered
 // writes, and may exceed l.Limit.
-func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	page, err := g.txn.List(ctx, l)
 	if err != nil {
 		return page, err
@@ -174,7 +174,7 @@ func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Liste
 		}
 		kinds, err := buf.visibleKinds(ctx)
 		if err != nil {
-			return coordinator.Listed{}, err
+			return coordinator.ListResult{}, err
 		}
 		if len(kinds) > 0 {
 			page.Keys = append(page.Keys, coordinator.ListedKey{Presence: message.PresenceOf(kinds), Name: name})

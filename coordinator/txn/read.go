@@ -11,14 +11,14 @@ import (
 // This file implements the read methods of [coordinator.Coordinator] for a write buffer.
 
 // Query returns the key's value and the requested items and ranges, with the buffered writes applied.
-func (buf *Draft) Look(ctx context.Context, q coordinator.Look) (got coordinator.Looked, err error) {
+func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coordinator.QueryResult, err error) {
 	if err = buf.open(ctx, q.Key); err != nil {
 		return got, err
 	}
 	if err = buf.loadItems(ctx, q.Items); err != nil {
 		return got, err
 	}
-	got.Own, got.Ends = buf.own.toEntry(""), buf.own.current.End()
+	got.Own, got.Expiry = buf.own.toEntry(""), buf.own.current.End()
 	buf.usedOpenState = buf.usedOpenState || len(q.Items)+len(q.Ranges) == 0
 	for _, at := range q.Items {
 		i, err := buf.loadItem(ctx, at)
@@ -34,7 +34,7 @@ func (buf *Draft) Look(ctx context.Context, q coordinator.Look) (got coordinator
 		}
 		got.Pages = append(got.Pages, out)
 	}
-	if q.Kinds && !got.Shows() {
+	if q.Kinds && !got.HasData() {
 		got.Kinds, err = buf.visibleKinds(ctx)
 		got.Kinds = slices.DeleteFunc(got.Kinds, func(kind kv.ItemKind) bool { return kind == 0 })
 	}
@@ -42,7 +42,7 @@ func (buf *Draft) Look(ctx context.Context, q coordinator.Look) (got coordinator
 }
 
 // readRange returns a page of a range of items, merged from the stored records and the buffered writes.
-func (buf *Draft) readRange(ctx context.Context, r coordinator.Range) (out coordinator.Shelf, err error) {
+func (buf *WriteBuffer) readRange(ctx context.Context, r coordinator.Range) (out coordinator.EntryPage, err error) {
 	c := &buf.kinds[r.Kind]
 	if !c.complete && c.changed == 0 {
 		page, err := buf.readPage(ctx, r)
@@ -65,14 +65,14 @@ func (buf *Draft) readRange(ctx context.Context, r coordinator.Range) (out coord
 			}
 			out.Items = append(out.Items, c.known[name].toEntry(name))
 		}
-		r.From, r.Any = next, 0
+		r.From, r.RandomStart = next, 0
 	}
 	return out, nil
 }
 
 // loadRangePage loads the first page of a range into the buffer. It returns the sorted names of the visible
 // items in that page, and the name at which the range continues, or "" if it is complete.
-func (buf *Draft) loadRangePage(ctx context.Context, c *collection, r coordinator.Range) (names []string, rest string, err error) {
+func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coordinator.Range) (names []string, rest string, err error) {
 	buf.dependOnAbsence(c)
 	if !c.complete {
 		page, err := buf.readPage(ctx, r)
@@ -82,7 +82,7 @@ func (buf *Draft) loadRangePage(ctx context.Context, c *collection, r coordinato
 		for n, name := range page.Names {
 			buf.addStored(kv.Item{Kind: r.Kind, Name: name}, page.Records[n], true)
 		}
-		if r.Any != 0 && len(page.Names) > 0 { // the page starts at a random position in the range
+		if r.RandomStart != 0 && len(page.Names) > 0 { // the page starts at a random position in the range
 			r.From = page.Names[0]
 		}
 		if rest = nextStart(page); rest != "" {
@@ -96,13 +96,13 @@ func (buf *Draft) loadRangePage(ctx context.Context, c *collection, r coordinato
 	}
 	slices.Sort(names)
 	if c.complete {
-		names = names[r.Begin(len(names)):]
+		names = names[r.StartIndex(len(names)):]
 	}
 	return names, rest, nil
 }
 
 // KindsOf returns the kinds of visible data under the key. Kind 0 is the key's own value.
-func (buf *Draft) Stands(ctx context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
+func (buf *WriteBuffer) KindsOf(ctx context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	if err := buf.open(ctx, key); err != nil {
 		return nil, err
 	}
@@ -110,7 +110,7 @@ func (buf *Draft) Stands(ctx context.Context, _ coordinator.Options, key kv.Key)
 }
 
 // Count returns the number of visible items of a kind, including the buffered writes.
-func (buf *Draft) Count(ctx context.Context, _ coordinator.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+func (buf *WriteBuffer) Count(ctx context.Context, _ coordinator.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	if err := buf.open(ctx, key); err != nil {
 		return 0, err
 	}
@@ -126,6 +126,6 @@ func (buf *Draft) Count(ctx context.Context, _ coordinator.Options, key kv.Key, 
 }
 
 // List always fails, because a procedure on a single key cannot see other keys.
-func (buf *Draft) List(context.Context, coordinator.List) (coordinator.Listed, error) {
-	return coordinator.Listed{}, errNoList
+func (buf *WriteBuffer) List(context.Context, coordinator.List) (coordinator.ListResult, error) {
+	return coordinator.ListResult{}, errNoList
 }

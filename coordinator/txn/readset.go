@@ -30,7 +30,7 @@ type dependency struct {
 type readResult interface{ checksum() uint64 }
 
 // trackRead calls read, and records a dependency on its result.
-func trackRead[T readResult](ctx context.Context, buf *Draft, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
+func trackRead[T readResult](ctx context.Context, buf *WriteBuffer, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
 	buf.reads++
 	got, err := read(ctx)
 	if err == nil {
@@ -43,7 +43,7 @@ func trackRead[T readResult](ctx context.Context, buf *Draft, kind kv.ItemKind, 
 	return got, err
 }
 
-func (buf *Draft) dependOn(kind kv.ItemKind, isValid func(context.Context) (bool, error)) {
+func (buf *WriteBuffer) dependOn(kind kv.ItemKind, isValid func(context.Context) (bool, error)) {
 	buf.dependencies = append(buf.dependencies, dependency{kind, func(ctx context.Context) error {
 		same, err := isValid(ctx)
 		if err == nil && !same {
@@ -54,7 +54,7 @@ func (buf *Draft) dependOn(kind kv.ItemKind, isValid func(context.Context) (bool
 }
 
 // dependOnExistence records that the procedure depends on whether the key has items of c's kind.
-func (buf *Draft) dependOnExistence(c *collection) {
+func (buf *WriteBuffer) dependOnExistence(c *collection) {
 	if c.tracked {
 		return
 	}
@@ -67,13 +67,13 @@ func (buf *Draft) dependOnExistence(c *collection) {
 
 // dependOnAbsence calls dependOnExistence if the stored collection is empty. No items are read in that case,
 // so no other dependency would detect a concurrent addition.
-func (buf *Draft) dependOnAbsence(c *collection) {
+func (buf *WriteBuffer) dependOnAbsence(c *collection) {
 	if !c.existed {
 		buf.dependOnExistence(c)
 	}
 }
 
-func (buf *Draft) readPage(ctx context.Context, r coordinator.Range) (coordinator.Page, error) {
+func (buf *WriteBuffer) readPage(ctx context.Context, r coordinator.Range) (coordinator.Page, error) {
 	got, err := trackRead(ctx, buf, r.Kind, func(ctx context.Context) (pageResult, error) {
 		got, err := buf.source.Range(ctx, r)
 		return pageResult(got), err
@@ -81,7 +81,7 @@ func (buf *Draft) readPage(ctx context.Context, r coordinator.Range) (coordinato
 	return coordinator.Page(got), err
 }
 
-func (buf *Draft) readCount(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+func (buf *WriteBuffer) readCount(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	n, err := trackRead(ctx, buf, kind, func(ctx context.Context) (countResult, error) {
 		n, err := buf.source.Count(ctx, kind)
 		return countResult(n), err
@@ -104,7 +104,7 @@ func (p pageResult) checksum() uint64 {
 }
 
 type scoreResult struct {
-	found []coordinator.Scored
+	found []coordinator.ScoredMember
 	more  bool
 }
 
@@ -120,20 +120,20 @@ func (s scoreResult) checksum() uint64 {
 }
 
 // completeReadSet adds to the read set all data that the procedure has read but not written.
-func (buf *Draft) completeReadSet(readSet *coordinator.Seen) {
+func (buf *WriteBuffer) completeReadSet(readSet *coordinator.ReadSet) {
 	if buf.own.isUnchanged() {
-		readSet.Read = append(readSet.Read, coordinator.Reading{Stamp: buf.own.storedStamp()})
+		readSet.Reads = append(readSet.Reads, coordinator.ItemRead{Stamp: buf.own.storedStamp()})
 	}
 	for _, kind := range itemKinds {
-		var read []coordinator.Reading
+		var read []coordinator.ItemRead
 		known := buf.kinds[kind].known
 		for _, name := range slices.Sorted(maps.Keys(known)) {
 			if i := known[name]; !i.listed && i.isUnchanged() {
-				read = append(read, coordinator.Reading{Item: kv.Item{Kind: kind, Name: name}, Stamp: i.storedStamp()})
+				read = append(read, coordinator.ItemRead{Item: kv.Item{Kind: kind, Name: name}, Stamp: i.storedStamp()})
 			}
 		}
-		fit := min(len(read), coordinator.MaxItemReads-len(readSet.Read))
-		readSet.Read = append(readSet.Read, read[:fit]...)
+		fit := min(len(read), coordinator.MaxItemReads-len(readSet.Reads))
+		readSet.Reads = append(readSet.Reads, read[:fit]...)
 		buf.dependOnItems(kind, read[fit:])
 	}
 	for _, r := range buf.dependencies {
@@ -145,7 +145,7 @@ func (buf *Draft) completeReadSet(readSet *coordinator.Seen) {
 }
 
 // dependOnItems records dependencies on items that were read by name but do not fit into the read set.
-func (buf *Draft) dependOnItems(kind kv.ItemKind, read []coordinator.Reading) {
+func (buf *WriteBuffer) dependOnItems(kind kv.ItemKind, read []coordinator.ItemRead) {
 	for chunk := range slices.Chunk(read, coordinator.MaxOps) {
 		names := make([]kv.Item, len(chunk))
 		for i, r := range chunk {
@@ -167,7 +167,7 @@ func (buf *Draft) dependOnItems(kind kv.ItemKind, read []coordinator.Reading) {
 }
 
 // recheckAll repeats the read of every dependency, and returns the first error.
-func (buf *Draft) recheckAll(ctx context.Context) error {
+func (buf *WriteBuffer) recheckAll(ctx context.Context) error {
 	for _, r := range buf.dependencies {
 		if err := r.recheck(ctx); err != nil {
 			return err

@@ -14,17 +14,17 @@ import (
 type changedMember struct {
 	oldPlace, newPlace kv.Place
 	existed, exists    bool
-	current            coordinator.Scored
+	current            coordinator.ScoredMember
 }
 
 // changedMembers returns the members of the sorted set that the procedure has changed.
-func (buf *Draft) changedMembers() (all []changedMember) {
+func (buf *WriteBuffer) changedMembers() (all []changedMember) {
 	all = make([]changedMember, 0, buf.kinds[kv.ItemZSet].changed)
 	for name, i := range buf.kinds[kv.ItemZSet].known {
 		if i.op.Verb == 0 {
 			continue
 		}
-		m := changedMember{current: coordinator.Scored{Name: name, NameTail: i.op.NameTail}}
+		m := changedMember{current: coordinator.ScoredMember{Name: name, NameTail: i.op.NameTail}}
 		if score, ok := i.stored.Score(); ok {
 			m.oldPlace, m.existed = kv.Place{Score: score, Name: name}, true
 		}
@@ -41,10 +41,12 @@ func (buf *Draft) changedMembers() (all []changedMember) {
 	return all
 }
 
-func placeOf(s coordinator.Scored) kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
+func placeOf(s coordinator.ScoredMember) kv.Place {
+	return kv.Place{Score: s.Score.Float(), Name: s.Name}
+}
 
 // ByScore returns a page of the members of the sorted set in score order, with the buffered writes applied.
-func (buf *Draft) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error) {
 	if err := buf.open(ctx, q.Key); err != nil {
 		return nil, false, err
 	}
@@ -77,11 +79,11 @@ func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 			w.members = append(w.members, m.current)
 		}
 	}
-	slices.SortFunc(w.members, func(a, b coordinator.Scored) int { return q.Order(placeOf(a), placeOf(b)) })
+	slices.SortFunc(w.members, func(a, b coordinator.ScoredMember) int { return q.Order(placeOf(a), placeOf(b)) })
 }
 
 // readByScore reads stored members from the source, and records a dependency on the result.
-func (buf *Draft) readByScore(ctx context.Context, q kv.Scores) ([]coordinator.Scored, bool, error) {
+func (buf *WriteBuffer) readByScore(ctx context.Context, q kv.Scores) ([]coordinator.ScoredMember, bool, error) {
 	got, err := trackRead(ctx, buf, kv.ItemZSet, func(ctx context.Context) (got scoreResult, err error) {
 		got.found, got.more, err = buf.source.ByScore(ctx, q)
 		return got, err
@@ -91,7 +93,7 @@ func (buf *Draft) readByScore(ctx context.Context, q kv.Scores) ([]coordinator.S
 
 // CountScores returns the number of members of the sorted set in a score range, including the buffered
 // writes.
-func (buf *Draft) CountScores(ctx context.Context, q coordinator.ByScore) (n uint64, err error) {
+func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuery) (n uint64, err error) {
 	if err := buf.open(ctx, q.Key); err != nil {
 		return 0, err
 	}
@@ -123,7 +125,7 @@ func (buf *Draft) CountScores(ctx context.Context, q coordinator.ByScore) (n uin
 // window is a contiguous part of the stored members in a score range, without the members that the procedure
 // has changed.
 type window struct {
-	members     []coordinator.Scored
+	members     []coordinator.ScoredMember
 	first, last kv.Place
 	midRange    bool // the window starts after the beginning of the range
 	skipped     int  // the number of members of the range before the window
@@ -141,7 +143,7 @@ type changedPrefix struct {
 
 // prefixOf returns the changed prefix of the range that q selects. It resets the prefix if q selects a
 // different range than the previous query.
-func (buf *Draft) prefixOf(q *kv.Scores) *changedPrefix {
+func (buf *WriteBuffer) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {
 		p.start = q.To
@@ -159,13 +161,13 @@ func (c *collection) isChanged(name string) bool {
 
 // readWindow reads the stored members that q selects, with enough margin on both sides to allow for any
 // positions of the changed members. changed is the number of those members.
-func (buf *Draft) readWindow(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
+func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
 	c := &buf.kinds[kv.ItemZSet]
 	if c.complete {
 		buf.dependOnAbsence(c)
 		for name, i := range c.known {
 			if score, ok := i.current.Score(); ok && !c.isChanged(name) && q.Holds(kv.Place{Score: score, Name: name}) {
-				w.members = append(w.members, coordinator.Scored{Name: name, NameTail: c.tails[name], Score: kv.NumberOf(score)})
+				w.members = append(w.members, coordinator.ScoredMember{Name: name, NameTail: c.tails[name], Score: kv.NumberOf(score)})
 			}
 		}
 		return w, nil
@@ -180,7 +182,7 @@ func (buf *Draft) readWindow(ctx context.Context, q kv.Scores, changed int) (w w
 	q.Skip, q.Limit = max(0, q.Skip-changed), min(need+1, coordinator.MaxRange)
 	w.skipped, w.midRange, w.more = q.Skip, q.Skip > 0, true
 	for first := true; w.more && len(w.members) < need; first = false {
-		var found []coordinator.Scored
+		var found []coordinator.ScoredMember
 		if found, w.more, err = buf.readByScore(ctx, q); err != nil || len(found) == 0 {
 			w.pastEnd = first && q.Skip > 0
 			return w, err
@@ -196,7 +198,7 @@ func (buf *Draft) readWindow(ctx context.Context, q kv.Scores, changed int) (w w
 
 // addPage adds the members of a page that the procedure has not changed. Changed members before the first
 // unchanged one extend prefix.
-func (w *window) addPage(page []coordinator.Scored, c *collection, prefix *changedPrefix) {
+func (w *window) addPage(page []coordinator.ScoredMember, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {
 			w.members = append(w.members, m)

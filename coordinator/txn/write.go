@@ -9,7 +9,7 @@ import (
 )
 
 // Mutate applies the operations of e to the buffer. If one of them fails, none takes effect.
-func (buf *Draft) Edit(ctx context.Context, m coordinator.Edit) (done coordinator.Edited, err error) {
+func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (done coordinator.MutationResult, err error) {
 	if err := buf.open(ctx, m.Key); err != nil {
 		return done, err
 	}
@@ -20,9 +20,9 @@ func (buf *Draft) Edit(ctx context.Context, m coordinator.Edit) (done coordinato
 	if err := buf.loadItems(ctx, items); err != nil {
 		return done, err
 	}
-	if m.Premise != coordinator.PremiseNone {
+	if m.Precondition != coordinator.PreconditionNone {
 		if done.Kinds, err = buf.visibleKinds(ctx); err == nil {
-			err = m.Premise.Judge(m.Key, m.Ops[0].Item.Kind, done.Kinds)
+			err = m.Precondition.Check(m.Key, m.Ops[0].Item.Kind, done.Kinds)
 		}
 		if err != nil {
 			return done, err
@@ -57,13 +57,13 @@ func (buf *Draft) Edit(ctx context.Context, m coordinator.Edit) (done coordinato
 }
 
 // saveForUndo appends the current state of an item to the journal.
-func (buf *Draft) saveForUndo(it *item) {
+func (buf *WriteBuffer) saveForUndo(it *item) {
 	buf.journal = append(buf.journal, &undoEntry{it, *it})
 	it.journaled = true
 }
 
 // undoTo undoes the most recent changes until the journal has the given number of entries.
-func (buf *Draft) undoTo(entries int) {
+func (buf *WriteBuffer) undoTo(entries int) {
 	for _, f := range slices.Backward(buf.journal[entries:]) {
 		f.item.adjustCounts(-1)
 		*f.item = f.before
@@ -74,7 +74,7 @@ func (buf *Draft) undoTo(entries int) {
 
 // Savepoint makes the writes so far immune to [WriteBuffer.Rollback], so that the failure of the next
 // procedure cannot discard them. It reports whether there were any writes since the previous savepoint.
-func (buf *Draft) Keep() (changed bool) {
+func (buf *WriteBuffer) Savepoint() (changed bool) {
 	changed = len(buf.journal) > 0
 	for _, f := range buf.journal {
 		f.item.journaled = false
@@ -84,13 +84,13 @@ func (buf *Draft) Keep() (changed bool) {
 }
 
 // Rollback discards all writes since the last [WriteBuffer.Savepoint].
-func (buf *Draft) Undo() {
+func (buf *WriteBuffer) Rollback() {
 	buf.undoTo(0)
 	buf.expiryOp = buf.savedExpiryOp
 }
 
 // clearExpiryIfEmpty removes the key's expiry if the key has no data left.
-func (buf *Draft) clearExpiryIfEmpty(ctx context.Context) error {
+func (buf *WriteBuffer) clearExpiryIfEmpty(ctx context.Context) error {
 	if buf.own.current.End() == 0 {
 		return nil
 	}
@@ -103,7 +103,7 @@ func (buf *Draft) clearExpiryIfEmpty(ctx context.Context) error {
 
 // applyOp applies one operation to an item, and folds it into the single operation that the commit will send
 // for that item.
-func (buf *Draft) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
+func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	if buf.isRedundantAdd(it, op) {
 		return kv.OpDone{Was: true}, nil
 	}
@@ -138,14 +138,14 @@ func (buf *Draft) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 
 // isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. In a
 // bucket without homes it must be stored anyway, so that it survives a concurrent removal.
-func (buf *Draft) isRedundantAdd(it *item, op *kv.Op) bool {
+func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
 	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
 // setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry is
 // folded into that operation, so that the commit still has only one. That is not possible for removing the
 // expiry in a bucket with a default TTL, because a write without an expiry gets the default.
-func (buf *Draft) setExpiry(op *kv.Op) {
+func (buf *WriteBuffer) setExpiry(op *kv.Op) {
 	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
 		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}
 		return
@@ -154,7 +154,7 @@ func (buf *Draft) setExpiry(op *kv.Op) {
 }
 
 // Clear removes all of the key's data of the given kinds, and returns the number of removed entries.
-func (buf *Draft) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := buf.open(ctx, m.Key); err != nil {
 		return 0, err
 	}
@@ -183,13 +183,13 @@ func (buf *Draft) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.Ite
 }
 
 // Put writes the key's value to the buffer, or removes it if p is a delete.
-func (buf *Draft) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
+func (buf *WriteBuffer) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutResult, err error) {
 	op := kv.Op{Verb: kv.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta}
 	if p.Tombstone {
 		op.Verb = kv.VerbRemove
 	} else if p.TTL > 0 {
 		op.Ends = buf.clock.EndAfter(p.TTL)
 	}
-	_, err = buf.Edit(ctx, coordinator.Edit{Key: p.Key, Ops: []kv.Op{op}})
+	_, err = buf.Mutate(ctx, coordinator.Mutation{Key: p.Key, Ops: []kv.Op{op}})
 	return done, err
 }

@@ -24,8 +24,8 @@ import (
 // cluster models a cluster as a map from keys to digests.
 type cluster map[kv.Key]uint64
 
-func (c cluster) summaries(space backup.Space) []backup.Look {
-	out := make([]backup.Look, space)
+func (c cluster) summaries(space backup.Space) []backup.Summary {
+	out := make([]backup.Summary, space)
 	for p := range out {
 		out[p].Partition = p
 	}
@@ -172,8 +172,8 @@ func TestMapRange(t *testing.T) {
 // The reap numbers in a backup do not apply to another cluster.
 func TestReapNumber(t *testing.T) {
 	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
-	if m.Then("a", 1) != 7 || m.Then("b", 1) != 0 || m.Then("a", 9) != 0 {
-		t.Errorf("%d %d %d", m.Then("a", 1), m.Then("b", 1), m.Then("a", 9))
+	if m.ReapNumber("a", 1) != 7 || m.ReapNumber("b", 1) != 0 || m.ReapNumber("a", 9) != 0 {
+		t.Errorf("%d %d %d", m.ReapNumber("a", 1), m.ReapNumber("b", 1), m.ReapNumber("a", 9))
 	}
 }
 

@@ -42,7 +42,7 @@ type Manifest struct {
 	Bytes   uint64 `json:"bytes"` // stored size of all files that the backup refers to
 	New     uint64 `json:"new"`   // the part of Bytes that this backup wrote
 	// Unreachable maps each replica that could not be reached to the number of partitions affected.
-	Away map[string]int `json:"away,omitempty"`
+	Unreachable map[string]int `json:"away,omitempty"`
 }
 
 // Part summarizes one partition in a manifest.
@@ -109,7 +109,7 @@ func (m *Manifest) Space() Space { return Space(len(m.Parts)) }
 // ReapNumber returns the reap number (round of tombstone garbage collection) that a restoring cluster
 // compares with its own. For the cluster that was backed up, this is the partition's number when it was read.
 // For any other cluster it is the initial number, 0.
-func (m *Manifest) Then(cluster string, partition int) uint64 {
+func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	if m.Cluster != cluster || partition < 0 || partition >= len(m.Parts) {
 		return 0
 	}

@@ -33,12 +33,12 @@ type KeyBatch struct {
 	Expires int64 `json:"expires,omitempty"`
 	// ListBegun and ListUnfinished report that the key's list or stream also has records in an earlier batch,
 	// or in a later one.
-	ChainBegun      bool `json:"chain_begun,omitempty"`
-	ChainUnfinished bool `json:"chain_unfinished,omitempty"`
+	ListBegun      bool `json:"chain_begun,omitempty"`
+	ListUnfinished bool `json:"chain_unfinished,omitempty"`
 }
 
 // HasKind reports whether the key held data of the given kind.
-func (b *KeyBatch) Held(kind kv.ItemKind) bool { return b.Kinds&(1<<kind) != 0 }
+func (b *KeyBatch) HasKind(kind kv.ItemKind) bool { return b.Kinds&(1<<kind) != 0 }
 
 // Bytes returns the size of the batch's records in a request.
 func (b *KeyBatch) Bytes() (n int) {
@@ -49,7 +49,7 @@ func (b *KeyBatch) Bytes() (n int) {
 }
 
 // IsListOrStream reports whether a record is part of a list or a stream.
-func IsChain(key kv.Key) bool { return key.Kind == kv.ItemList || key.Kind == kv.ItemStream }
+func IsListOrStream(key kv.Key) bool { return key.Kind == kv.ItemList || key.Kind == kv.ItemStream }
 
 // SplitKey divides all records of one key into batches, which must be restored in order. It
 // leaves out the items that have expired by now, and returns their number. It reorders records.
@@ -70,7 +70,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	for i := range records {
 		if r := &records[i]; r.Record.Shows(since) {
 			whole.Kinds |= 1 << r.Key.Kind
-			if IsChain(r.Key) {
+			if IsListOrStream(r.Key) {
 				listRecords++
 			}
 		}
@@ -85,7 +85,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 		}
 		b := whole
 		b.Records, b.Count = records[from:to], to-from
-		b.ChainBegun, b.ChainUnfinished = from > 0 && listRecords > 0, to < listRecords
+		b.ListBegun, b.ListUnfinished = from > 0 && listRecords > 0, to < listRecords
 		batches, from = append(batches, b), to
 	}
 	return batches, all - len(records)
@@ -98,7 +98,7 @@ func restoreRank(r *Record) int {
 	switch {
 	case r.Key.Kind == 0:
 		return 3
-	case !IsChain(r.Key) || !r.Record.Shows(0):
+	case !IsListOrStream(r.Key) || !r.Record.Shows(0):
 		return 4
 	case r.Key.Item == chunklist.HeadName:
 		return 0

@@ -9,14 +9,14 @@ import (
 
 // Summary describes the data that one replica holds of a partition, after it has merged the data of the other
 // replicas.
-type Look struct {
-	Partition int
-	Reap      uint64 // reap number (round of tombstone garbage collection) before the merge
-	Tree      merkle.Tree
-	Away      []string // replicas that could not be reached
+type Summary struct {
+	Partition   int
+	Reap        uint64 // reap number (round of tombstone garbage collection) before the merge
+	Tree        merkle.Tree
+	Unreachable []string // replicas that could not be reached
 	// Preceding names the replicas that come before this one in the partition's preference list. Writes that
 	// only they have are missing from this Summary.
-	Before []string
+	Preceding []string
 	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
 	// Unsettled means that the snapshot may hold only part of an atomic change, either because the replica
@@ -45,7 +45,7 @@ type Update struct {
 
 // NewUpdate starts an update from the index of the last backup, which may be empty, and the current summaries
 // of the span's partitions.
-func NewUpdate(old Index, space Space, summaries []Look) *Update {
+func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
 	if len(summaries) == 0 {
 		return u
@@ -87,10 +87,10 @@ func (u *Update) AddPack(p Pack) { u.index.Packs = append(u.index.Packs, p) }
 func (u *Update) Index() Index { return u.index.Compact() }
 
 // Matches reports whether the partition is unchanged since p was recorded.
-func (p Part) Matches(l Look) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
+func (p Part) Matches(l Summary) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
 
 // PartOf returns the manifest's entry for a partition with the given summary and records.
-func PartOf(l Look, entries []Entry) Part {
+func PartOf(l Summary, entries []Entry) Part {
 	tree, keys := TreeOf(entries), make(map[kv.Key]struct{}, len(entries))
 	for _, e := range entries {
 		keys[e.Key.Own()] = struct{}{}

@@ -85,7 +85,7 @@ func Decode(b []byte) (Table, error) {
 }
 
 func (e Entry) append(dst []byte) []byte {
-	dst = binary.AppendUvarint(dst, e.Life)
+	dst = binary.AppendUvarint(dst, e.Generation)
 	dst = wire.AppendBool(append(appendStamp(dst, e.First), byte(e.Created)), e.Switched)
 	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.MigratedAt)), uint64(len(e.Uses)))
 	for _, u := range e.Uses {
@@ -106,15 +106,15 @@ func (e Entry) appendChange(dst []byte) []byte {
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	if e.Homed || e.unknownFields != "" {
-		dst = wire.AppendBool(dst, e.Homed)
+	if e.HasHomes || e.unknownFields != "" {
+		dst = wire.AppendBool(dst, e.HasHomes)
 	}
 	return append(dst, e.unknownFields...)
 }
 
 func readEntry(b []byte) (Entry, error) {
 	rd := wire.NewReader(b)
-	e := Entry{Life: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64())}
+	e := Entry{Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64())}
 	for range rd.Count(9, kv.MaxN) {
 		e.Uses = append(e.Uses, Use{rd.Byte(), kv.HLC(rd.Uint64())})
 	}
@@ -126,7 +126,7 @@ func readEntry(b []byte) (Entry, error) {
 	e.N, e.R, e.W = int(rd.Byte()), rd.String(maxCountBytes), rd.String(maxCountBytes)
 	e.TTL, e.MaxValue, e.MaxSiblings = time.Duration(rd.Uvarint()), int(rd.Uvarint()), int(rd.Uvarint())
 	if rd.Err() == nil && rd.Len() > 0 {
-		e.Homed = rd.Bool()
+		e.HasHomes = rd.Bool()
 	}
 	if e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 {
 		rd.Fail(wire.ErrBadValue)

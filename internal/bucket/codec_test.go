@@ -21,9 +21,9 @@ const golden = "010105636172747356" + // one bucket, "carts", with an entry of 8
 
 func exampleTable() Table {
 	return newTable(map[string]Entry{"carts": {
-		Life: 2, First: Stamp{0x018bcfe5687b0000, 7}, Switched: true, Last: Stamp{0x018bcfe5687b0001, 8},
+		Generation: 2, First: Stamp{0x018bcfe5687b0000, 7}, Switched: true, Last: Stamp{0x018bcfe5687b0001, 8},
 		Properties: Properties{N: 5, W: "2", TTL: time.Hour, MaxValue: 1 << 20, MaxSiblings: 10},
-		MigratedAt: 5, Uses: []Use{{3, 6}, {5, 7}}, Widths: Width(3) | Width(5), Migrated: []kv.NodeID{7},
+		MigratedAt: 5, Uses: []Use{{3, 6}, {5, 7}}, Factors: FactorsOf(3) | FactorsOf(5), Migrated: []kv.NodeID{7},
 	}})
 }
 
@@ -52,7 +52,7 @@ func TestUnknownFieldsArePreserved(t *testing.T) {
 	if merged := exampleTable().Merge(got); merged.Digest() != younger.Digest() {
 		t.Errorf("merging loses the field: %+v", merged)
 	}
-	changed, err := got.Put("carts", Change{Keep: true}, 1, begin)
+	changed, err := got.Put("carts", Change{KeepPolicy: true}, 1, begin)
 	if now, _ := changed.Get("carts"); err != nil || now.unknownFields != "" {
 		t.Errorf("%+v, %v", now, err)
 	}
@@ -79,7 +79,7 @@ func TestDecodeRefusesDamage(t *testing.T) {
 // Release 0.3 reads only version 1. It must read every table except those with a bucket whose keys it cannot place.
 func TestVersionOfTable(t *testing.T) {
 	for name, want := range map[string]byte{"plain": 1, "q~tag": 1, "q~one": 1, "q~slot": 2} {
-		table, err := Table{}.Put(name, Change{Policy: LWW, Default: 3}, 1, time.Unix(1, 0))
+		table, err := Table{}.Put(name, Change{Policy: LWW, DefaultN: 3}, 1, time.Unix(1, 0))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -106,6 +106,6 @@ func FuzzTable(f *testing.F) {
 	wiretest.Fuzz(f,
 		wiretest.Message(Decode, known),
 		wiretest.Message(merged),
-		wiretest.Message(tablesync.Decoder(Decode), tablesync.Word[Table]{Digest: 1, Table: known}),
+		wiretest.Message(tablesync.Decoder(Decode), tablesync.Message[Table]{Digest: 1, Table: known}),
 	)
 }

@@ -55,10 +55,10 @@ type Properties struct {
 
 // Factors is the set of replication factors with which a bucket's values may have been written. A request
 // that specifies no n must reach its quorum for each of them.
-type Widths uint16
+type Factors uint16
 
 // FactorsOf returns the set that contains only n, or the empty set if n is out of range.
-func Width(n int) Widths {
+func FactorsOf(n int) Factors {
 	if n < 1 || n > kv.MaxN {
 		return 0
 	}
@@ -66,10 +66,10 @@ func Width(n int) Widths {
 }
 
 // Has reports whether n is in the set.
-func (w Widths) Has(n int) bool { return w&Width(n) != 0 }
+func (w Factors) Has(n int) bool { return w&FactorsOf(n) != 0 }
 
 // All returns the factors in ascending order.
-func (w Widths) All() []int {
+func (w Factors) All() []int {
 	all := make([]int, 0, bits.OnesCount16(uint16(w)))
 	for n := 1; n <= kv.MaxN; n++ {
 		if w.Has(n) {
@@ -96,7 +96,7 @@ type Entry struct {
 	Properties // zero if the bucket is deleted
 
 	// Generation counts how often the bucket has been created.
-	Life uint64
+	Generation uint64
 
 	First    Stamp  // the creation that started this generation
 	Created  Policy // the policy given at that creation
@@ -107,14 +107,14 @@ type Entry struct {
 
 	// HasHomes is set if the bucket is linearizable: one replica, the key's home, orders the writes of each
 	// key. The flag is permanent, even across a delete, because records refer to their homes.
-	Homed bool
+	HasHomes bool
 
 	// Uses lists the default replication factors with which values may have been written, in ascending order.
 	// It omits uses up to MigratedAt, the time of the last change for which all nodes have finished migrating
 	// their values. Factors holds the same factors as a set.
 	Uses       []Use
 	MigratedAt kv.HLC
-	Widths     Widths
+	Factors    Factors
 	// Migrated lists the nodes that have migrated their values since the last change, sorted by ID.
 	Migrated []kv.NodeID
 }
@@ -144,12 +144,12 @@ func (e Entry) nextStamp(by kv.NodeID, now time.Time) Stamp {
 func (e Entry) merge(o Entry) Entry {
 	out := e
 	switch {
-	case o.Life > e.Life:
+	case o.Generation > e.Generation:
 		out = o
-	case o.Life == e.Life:
+	case o.Generation == e.Generation:
 		out = e.mergeSameGeneration(o)
 	}
-	out.Homed = e.Homed || o.Homed
+	out.HasHomes = e.HasHomes || o.HasHomes
 	out.MigratedAt, out.Uses, out.Migrated = max(e.MigratedAt, o.MigratedAt), slices.Concat(e.Uses, o.Uses), nil
 	out = out.normalizeUses()
 	for _, from := range []Entry{e, o} {
@@ -164,7 +164,7 @@ func (e Entry) merge(o Entry) Entry {
 
 // sameUses reports whether a migration that was done for e also counts for o.
 func (e Entry) sameUses(o Entry) bool {
-	return e.Life == o.Life && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
+	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
 }
 
 // normalizeUses keeps only the latest use of each replication factor, drops migrated uses, and recomputes
@@ -176,10 +176,10 @@ func (e Entry) normalizeUses() Entry {
 			last[u.N] = max(last[u.N], u.Last)
 		}
 	}
-	e.Uses, e.Widths = make([]Use, 0, len(last)), 0
+	e.Uses, e.Factors = make([]Use, 0, len(last)), 0
 	for _, n := range slices.Sorted(maps.Keys(last)) {
 		e.Uses = append(e.Uses, Use{n, last[n]})
-		e.Widths |= Width(int(n))
+		e.Factors |= FactorsOf(int(n))
 	}
 	return e
 }

@@ -97,10 +97,10 @@ func (t Table) Merge(o Table) Table {
 type Change struct {
 	Properties
 
-	Policy  Policy
-	Keep    bool // keep the current policy if the bucket exists
-	Home    bool // make the bucket linearizable, permanently
-	Default int  // the cluster's default replication factor
+	Policy     Policy
+	KeepPolicy bool // keep the current policy if the bucket exists
+	Home       bool // make the bucket linearizable, permanently
+	DefaultN   int  // the cluster's default replication factor
 	// Unless names another bucket. If that bucket exists, the change has no effect.
 	Unless string
 }
@@ -118,31 +118,31 @@ func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, e
 	at := e.nextStamp(by, now)
 	switch {
 	case fresh:
-		e.Life, e.First, e.Created, e.Switched = e.Life+1, at, c.Policy, false
-	case c.Keep || c.Policy == e.Policy():
+		e.Generation, e.First, e.Created, e.Switched = e.Generation+1, at, c.Policy, false
+	case c.KeepPolicy || c.Policy == e.Policy():
 	case c.Policy == LWW:
 		e.Switched = true
 	default:
 		return t, ErrPolicy
 	}
-	e = e.withFactorChange(at.At, e.Wide(c.Default), c.Wide(c.Default))
-	e.Last, e.Deleted, e.Properties, e.Homed = at, false, c.Properties, e.Homed || c.Home
+	e = e.withFactorChange(at.At, e.NOrDefault(c.DefaultN), c.NOrDefault(c.DefaultN))
+	e.Last, e.Deleted, e.Properties, e.HasHomes = at, false, c.Properties, e.HasHomes || c.Home
 	return t.withEntry(name, e), nil
 }
 
 // EnableHomes makes a bucket linearizable, permanently: one replica, the key's home, orders the writes of
 // each key.
-func (t Table) Home(name string) Table {
+func (t Table) EnableHomes(name string) Table {
 	e, known := t.Get(name)
-	if e.Homed {
+	if e.HasHomes {
 		return t
 	}
-	e.Homed, e.Deleted = true, e.Deleted || !known
+	e.HasHomes, e.Deleted = true, e.Deleted || !known
 	return t.withEntry(name, e)
 }
 
 // NOrDefault returns the bucket's replication factor, or defaultN if the bucket sets none.
-func (p Properties) Wide(defaultN int) int {
+func (p Properties) NOrDefault(defaultN int) int {
 	if p.N == 0 {
 		return defaultN
 	}
@@ -157,20 +157,20 @@ func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (T
 		return t, ErrUnknown
 	}
 	at := e.nextStamp(by, now)
-	e = e.withFactorChange(at.At, e.Wide(defaultN), defaultN)
+	e = e.withFactorChange(at.At, e.NOrDefault(defaultN), defaultN)
 	e.Last, e.Deleted, e.Properties = at, true, Properties{}
 	return t.withEntry(name, e), nil
 }
 
 // Migrating returns the sorted names of the buckets, deleted or not, whose values may have different
 // replication factors.
-func (t Table) Mixed() []string {
+func (t Table) Migrating() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
 }
 
 // MarkMigrated records that the node by has migrated its values of a bucket to the replication factor in the
 // entry as. Once all members have done so, the older factors are forgotten.
-func (t Table) Migrate(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
+func (t Table) MarkMigrated(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
 	e, known := t.Get(name)
 	if !known || !e.sameUses(as) {
 		return t // the bucket has changed since the migration started

@@ -62,9 +62,11 @@ func mergeTables(a, b *testNode) Entry {
 	return e
 }
 
-func changeN(n int) Change { return Change{Properties: Properties{N: n}, Keep: true, Default: 3} }
+func changeN(n int) Change {
+	return Change{Properties: Properties{N: n}, KeepPolicy: true, DefaultN: 3}
+}
 
-func createWith(p Policy) Change { return Change{Policy: p, Default: 3} }
+func createWith(p Policy) Change { return Change{Policy: p, DefaultN: 3} }
 
 func TestLaterChangeWins(t *testing.T) {
 	a, b := newNodePair(t)
@@ -107,8 +109,8 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	}
 	a.remove()
 	a.put(createWith(Siblings))
-	if e := mergeTables(a, b); e.Policy() != Siblings || e.Life != 2 {
-		t.Errorf("after recreating: policy %v in generation %d", e.Policy(), e.Life)
+	if e := mergeTables(a, b); e.Policy() != Siblings || e.Generation != 2 {
+		t.Errorf("after recreating: policy %v in generation %d", e.Policy(), e.Generation)
 	}
 }
 
@@ -125,7 +127,7 @@ func TestDeleteConcurrentWithChange(t *testing.T) {
 	a.remove()
 	a.put(createWith(Siblings))
 	b.put(changeN(7))
-	if e := mergeTables(a, b); e.N != 0 || e.Policy() != Siblings || !e.Widths.Has(7) {
+	if e := mergeTables(a, b); e.N != 0 || e.Policy() != Siblings || !e.Factors.Has(7) {
 		t.Errorf("want the new generation to win, but keep the concurrent factor: %+v", e)
 	}
 	a.remove()
@@ -141,17 +143,17 @@ func TestFactors(t *testing.T) {
 	a, b := newNodePair(t)
 	a.put(changeN(5))
 	b.put(changeN(2))
-	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{2, 3, 5}) {
-		t.Errorf("factors are %v, want both nodes' and the cluster's default", e.Widths.All())
+	if e := mergeTables(a, b); !slices.Equal(e.Factors.All(), []int{2, 3, 5}) {
+		t.Errorf("factors are %v, want both nodes' and the cluster's default", e.Factors.All())
 	}
 	b.remove()
-	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{2, 3, 5}) {
-		t.Errorf("after a delete %v", e.Widths.All())
+	if e := mergeTables(a, b); !slices.Equal(e.Factors.All(), []int{2, 3, 5}) {
+		t.Errorf("after a delete %v", e.Factors.All())
 	}
 }
 
 func (s *testNode) migrate(as Entry) {
-	s.Table = s.Migrate("b", as, s.id, []kv.NodeID{1, 2})
+	s.Table = s.MarkMigrated("b", as, s.id, []kv.NodeID{1, 2})
 }
 
 // Once all members have migrated, only the current replication factor remains, plus any factor from a
@@ -161,12 +163,12 @@ func TestMigration(t *testing.T) {
 	a.put(changeN(5))
 	e := mergeTables(a, b)
 	a.migrate(e)
-	if e := mergeTables(a, b); len(e.Migrated) != 1 || len(a.Mixed()) != 1 {
+	if e := mergeTables(a, b); len(e.Migrated) != 1 || len(a.Migrating()) != 1 {
 		t.Errorf("one of two has migrated: %+v", e)
 	}
 	b.put(changeN(4))
 	b.migrate(e)
-	if e := mergeTables(a, b); len(e.Migrated) != 0 || !slices.Equal(e.Widths.All(), []int{3, 4, 5}) {
+	if e := mergeTables(a, b); len(e.Migrated) != 0 || !slices.Equal(e.Factors.All(), []int{3, 4, 5}) {
 		t.Errorf("n was changed again: %+v", e)
 	}
 	e = mergeTables(a, b)
@@ -175,8 +177,8 @@ func TestMigration(t *testing.T) {
 	b.migrate(e) // the last member to migrate
 	b.put(changeN(7))
 	b.put(changeN(4))
-	if e := mergeTables(a, b); !slices.Equal(e.Widths.All(), []int{4, 7}) {
-		t.Errorf("after migrating to n=4 and briefly using n=7, factors are %v", e.Widths.All())
+	if e := mergeTables(a, b); !slices.Equal(e.Factors.All(), []int{4, 7}) {
+		t.Errorf("after migrating to n=4 and briefly using n=7, factors are %v", e.Factors.All())
 	}
 	e = mergeTables(a, b)
 	a.migrate(e)
@@ -185,7 +187,7 @@ func TestMigration(t *testing.T) {
 		t.Errorf("after concurrent migrations: %+v", e)
 	}
 	a.migrate(e)
-	if e := mergeTables(a, b); len(e.Widths.All()) > 1 || len(b.Mixed()) > 0 {
+	if e := mergeTables(a, b); len(e.Factors.All()) > 1 || len(b.Migrating()) > 0 {
 		t.Errorf("after all members migrated: %+v", e)
 	}
 }
@@ -193,7 +195,7 @@ func TestMigration(t *testing.T) {
 func TestBounds(t *testing.T) {
 	entries := make(map[string]Entry)
 	for i := range MaxBuckets {
-		entries[fmt.Sprint("b", i)] = Entry{Life: 1}
+		entries[fmt.Sprint("b", i)] = Entry{Generation: 1}
 	}
 	full := newTable(entries)
 	if _, err := full.Put("more", Change{}, 1, begin); !errors.Is(err, ErrTooManyBuckets) {
@@ -204,7 +206,7 @@ func TestBounds(t *testing.T) {
 	}
 	clear(entries)
 	for i := range MaxBytes / 100 {
-		entries[fmt.Sprintf("%0100d", i)] = Entry{Life: 1, Deleted: true}
+		entries[fmt.Sprintf("%0100d", i)] = Entry{Generation: 1, Deleted: true}
 	}
 	long := newTable(entries)
 	if _, err := long.Put("more", Change{}, 1, begin); !errors.Is(err, ErrTableTooLarge) {
@@ -246,13 +248,13 @@ func randomStep(t *rapid.T, tables []Table, i int) Table {
 		next, err = next.Delete(name, 3, id, now)
 	case 1:
 		as, _ := next.Get(name)
-		next = next.Migrate(name, as, id, []kv.NodeID{1, 2}[:rapid.IntRange(1, 2).Draw(t, "members")])
+		next = next.MarkMigrated(name, as, id, []kv.NodeID{1, 2}[:rapid.IntRange(1, 2).Draw(t, "members")])
 	case 2:
 		next = next.Merge(tables[rapid.IntRange(0, 2).Draw(t, "from")])
 	default:
 		next, err = next.Put(name, Change{
 			Properties: Properties{N: rapid.IntRange(0, 5).Draw(t, "n"), W: rapid.SampledFrom([]string{"", "all"}).Draw(t, "w")},
-			Policy:     Policy(rapid.IntRange(0, 1).Draw(t, "policy")), Keep: rapid.Bool().Draw(t, "keep"), Default: 3,
+			Policy:     Policy(rapid.IntRange(0, 1).Draw(t, "policy")), KeepPolicy: rapid.Bool().Draw(t, "keep"), DefaultN: 3,
 		}, id, now)
 	}
 	if err != nil && !errors.Is(err, ErrUnknown) && !errors.Is(err, ErrPolicy) {

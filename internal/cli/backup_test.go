@@ -49,7 +49,7 @@ func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster
 	t.Helper()
 	c := &backupCluster{t: t, nodes: make([]*node.Node, 3), repository: t.TempDir()}
 	plan := devcluster.Plan{Nodes: 3, PortBase: freePortBase(t)}
-	for i, n := range plan.Layout() {
+	for i, n := range plan.AllNodes() {
 		c.configs = append(c.configs, node.Config{
 			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
 			Seeds: []string{plan.Node(1).Gossip}, Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)},
@@ -288,8 +288,8 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 				}
 			}
 			skipped := c.restore()
-			if skipped.Restored.Restored != 0 || len(skipped.Deleted) < least {
-				t.Errorf("without --deleted: %d restored, %d skipped", skipped.Restored.Restored, len(skipped.Deleted))
+			if skipped.RestoreResult.Restored != 0 || len(skipped.Deleted) < least {
+				t.Errorf("without --deleted: %d restored, %d skipped", skipped.RestoreResult.Restored, len(skipped.Deleted))
 			}
 			c.expectContents("without --deleted", keys, nil)
 
@@ -297,15 +297,15 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			// restore.
 			c.run("repair")
 			c.check(c.nodes[2].Close())
-			if got := c.restore("--deleted"); int(got.Restored.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
-				t.Errorf("restored %d of %d records; changed: %.10q", got.Restored.Restored, len(skipped.Deleted), got.Changed)
+			if got := c.restore("--deleted"); int(got.RestoreResult.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("restored %d of %d records; changed: %.10q", got.RestoreResult.Restored, len(skipped.Deleted), got.Changed)
 			}
 			c.expectContents("after the restore", keys, want)
 			c.start(2)
 			<-c.nodes[2].Ready()
 			c.await("the replicas are repaired", func() bool { return starling(t, "", "repair").code == 0 })
-			if got := c.restore("--deleted"); got.Restored.Restored != 0 || len(got.Changed)+len(got.Deleted) > 0 {
-				t.Errorf("the second restore wrote %d records; changed: %.10q", got.Restored.Restored, got.Changed)
+			if got := c.restore("--deleted"); got.RestoreResult.Restored != 0 || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("the second restore wrote %d records; changed: %.10q", got.RestoreResult.Restored, got.Changed)
 			}
 			c.expectContents("after the replica returned", keys, want)
 			if got := c.run("counter", "add", "plain/counter", "1"); got != "13\n" {
@@ -346,8 +346,8 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 			t.Errorf("%s is not listed as changed: %q", name, got.Changed)
 		}
 	}
-	if got.Restored.Restored != 3 {
-		t.Errorf("restored %d records, want a sibling and two hash fields", got.Restored.Restored)
+	if got.RestoreResult.Restored != 3 {
+		t.Errorf("restored %d records, want a sibling and two hash fields", got.RestoreResult.Restored)
 	}
 	after := c.contents(keys)
 	if both := after["plain/large"]; !strings.Contains(both, "new") || !strings.Contains(both, "xxx") {
@@ -369,7 +369,7 @@ func (c *backupCluster) source() *backupcmd.Cluster {
 }
 
 // readRecords reads all records in the partitions whose Merkle trees are given.
-func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Look) (records []backup.Record, err error) {
+func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Summary) (records []backup.Record, err error) {
 	err = s.Read(c.t.Context(), backup.NewUpdate(backup.Index{}, 2, looks).Wants, func(sent backup.Record) error {
 		r, err := backup.NewReader(bytes.NewReader(sent.Raw)).Next()
 		records = append(records, r)
@@ -405,7 +405,7 @@ func TestBackupReadsSnapshot(t *testing.T) {
 			t.Errorf("%v is newer than the snapshot", r.Key)
 		}
 	}
-	if unsettled := slices.ContainsFunc(looks, func(l backup.Look) bool { return l.Unsettled }); old != keys || unsettled {
+	if unsettled := slices.ContainsFunc(looks, func(l backup.Summary) bool { return l.Unsettled }); old != keys || unsettled {
 		t.Errorf("read %d of %d keys; unsettled partitions: %v", old, keys, unsettled)
 	}
 	release()
@@ -420,7 +420,7 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "old")
 	s := c.source()
-	looks, err := s.Look(t.Context(), 0, 1)
+	looks, err := s.Summarize(t.Context(), 0, 1)
 	c.check(err)
 	records, err := c.readRecords(s, looks)
 	c.check(err)
@@ -474,7 +474,7 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "other", "v")
 	s := c.source()
-	looks, err := s.Look(t.Context(), 0, 1)
+	looks, err := s.Summarize(t.Context(), 0, 1)
 	c.check(err)
 	records, err := c.readRecords(s, looks)
 	c.check(err)
@@ -579,7 +579,7 @@ func (c *backupCluster) listSet(path string) (members []string) {
 func freePortBase(t *testing.T) int {
 	t.Helper()
 	for portBase := 10000 + os.Getpid()%10000; portBase < 32000; portBase += 17 {
-		if devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: 3, PortBase: portBase}.Layout()) == nil {
+		if devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: 3, PortBase: portBase}.AllNodes()) == nil {
 			return portBase
 		}
 	}

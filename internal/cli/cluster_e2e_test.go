@@ -47,7 +47,7 @@ func TestClusterChanges(t *testing.T) {
 	expect(0, "layout 3: n2 gets weight 2", "cluster set n2 --weight=2 --dry-run")
 	expect(0, "the change is complete", "cluster set n2 --zone=z1 --yes --wait")
 	removed := d.begin("remove", "n1")
-	if e := d.next(); e.Name != "n1" || !e.Asked {
+	if e := d.next(); e.Name != "n1" || !e.Expected {
 		t.Errorf("%+v", e)
 	}
 	if r := <-removed; r.code != 0 || r.out != "n1 is removed\n" {

@@ -167,7 +167,7 @@ func TestDev(t *testing.T) {
 		t.Errorf("a second cluster: %+v", r)
 	}
 	killed := d.begin("kill", "n2")
-	if e := d.next(); e.Name != "n2" || e.How != "signal: killed" {
+	if e := d.next(); e.Name != "n2" || e.ExitStatus != "signal: killed" {
 		t.Errorf("event %+v", e)
 	}
 	if r := <-killed; r != (result{out: "n2 is killed\n"}) {

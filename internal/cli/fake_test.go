@@ -45,12 +45,12 @@ type fakeCluster struct {
 	keys  *clienttest.Cluster
 
 	mu          sync.Mutex
-	written     map[string]kv.Key            // keys written, by their raw request path after /kv
-	requests    map[string]int               // number of requests, by HTTP method
-	queries     map[string]string            // the last query string, by HTTP method
-	dumps       map[string]string            // the response of /replica, by node name
-	quarantined map[string][]string          // the JSON records of /quarantine, by node name
-	outcomes    map[string][]quarantine.Fate // the outcome of restoring each quarantined sibling, by record name
+	written     map[string]kv.Key                     // keys written, by their raw request path after /kv
+	requests    map[string]int                        // number of requests, by HTTP method
+	queries     map[string]string                     // the last query string, by HTTP method
+	dumps       map[string]string                     // the response of /replica, by node name
+	quarantined map[string][]string                   // the JSON records of /quarantine, by node name
+	outcomes    map[string][]quarantine.SiblingResult // the outcome of restoring each quarantined sibling, by record name
 	// fault, if set, is called for every request. A nonzero result is sent as the response status, and the
 	// request is not served.
 	fault func(node string, r *http.Request) int
@@ -380,11 +380,11 @@ func (f *fakeCluster) serveRepair(w http.ResponseWriter, r *http.Request, name s
 	if r.Method == http.MethodPost {
 		w.WriteHeader(http.StatusAccepted)
 	} else {
-		run.Done, run.Keys, run.Heal, run.Bytes, run.Ended = 4, 2, 2, 900, true
+		run.Done, run.Keys, run.Healed, run.Bytes, run.Ended = 4, 2, 2, 900, true
 	}
 	clean := 12.5
 	f.writeJSON(w, schema.RepairState{
-		Node: name, Standing: schema.StandingState{Registered: true, Partitions: 4, Fallen: 1},
+		Node: name, Sync: schema.SyncState{Registered: true, Partitions: 4, CatchingUp: 1},
 		Hints: []schema.HintState{{Node: "n3", Count: 2, Oldest: 1.5}}, Found: 3, Healed: 2, OldestClean: &clean, Run: run,
 	})
 }
@@ -449,7 +449,7 @@ func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query st
 		became := quarantine.Discarded
 		if what == "restore" {
 			became = append(f.outcomes[strings.TrimSpace(out.Bucket+"/"+out.Key+" "+out.ItemKind+" "+out.Item)], quarantine.Restored)[i]
-			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.There
+			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.AlreadyPresent
 		}
 		out.Siblings[i].Became = string(became)
 	}

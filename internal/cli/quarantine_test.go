@@ -93,9 +93,9 @@ func TestQuarantineRestore(t *testing.T) {
 		"n1": {quarantinedJSON("lost", "maybe_deleted", 1), quarantinedJSON("tombstone", "maybe_deleted", 1)},
 		"n2": {quarantinedJSON("lost", "not_owner", 1), quarantinedJSON("several", "maybe_deleted", 4)},
 	}
-	f.outcomes = map[string][]quarantine.Fate{
+	f.outcomes = map[string][]quarantine.SiblingResult{
 		"b/tombstone": {quarantine.Deletion},
-		"b/several":   {quarantine.There, quarantine.Replaced, quarantine.Replaced},
+		"b/several":   {quarantine.AlreadyPresent, quarantine.Replaced, quarantine.Replaced},
 	}
 	r := starling(t, "", "quarantine", "restore", "--all")
 	checkGolden(t, "quarantine-restore", r.out)
@@ -117,8 +117,8 @@ func TestQuarantineItems(t *testing.T) {
 		quarantinedJSON("ann", "maybe_deleted", 1), quarantinedItemJSON("ann", "hash", "city"), quarantinedItemJSON("ann", "receipt", "%00%01"),
 		quarantinedItemJSON("ann", "set", "oat%20bread"), quarantinedItemJSON("bob", "set", "milk"),
 	}}
-	f.outcomes = map[string][]quarantine.Fate{
-		"b/ann": {quarantine.Nothing}, "b/ann hash city": {quarantine.Beside}, "b/ann receipt %00%01": {quarantine.Nothing},
+	f.outcomes = map[string][]quarantine.SiblingResult{
+		"b/ann": {quarantine.NotRestorable}, "b/ann hash city": {quarantine.Conflicting}, "b/ann receipt %00%01": {quarantine.NotRestorable},
 	}
 	checkGolden(t, "quarantine-items", starling(t, "", "quarantine").out+starling(t, "", "quarantine", "restore", "--key=b/ann").out)
 	if len(f.quarantined["n1"]) != 4 {

@@ -43,7 +43,7 @@ type nodeProcess struct {
 // reads it from in.
 func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *syscall.SysProcAttr, args ...string) *nodeProcess {
 	t.Helper()
-	n := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}.Layout()[0]
+	n := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}.AllNodes()[0]
 	s := &nodeProcess{Node: n, t: t, dir: t.TempDir(), log: bufio.NewScanner(in)}
 	s.Cmd = exec.CommandContext(t.Context(), os.Args[0], append([]string{
 		"serve", "--bootstrap", "--name=n1", "--dir=" + s.dir,
@@ -166,7 +166,7 @@ func TestUnitRestartsOnlyAfterCrashes(t *testing.T) {
 // that signed it. It returns the three paths.
 func writeCertificateFiles(t *testing.T) (certificate, key, house string) {
 	t.Helper()
-	authority, err := secret.NewAuthority([]byte(strings.Repeat("h", secret.Least)))
+	authority, err := secret.NewAuthority([]byte(strings.Repeat("h", secret.MinBytes)))
 	if err != nil {
 		t.Fatal(err)
 	}

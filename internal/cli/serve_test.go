@@ -441,7 +441,7 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 // A cluster member that has lost its secret file must not generate a new secret.
 func TestServeMakesNoSecondSecret(t *testing.T) {
 	t.Chdir(t.TempDir())
-	d, err := datadir.OpenDir("starling-data", "n1", func() uint64 { return 7 })
+	d, err := datadir.Open("starling-data", "n1", func() uint64 { return 7 })
 	if err != nil {
 		t.Fatal(err)
 	}

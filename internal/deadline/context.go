@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// Context ends at a time, with another context, or by [Context.End]. The real
+// Context ends at a time, with another context, or by [Context.Cancel]. The real
 // context, with its timer, is made when it is first asked for. A Context is safe
 // for concurrent use, and must not be copied. Its exported fields are set before
 // it is used and do not change.
@@ -55,8 +55,8 @@ func (c *Context) std() context.Context {
 	return c.real
 }
 
-// End cancels the context and frees what it holds. It may be called again.
-func (c *Context) End() {
+// Cancel cancels the context and frees what it holds. It may be called again.
+func (c *Context) Cancel() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = true

@@ -16,7 +16,7 @@ func TestContextEnds(t *testing.T) {
 		want error
 	}{
 		{"never", func(*Context, context.CancelFunc, context.CancelFunc) {}, nil},
-		{"by itself", func(c *Context, _, _ context.CancelFunc) { c.End() }, context.Canceled},
+		{"by itself", func(c *Context, _, _ context.CancelFunc) { c.Cancel() }, context.Canceled},
 		{"with its parent", func(_ *Context, parent, _ context.CancelFunc) { parent() }, context.Canceled},
 		{"with the other", func(_ *Context, _, also context.CancelFunc) { also() }, context.Canceled},
 		{"at the deadline", func(*Context, context.CancelFunc, context.CancelFunc) { time.Sleep(time.Minute) }, context.DeadlineExceeded},
@@ -51,8 +51,8 @@ func living(t *testing.T) (c *Context, endParent, endAlso context.CancelFunc) {
 	also, endAlso := context.WithCancel(t.Context())
 	c = &Context{Parent: parent, Also: also, At: time.Now().Add(time.Minute)}
 	t.Cleanup(func() {
-		c.End()
-		c.End()
+		c.Cancel()
+		c.Cancel()
 		endAlso()
 		endParent()
 	})
@@ -67,7 +67,7 @@ func TestChildrenEndWithIt(t *testing.T) {
 		if at, _ := child.Deadline(); !at.Equal(c.At) {
 			t.Errorf("the child's deadline is %v", at)
 		}
-		c.End()
+		c.Cancel()
 		<-child.Done()
 	})
 }
@@ -76,7 +76,7 @@ func TestChildrenEndWithIt(t *testing.T) {
 func TestEndIsForGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, _ := living(t)
-		c.End()
+		c.Cancel()
 		before := c.Err()
 		time.Sleep(time.Hour)
 		if after := c.Err(); !errors.Is(after, before) {
@@ -101,7 +101,7 @@ func BenchmarkContext(b *testing.B) {
 		for b.Loop() {
 			c := &Context{Parent: parent, Also: parent, At: at}
 			_ = c.Err()
-			c.End()
+			c.Cancel()
 		}
 	})
 	b.Run("waited for", func(b *testing.B) {
@@ -109,7 +109,7 @@ func BenchmarkContext(b *testing.B) {
 		for b.Loop() {
 			c := &Context{Parent: parent, Also: parent, At: at}
 			_ = c.Done()
-			c.End()
+			c.Cancel()
 		}
 	})
 }

@@ -38,7 +38,7 @@ var (
 )
 
 // OpTimeout is long enough for any operation on a single node.
-const OrderTimeout = time.Minute
+const OpTimeout = time.Minute
 
 // request is a control request that is passed to the goroutine of Run. That goroutine fills in list, if the
 // operation returns statuses, and then sends the result on reply, which has a buffer of one.
@@ -90,7 +90,7 @@ func (s *supervisor) addNode(ctx context.Context, req request) {
 		req.reply <- errStarting
 		return
 	}
-	n, err := s.Home.addNode(func(n Node) error { return CheckPorts(ctx, []Node{n}) })
+	n, err := s.Workspace.addNode(func(n Node) error { return CheckPorts(ctx, []Node{n}) })
 	if err != nil {
 		req.reply <- err
 		return
@@ -114,7 +114,7 @@ func (s *supervisor) forgetNode(c *child, d replyChan) {
 // removeChild removes a node whose process has exited, together with its files.
 func (s *supervisor) removeChild(c *child) error {
 	s.children = slices.DeleteFunc(s.children, func(other *child) bool { return other == c })
-	return s.Home.removeNode(c.node)
+	return s.Workspace.removeNode(c.node)
 }
 
 func (s *supervisor) restartChild(ctx context.Context, c *child, d replyChan) {
@@ -175,7 +175,7 @@ func (s *supervisor) childStatus(c *child) Status {
 	}
 	return Status{
 		Name: n.Name, State: string(now), PID: c.pid(),
-		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Home.Log(n.Name),
+		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Workspace.Log(n.Name),
 	}
 }
 
@@ -261,7 +261,7 @@ func Listen(ctx context.Context, path string) (net.Listener, error) {
 
 // Send sends a control request to the cluster that listens at path, and waits until the operation is
 // complete. For an operation on a single node, name is the name of that node.
-func Ask(ctx context.Context, path string, op Op, name string) ([]Status, error) {
+func Send(ctx context.Context, path string, op Op, name string) ([]Status, error) {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

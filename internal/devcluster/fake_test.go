@@ -75,7 +75,7 @@ func runFakeNode(args []string) {
 func runFakeSupervisor(args []string) {
 	base, _ := strconv.Atoi(args[0])
 	plan := Plan{Nodes: 2, PortBase: base}
-	workspace, err := OpenHome(args[1], plan)
+	workspace, err := OpenWorkspace(args[1], plan)
 	if err != nil {
 		panic(err)
 	}
@@ -90,9 +90,9 @@ func runFakeSupervisor(args []string) {
 
 // fakeConfig returns a configuration that runs the test binary as each node. The map behaviors selects a
 // node's behavior by its name.
-func fakeConfig(p Plan, h Home, beacon string, behaviors map[string]string) Config {
+func fakeConfig(p Plan, h Workspace, beacon string, behaviors map[string]string) Config {
 	return Config{
-		Nodes: p.Layout(), Home: h, Program: os.Args[0],
+		Nodes: p.AllNodes(), Workspace: h, Program: os.Args[0],
 		Args: func(n Node) []string {
 			behavior := behaviors[n.Name]
 			if behavior == "" {
@@ -111,7 +111,7 @@ func freePlan(t *testing.T, nodes int) Plan {
 	t.Helper()
 	for range 100 {
 		p := Plan{Nodes: nodes, PortBase: 10000 + rand.IntN(20000)}
-		if CheckPorts(t.Context(), p.Layout()) == nil {
+		if CheckPorts(t.Context(), p.AllNodes()) == nil {
 			return p
 		}
 	}
@@ -122,7 +122,7 @@ func freePlan(t *testing.T, nodes int) Plan {
 // testCluster is a cluster of fake nodes that runs during one test.
 type testCluster struct {
 	t         *testing.T
-	workspace Home
+	workspace Workspace
 	socket    string
 	events    chan Event
 	stop      context.CancelFunc
@@ -132,7 +132,7 @@ type testCluster struct {
 func startTestCluster(t *testing.T, nodes int, behaviors map[string]string, change func(*Config)) *testCluster {
 	t.Helper()
 	plan := freePlan(t, nodes)
-	workspace, err := OpenHome("", plan)
+	workspace, err := OpenWorkspace("", plan)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -200,7 +200,7 @@ func (r *testCluster) awaitReady(nodes int) map[string]int {
 func (r *testCluster) send(op Op, name string) ([]Status, error) {
 	ctx, cancel := context.WithTimeout(r.t.Context(), testTimeout)
 	defer cancel()
-	return Ask(ctx, r.socket, op, name)
+	return Send(ctx, r.socket, op, name)
 }
 
 // states returns the states of all nodes in the form "n1 ready, n2 down".

@@ -61,7 +61,7 @@ func (p Plan) String() string {
 }
 
 // AllNodes returns the nodes of p, starting with n1.
-func (p Plan) Layout() []Node {
+func (p Plan) AllNodes() []Node {
 	nodes := make([]Node, p.Nodes)
 	for i := range nodes {
 		nodes[i] = p.Node(i + 1)

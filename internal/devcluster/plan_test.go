@@ -9,7 +9,7 @@ import (
 )
 
 func TestPlanAddresses(t *testing.T) {
-	nodes := Plan{Nodes: 12, Zones: 3, PortBase: DefaultPortBase}.Layout()
+	nodes := Plan{Nodes: 12, Zones: 3, PortBase: DefaultPortBase}.AllNodes()
 	first := Node{
 		Number: 1, Name: "n1", Zone: "z1",
 		Listen: "127.0.0.1:8701", Admin: "127.0.0.1:8801", Peer: "127.0.0.1:8901", Gossip: "127.0.0.1:9001", Redis: "127.0.0.1:8751",
@@ -21,7 +21,7 @@ func TestPlanAddresses(t *testing.T) {
 	if nodes[0] != first || nodes[11] != last {
 		t.Errorf("got %+v and %+v", nodes[0], nodes[11])
 	}
-	if zone := (Plan{Nodes: 1, PortBase: 1}).Layout()[0].Zone; zone != "" {
+	if zone := (Plan{Nodes: 1, PortBase: 1}).AllNodes()[0].Zone; zone != "" {
 		t.Errorf("zone %q without zones", zone)
 	}
 }
@@ -35,7 +35,7 @@ func TestPortsAreDistinct(t *testing.T) {
 func checkPortsDistinct(t *testing.T, p Plan) {
 	t.Helper()
 	seen := map[string]string{}
-	for _, n := range p.Layout() {
+	for _, n := range p.AllNodes() {
 		for _, a := range []string{n.Listen, n.Admin, n.Peer, n.Gossip, n.Redis} {
 			if a == "" && p.Nodes > 49 {
 				continue
@@ -71,7 +71,7 @@ func TestValidate(t *testing.T) {
 }
 
 func TestCheckPorts(t *testing.T) {
-	nodes := freePlan(t, 3).Layout()
+	nodes := freePlan(t, 3).AllNodes()
 	for network, address := range map[string]string{"tcp": nodes[1].Peer, "udp": nodes[2].Gossip} {
 		stop := occupy(t, network, address)
 		err := CheckPorts(t.Context(), nodes)
@@ -104,7 +104,7 @@ func occupy(t *testing.T, network, address string) func() {
 
 func TestWorkspaceCanBeReopened(t *testing.T) {
 	dir, plan := filepath.Join(t.TempDir(), "deep", "home"), Plan{Nodes: 2, Zones: 2, PortBase: 8700}
-	first, err := OpenHome(dir, plan)
+	first, err := OpenWorkspace(dir, plan)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,7 +118,7 @@ func TestWorkspaceCanBeReopened(t *testing.T) {
 	if err := os.WriteFile(first.Log("n2"), []byte("started\n"), 0o600); err != nil {
 		t.Error(err)
 	}
-	again, err := OpenHome(dir, plan)
+	again, err := OpenWorkspace(dir, plan)
 	if err != nil || again != first {
 		t.Fatalf("second time: %+v, %v", again, err)
 	}
@@ -158,18 +158,18 @@ func TestWorkspaceRejectsOtherContents(t *testing.T) {
 			if err := tt.prepare(dir); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := OpenHome(dir, plan); err == nil || !strings.Contains(err.Error(), tt.want) || !strings.Contains(err.Error(), "--dir") {
+			if _, err := OpenWorkspace(dir, plan); err == nil || !strings.Contains(err.Error(), tt.want) || !strings.Contains(err.Error(), "--dir") {
 				t.Errorf("%v, want %q", err, tt.want)
 			}
 		})
 	}
-	if _, err := OpenHome("/dev/null/home", plan); err == nil {
+	if _, err := OpenWorkspace("/dev/null/home", plan); err == nil {
 		t.Error("a workspace below a regular file was accepted")
 	}
 }
 
 func TestTemporaryWorkspaceIsRemoved(t *testing.T) {
-	h, err := OpenHome("", Plan{Nodes: 1, PortBase: 8700})
+	h, err := OpenWorkspace("", Plan{Nodes: 1, PortBase: 8700})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,8 +18,8 @@ const probeInterval = 50 * time.Millisecond
 
 // Config configures [Run].
 type Config struct {
-	Nodes []Node
-	Home  Home
+	Nodes     []Node
+	Workspace Workspace
 	// Program is the binary that each node runs. Args returns a node's arguments, and Env is its environment.
 	Program string
 	Args    func(Node) []string
@@ -33,26 +33,26 @@ type Config struct {
 
 // The values of Event.Kind.
 const (
-	EventReady = "ready"
-	EventEnded = "ended"
+	EventReady  = "ready"
+	EventExited = "ended"
 )
 
 // Event reports that a node has become ready or has exited.
 type Event struct {
-	Kind   string   `json:"event"`
-	Name   string   `json:"name"`
-	Zone   string   `json:"zone,omitempty"`
-	PID    int      `json:"pid"`
-	Client string   `json:"client"`
-	Admin  string   `json:"admin"`
-	Peer   string   `json:"peer"`
-	Gossip string   `json:"gossip"`
-	Redis  string   `json:"redis,omitempty"`
-	Data   string   `json:"data"`
-	Log    string   `json:"log"`
-	How    string   `json:"how,omitempty"`    // for an exit: its cause, such as "signal: killed" or "exit status 1"
-	Asked  bool     `json:"asked,omitempty"`  // for an exit: whether a control request caused or announced it
-	Output []string `json:"output,omitempty"` // for an exit: the last lines of the log
+	Kind       string   `json:"event"`
+	Name       string   `json:"name"`
+	Zone       string   `json:"zone,omitempty"`
+	PID        int      `json:"pid"`
+	Client     string   `json:"client"`
+	Admin      string   `json:"admin"`
+	Peer       string   `json:"peer"`
+	Gossip     string   `json:"gossip"`
+	Redis      string   `json:"redis,omitempty"`
+	Data       string   `json:"data"`
+	Log        string   `json:"log"`
+	ExitStatus string   `json:"how,omitempty"`    // for an exit: its cause, such as "signal: killed" or "exit status 1"
+	Expected   bool     `json:"asked,omitempty"`  // for an exit: whether a control request caused or announced it
+	Output     []string `json:"output,omitempty"` // for an exit: the last lines of the log
 }
 
 // Status describes the current state of a node.
@@ -67,7 +67,7 @@ type Status struct {
 }
 
 // Workspace returns the workspace of the cluster that the node belongs to.
-func (s Status) Home() Home { return Home{Path: filepath.Dir(filepath.Dir(s.Log))} }
+func (s Status) Workspace() Workspace { return Workspace{Path: filepath.Dir(filepath.Dir(s.Log))} }
 
 // supervisor holds the state of one call of Run.
 type supervisor struct {
@@ -165,16 +165,16 @@ func (s *supervisor) handleReady(c *child) {
 }
 
 func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string) error {
-	e := s.newEvent(EventEnded, c)
-	e.How, e.Output = exitStatus, c.process.LogTail(tailLines)
-	e.Asked = c.state == stateStopping || c.exitExpected
+	e := s.newEvent(EventExited, c)
+	e.ExitStatus, e.Output = exitStatus, c.process.LogTail(tailLines)
+	e.Expected = c.state == stateStopping || c.exitExpected
 	if c.removeOnExit {
 		if err := s.removeChild(c); err != nil {
 			notifyAll(&c.onExit, err)
 		}
 	}
 	c.markExited()
-	if s.starting && !e.Asked {
+	if s.starting && !e.Expected {
 		return fmt.Errorf("node %s exited before the cluster was ready (%s); its log %s ends with:\n%s",
 			e.Name, exitStatus, e.Log, strings.Join(e.Output, "\n"))
 	}
@@ -204,7 +204,7 @@ func (s *supervisor) notReadyError() error {
 		}
 	}
 	return fmt.Errorf("not ready after %s: %s; the log %s ends with:\n%s",
-		s.ReadyTimeout, strings.Join(names, ", "), s.Home.Log(first.node.Name), strings.Join(first.process.LogTail(tailLines), "\n"))
+		s.ReadyTimeout, strings.Join(names, ", "), s.Workspace.Log(first.node.Name), strings.Join(first.process.LogTail(tailLines), "\n"))
 }
 
 // shutdown stops all processes, and waits for them and for the goroutines that monitor them.
@@ -259,7 +259,7 @@ func (s *supervisor) newEvent(kind string, c *child) Event {
 	return Event{
 		Kind: kind, Name: n.Name, Zone: n.Zone, PID: c.pid(),
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Peer: n.Peer, Gossip: n.Gossip, Redis: n.Redis,
-		Data: s.Home.Data(n.Name), Log: s.Home.Log(n.Name),
+		Data: s.Workspace.Data(n.Name), Log: s.Workspace.Log(n.Name),
 	}
 }
 
@@ -309,7 +309,7 @@ func (s *supervisor) startChild(ctx context.Context, c *child) error {
 	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary, which stopChild shuts down gracefully
 	cmd.Env = s.Env
 	detachFromTerminal(cmd)
-	process, err := StartProcess(cmd, s.Home.Log(c.node.Name), nil)
+	process, err := StartProcess(cmd, s.Workspace.Log(c.node.Name), nil)
 	if err != nil {
 		return fmt.Errorf("start node %s: %w", c.node.Name, err)
 	}

@@ -41,8 +41,8 @@ func TestKilledFromOutside(t *testing.T) {
 		t.Fatal(err)
 	}
 	e := r.nextEvent()
-	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] ||
-		e.How != "signal: killed" || e.Asked || e.Log != r.workspace.Log("n2") {
+	if e.Kind != EventExited || e.Name != "n2" || e.PID != pids["n2"] ||
+		e.ExitStatus != "signal: killed" || e.Expected || e.Log != r.workspace.Log("n2") {
 		t.Errorf("event %+v", e)
 	}
 	if len(e.Output) != 1 || e.Output[0] != "normal node started" {
@@ -72,7 +72,7 @@ func TestControlRequests(t *testing.T) {
 	if _, err := r.send(OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.nextEvent(); e.Kind != EventEnded || !e.Asked || e.How != "signal: terminated" || e.PID != pids["n1"] {
+	if e := r.nextEvent(); e.Kind != EventExited || !e.Expected || e.ExitStatus != "signal: terminated" || e.PID != pids["n1"] {
 		t.Errorf("exit of a restarted node: %+v", e)
 	}
 	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n1" {
@@ -81,7 +81,7 @@ func TestControlRequests(t *testing.T) {
 	if _, err := r.send(OpKill, "n2"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.nextEvent(); e.Name != "n2" || !e.Asked || e.How != "signal: killed" {
+	if e := r.nextEvent(); e.Name != "n2" || !e.Expected || e.ExitStatus != "signal: killed" {
 		t.Errorf("exit of a killed node: %+v", e)
 	}
 	if _, err := r.send(OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
@@ -172,7 +172,7 @@ func TestNodeIgnoringSIGTERMIsKilled(t *testing.T) {
 	if _, err := r.send(OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.nextEvent(); e.How != "signal: killed" || !e.Asked {
+	if e := r.nextEvent(); e.ExitStatus != "signal: killed" || !e.Expected {
 		t.Errorf("event %+v", e)
 	}
 	r.stop()
@@ -258,7 +258,7 @@ func TestListen(t *testing.T) {
 	if _, err := Listen(t.Context(), filepath.Join(open, "s")); err == nil || !strings.Contains(err.Error(), "only you") {
 		t.Errorf("in a directory open to all: %v", err)
 	}
-	_, err = Ask(t.Context(), filepath.Join(dir, "none"), OpStatus, "")
+	_, err = Send(t.Context(), filepath.Join(dir, "none"), OpStatus, "")
 	if err == nil || !strings.Contains(err.Error(), "starling dev") {
 		t.Errorf("request without a cluster: %v", err)
 	}
@@ -283,7 +283,7 @@ func TestAddAndForget(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if e := r.nextEvent(); e.Kind != EventEnded || !e.Asked {
+	if e := r.nextEvent(); e.Kind != EventExited || !e.Expected {
 		t.Errorf("%+v", e)
 	}
 	if _, err := r.send(OpKill, "n1"); err != nil {

@@ -19,35 +19,35 @@ import (
 //	secret         the cluster secret, readable only by the file's owner
 //	n1/data        the data directory of node n1
 //	n1/log         the log of node n1, across all its restarts
-type Home struct {
+type Workspace struct {
 	Path      string
 	temporary bool
 }
 
 // OpenWorkspace opens the workspace at path, and creates it if necessary. If path is empty, it creates a
 // temporary workspace. It returns an error if the workspace was created for a different plan.
-func OpenHome(path string, p Plan) (Home, error) {
-	h := Home{Path: path, temporary: path == ""}
+func OpenWorkspace(path string, p Plan) (Workspace, error) {
+	h := Workspace{Path: path, temporary: path == ""}
 	if h.temporary {
 		made, err := os.MkdirTemp("", "starling-dev-")
 		if err != nil {
-			return Home{}, err
+			return Workspace{}, err
 		}
 		h.Path = made
 	}
 	absolute, err := filepath.Abs(h.Path)
 	if err != nil {
-		return Home{}, err
+		return Workspace{}, err
 	}
 	h.Path = absolute
 	if err := h.createFiles(p); err != nil {
-		return Home{}, errors.Join(err, h.Close())
+		return Workspace{}, errors.Join(err, h.Close())
 	}
 	return h, nil
 }
 
 // Close removes the workspace if it is temporary.
-func (h Home) Close() error {
+func (h Workspace) Close() error {
 	if !h.temporary {
 		return nil
 	}
@@ -55,19 +55,19 @@ func (h Home) Close() error {
 }
 
 // Secret returns the path of the file with the cluster secret.
-func (h Home) Secret() string { return filepath.Join(h.Path, "secret") }
+func (h Workspace) Secret() string { return filepath.Join(h.Path, "secret") }
 
 // Data returns the path of a node's data directory. The node creates the directory itself.
-func (h Home) Data(node string) string { return filepath.Join(h.Path, node, "data") }
+func (h Workspace) Data(node string) string { return filepath.Join(h.Path, node, "data") }
 
 // Log returns the path of a node's log file.
-func (h Home) Log(node string) string { return filepath.Join(h.Path, node, "log") }
+func (h Workspace) Log(node string) string { return filepath.Join(h.Path, node, "log") }
 
-func (h Home) planFile() string { return filepath.Join(h.Path, "cluster.json") }
+func (h Workspace) planFile() string { return filepath.Join(h.Path, "cluster.json") }
 
 // createFiles creates the files that are missing from the workspace. It writes the plan first, because that
 // file marks the directory as a workspace.
-func (h Home) createFiles(p Plan) error {
+func (h Workspace) createFiles(p Plan) error {
 	old, err := h.readPlan()
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -78,7 +78,7 @@ func (h Home) createFiles(p Plan) error {
 	if err != nil {
 		return err
 	}
-	for _, n := range p.Layout() {
+	for _, n := range p.AllNodes() {
 		if err := os.MkdirAll(filepath.Dir(h.Log(n.Name)), 0o750); err != nil {
 			return err
 		}
@@ -86,7 +86,7 @@ func (h Home) createFiles(p Plan) error {
 	return h.ensureSecret()
 }
 
-func (h Home) readPlan() (Plan, error) {
+func (h Workspace) readPlan() (Plan, error) {
 	b, err := os.ReadFile(h.planFile())
 	if err != nil {
 		return Plan{}, err
@@ -98,7 +98,7 @@ func (h Home) readPlan() (Plan, error) {
 	return p, nil
 }
 
-func (h Home) claimDir(p Plan) error {
+func (h Workspace) claimDir(p Plan) error {
 	entries, err := os.ReadDir(h.Path)
 	switch {
 	case err == nil && len(entries) > 0:
@@ -116,7 +116,7 @@ func (h Home) claimDir(p Plan) error {
 	return os.WriteFile(h.planFile(), append(b, '\n'), 0o600)
 }
 
-func (h Home) ensureSecret() error {
+func (h Workspace) ensureSecret() error {
 	f, err := os.OpenFile(h.Secret(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return nil
@@ -136,10 +136,10 @@ type roster struct {
 	Last  int   `json:"last"`  // highest number ever assigned; numbers are never reused
 }
 
-func (h Home) rosterFile() string { return filepath.Join(h.Path, "nodes.json") }
+func (h Workspace) rosterFile() string { return filepath.Join(h.Path, "nodes.json") }
 
 // Nodes returns the cluster's current nodes, taking additions and removals into account.
-func (h Home) Nodes() ([]Node, error) {
+func (h Workspace) Nodes() ([]Node, error) {
 	p, r, err := h.readRoster()
 	nodes := make([]Node, len(r.Nodes))
 	for i, number := range r.Nodes {
@@ -148,7 +148,7 @@ func (h Home) Nodes() ([]Node, error) {
 	return nodes, err
 }
 
-func (h Home) readRoster() (Plan, roster, error) {
+func (h Workspace) readRoster() (Plan, roster, error) {
 	p, err := h.readPlan()
 	if err != nil {
 		return p, roster{}, err
@@ -172,7 +172,7 @@ func (h Home) readRoster() (Plan, roster, error) {
 
 // addNode assigns the next number to a new node, and saves it in the roster. If check returns an error for
 // the node, nothing is saved.
-func (h Home) addNode(check func(Node) error) (Node, error) {
+func (h Workspace) addNode(check func(Node) error) (Node, error) {
 	p, r, err := h.readRoster()
 	if err != nil {
 		return Node{}, err
@@ -195,7 +195,7 @@ func (h Home) addNode(check func(Node) error) (Node, error) {
 }
 
 // removeNode removes a node from the roster, and deletes its data and its log.
-func (h Home) removeNode(n Node) error {
+func (h Workspace) removeNode(n Node) error {
 	_, r, err := h.readRoster()
 	if err != nil {
 		return err
@@ -204,7 +204,7 @@ func (h Home) removeNode(n Node) error {
 	return errors.Join(h.writeRoster(r), os.RemoveAll(filepath.Dir(h.Log(n.Name))))
 }
 
-func (h Home) writeRoster(r roster) error {
+func (h Workspace) writeRoster(r roster) error {
 	b, err := json.Marshal(r)
 	if err != nil {
 		return err

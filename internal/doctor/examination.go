@@ -16,14 +16,14 @@ import (
 type State struct {
 	schema.Cluster
 
-	Repairs map[string]schema.RepairState `json:"repairs"`          // reports by node name
-	Silent  map[string]string             `json:"silent,omitempty"` // why a node sent no report, by node name
+	Repairs      map[string]schema.RepairState `json:"repairs"`          // reports by node name
+	Unresponsive map[string]string             `json:"silent,omitempty"` // why a node sent no report, by node name
 }
 
 const (
 	// LowSpaceFactor sets the threshold for warning about a disk: it should have this many times the free
 	// space below which writes are refused.
-	FewTimes = 3
+	LowSpaceFactor = 3
 	// slowSync is the fsync latency above which a disk is reported as slow. Every write waits for an fsync.
 	slowSync = 100 * time.Millisecond
 	// certificateWarning is how long before its expiry a certificate is reported.
@@ -113,7 +113,7 @@ func (e *examination) checkQuorums() {
 		}
 	}
 	e.lacksMajority = 2*unreachable >= members
-	if e.checkUncontacted() || e.Layout.Copies.Short == 0 {
+	if e.checkUncontacted() || e.Layout.Copies.BelowQuorum == 0 {
 		return
 	}
 	remedy := "see below"
@@ -125,7 +125,7 @@ func (e *examination) checkQuorums() {
 		except = " (local_quorum can still be used in " + strings.Join(zones, ", ") + ")"
 	}
 	e.addf(Fail, RequestsRefused, remedy, "requests are refused in %s of %s partitions: half or more of their replicas are down%s",
-		humanize.Comma(int64(e.Layout.Copies.Short)), humanize.Comma(int64(len(e.Layout.Partitions))), except)
+		humanize.Comma(int64(e.Layout.Copies.BelowQuorum)), humanize.Comma(int64(len(e.Layout.Partitions))), except)
 }
 
 // checkNode runs all per-node checks on n.
@@ -135,7 +135,7 @@ func (e *examination) checkNode(n schema.Node) {
 	reached := !n.Member || e.checkReachable(n)
 	report, reported := e.Repairs[n.Name]
 	if !reported {
-		if why := e.Silent[n.Name]; reached && why != "" {
+		if why := e.Unresponsive[n.Name]; reached && why != "" {
 			e.addf(Warn, NotReached, "check the log of "+n.Name, "%s did not report its state (%s)", n.Name, why)
 		}
 		return
@@ -144,7 +144,7 @@ func (e *examination) checkNode(n schema.Node) {
 	if report.Machine != nil { // nil if the node runs an older release
 		e.checkMachine(n.Name, *report.Machine)
 	}
-	if off := fromSeconds(n.ClockOff).Round(time.Second); off != 0 {
+	if off := fromSeconds(n.ClockOffset).Round(time.Second); off != 0 {
 		e.addf(Warn, Clocks, "correct it, and enable NTP", "the clock of %s is %s", n.Name, formatOffset(off))
 	}
 	e.checkSyncState(n, report, reached)
@@ -154,13 +154,13 @@ func (e *examination) checkNode(n schema.Node) {
 
 // checkRebalancing reports a topology change that is making no progress.
 func (e *examination) checkRebalancing() {
-	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && fromSeconds(c.Still) > maxStall {
-		e.addf(Warn, CatchingUp, "starling cluster", "rebalancing (%s) has made no progress for %s", c.What, Lasting(fromSeconds(c.Still)))
+	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && fromSeconds(c.StalledSeconds) > maxStall {
+		e.addf(Warn, CatchingUp, "starling cluster", "rebalancing (%s) has made no progress for %s", c.Description, FormatDuration(fromSeconds(c.StalledSeconds)))
 	}
 }
 
 // lastBackup returns the newest backup known to any node, or nil if there is none.
-func (e *examination) lastBackup() (last *schema.BackupMade) {
+func (e *examination) lastBackup() (last *schema.BackupInfo) {
 	for _, report := range e.Repairs {
 		if report.Backup != nil && (last == nil || report.Backup.Time.After(last.Time)) {
 			last = report.Backup
@@ -177,13 +177,13 @@ func (e *examination) checkBackup() {
 		return
 	}
 	age, most := e.now.Sub(last.Time), freshBackup
-	if last.Before != nil {
-		most = max(most, 2*last.Time.Sub(*last.Before))
+	if last.Previous != nil {
+		most = max(most, 2*last.Time.Sub(*last.Previous))
 	}
 	if age > most {
-		e.addf(Warn, Backup, "run starling backup create, and find out why it did not run", "the last backup is %s old", Lasting(age))
+		e.addf(Warn, Backup, "run starling backup create, and find out why it did not run", "the last backup is %s old", FormatDuration(age))
 	}
-	if !last.Whole {
+	if !last.Complete {
 		e.addf(Warn, Backup, "run starling backup create when all members are up", "the last backup may be incomplete because a member was down")
 	}
 }
@@ -213,7 +213,7 @@ func (e *examination) summarizeHealthy() string {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}
 	if last := e.lastBackup(); last != nil {
-		parts = append(parts, fmt.Sprintf("backup %s old", Lasting(e.now.Sub(last.Time))))
+		parts = append(parts, fmt.Sprintf("backup %s old", FormatDuration(e.now.Sub(last.Time))))
 	} else {
 		parts = append(parts, "no backup yet")
 	}
@@ -223,10 +223,10 @@ func (e *examination) summarizeHealthy() string {
 // ListNonLinearizable returns one line for each Redis database whose keys have no homes (replicas that order
 // their writes). The line gives the command that enables homes, or the reason why they cannot be enabled.
 // Such a database is not a fault.
-func Homeless(s State) (lines []string) {
+func ListNonLinearizable(s State) (lines []string) {
 	against := make(map[string]string)
 	for _, report := range s.Repairs {
-		for name, why := range report.Homeless {
+		for name, why := range report.WithoutHomes {
 			against[name] = max(against[name], why) // settings may differ between nodes, so prefer a non-empty reason
 		}
 	}

@@ -17,17 +17,17 @@ var now = time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 func healthyState() State {
 	s := State{Cluster: schema.Cluster{Node: "n1"}}
 	s.Layout = &schema.Layout{Partitions: make([][]string, 1024), Copies: schema.Copies{Wanted: 3, Fewest: 3}}
-	s.Repairs, s.Silent = make(map[string]schema.RepairState), make(map[string]string)
+	s.Repairs, s.Unresponsive = make(map[string]schema.RepairState), make(map[string]string)
 	for i, name := range []string{"n1", "n2", "n3"} {
 		s.Nodes = append(s.Nodes, schema.Node{Name: name, Member: true, Alive: true, Store: "ok"})
 		clean := 12.0
 		s.Repairs[name] = schema.RepairState{
-			Node: name, Standing: schema.StandingState{Registered: true, Partitions: 1024}, OldestClean: &clean,
+			Node: name, Sync: schema.SyncState{Registered: true, Partitions: 1024}, OldestClean: &clean,
 			Machine: &schema.Machine{
-				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskLeast: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
-				CertificateEnd: now.Add(time.Hour), // not reported, because the node renews its own certificate
+				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskMinimum: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
+				CertificateExpiry: now.Add(time.Hour), // not reported, because the node renews its own certificate
 			},
-			Backup: &schema.BackupMade{Time: now.Add(-6 * time.Hour), Whole: true},
+			Backup: &schema.BackupInfo{Time: now.Add(-6 * time.Hour), Complete: true},
 		}
 	}
 	return s
@@ -45,9 +45,9 @@ func killNode(s *State, i int) {
 // TestExamine checks the finding for each single fault. Symptoms with a common cause must produce only one
 // finding.
 func TestExamine(t *testing.T) {
-	unreached := func(s *State, by int, u schema.Unreached) {
+	unreached := func(s *State, by int, u schema.UnreachablePeer) {
 		m := s.Repairs[s.Nodes[by].Name].Machine
-		m.Unreached = append(m.Unreached, u)
+		m.Unreachable = append(m.Unreachable, u)
 	}
 	change := func(s *State, name string, fn func(*schema.RepairState)) {
 		r := s.Repairs[name]
@@ -58,7 +58,7 @@ func TestExamine(t *testing.T) {
 		"": func(*State) {},
 		"FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)
-			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedRefused})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableRefused})
 		},
 		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: " +
 			"start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
@@ -68,44 +68,44 @@ func TestExamine(t *testing.T) {
 			})
 		},
 		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {
-			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedSilent})
-			unreached(s, 2, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedSilent})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableSilent})
+			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableSilent})
 		},
 		"FAIL  n2 cannot be reached by n3 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
-			unreached(s, 2, schema.Unreached{Node: "n2", Address: "10.0.0.9:8901", Why: schema.UnreachedRefused, Calls: true})
+			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.9:8901", Reason: schema.UnreachableRefused, Inbound: true})
 		},
 		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // gossip has not noticed yet
-			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedRefused})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableRefused})
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP in both directions": func(s *State) {
-			s.Repairs["n1"].Machine.Deaf = []string{"n2"}
-			s.Repairs["n2"].Machine.Deaf = []string{"n1", "n3"}
-			s.Repairs["n3"].Machine.Deaf = []string{"n2"}
+			s.Repairs["n1"].Machine.GossipBlocked = []string{"n2"}
+			s.Repairs["n2"].Machine.GossipBlocked = []string{"n1", "n3"}
+			s.Repairs["n3"].Machine.GossipBlocked = []string{"n2"}
 		},
 		"FAIL  n3 has a different cluster secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
 			killNode(s, 2)
-			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
-			unreached(s, 1, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableSecret})
+			unreached(s, 1, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableSecret})
 		},
 		"FAIL  n1 has a different cluster secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // n1 is the queried node
 			killNode(s, 1)
 			killNode(s, 2)
-			unreached(s, 0, schema.Unreached{Node: "n2", Why: schema.UnreachedSecret})
-			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableSecret})
+			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableSecret})
 		},
 		"FAIL  n3 is down: it came back without its data, and was rejected: " +
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
 			killNode(s, 2)
-			s.Repairs["n1"].Machine.Usurped = []string{"n3"}
+			s.Repairs["n1"].Machine.NameConflicts = []string{"n3"}
 		},
-		"WARN  the clock of n2 is 2m0s behind: correct it, and enable NTP": func(s *State) { s.Nodes[1].ClockOff = -120.2 },
+		"WARN  the clock of n2 is 2m0s behind: correct it, and enable NTP": func(s *State) { s.Nodes[1].ClockOffset = -120.2 },
 		"WARN  the certificate of n2 expires in 23 h: write a new one to /etc/starling/cert.pem": func(s *State) {
 			m := s.Repairs["n2"].Machine
-			m.CertificateFile, m.CertificateEnd = "/etc/starling/cert.pem", now.Add(23*time.Hour+time.Minute)
+			m.CertificateFile, m.CertificateExpiry = "/etc/starling/cert.pem", now.Add(23*time.Hour+time.Minute)
 		},
 		"FAIL  the certificate of n2 has expired, so HTTPS clients reject it: write a new one to cert.pem": func(s *State) {
 			m := s.Repairs["n2"].Machine
-			m.CertificateFile, m.CertificateEnd = "cert.pem", now.Add(-time.Second)
+			m.CertificateFile, m.CertificateExpiry = "cert.pem", now.Add(-time.Second)
 		},
 		"WARN  n3 may open 1,024 files, and needs 4,096: set LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536": func(s *State) {
 			s.Repairs["n3"].Machine.OpenFiles = 1024
@@ -122,7 +122,7 @@ func TestExamine(t *testing.T) {
 		},
 		"WARN  n2 is catching up because its disk was emptied or rolled back: " +
 			"it does not count toward read quorums in 7 of 1,024 partitions: keep the other nodes running": func(s *State) {
-			change(s, "n2", func(r *schema.RepairState) { r.Standing.Fallen, r.Standing.Cause = 7, "set back" })
+			change(s, "n2", func(r *schema.RepairState) { r.Sync.CatchingUp, r.Sync.Cause = 7, "set back" })
 		},
 		"WARN  n2 has 2 records in quarantine, waiting for an operator's decision: starling quarantine": func(s *State) {
 			change(s, "n2", func(r *schema.RepairState) { r.Quarantined = 2 })
@@ -130,12 +130,12 @@ func TestExamine(t *testing.T) {
 		"WARN  the last backup is 3 days old: run starling backup create, and find out why it did not run": func(s *State) {
 			for name := range s.Repairs {
 				change(s, name, func(r *schema.RepairState) {
-					r.Backup = &schema.BackupMade{Time: now.Add(-73 * time.Hour), Whole: true}
+					r.Backup = &schema.BackupInfo{Time: now.Add(-73 * time.Hour), Complete: true}
 				})
 			}
 		},
 		"WARN  the last backup may be incomplete because a member was down: run starling backup create when all members are up": func(s *State) {
-			change(s, "n2", func(r *schema.RepairState) { r.Backup = &schema.BackupMade{Time: now.Add(-time.Hour)} })
+			change(s, "n2", func(r *schema.RepairState) { r.Backup = &schema.BackupInfo{Time: now.Add(-time.Hour)} })
 		},
 		"WARN  n1 has not completed a clean anti-entropy comparison for 3 h: starling repair": func(s *State) {
 			age := 3 * 3600.0
@@ -145,7 +145,7 @@ func TestExamine(t *testing.T) {
 			change(s, "n1", func(r *schema.RepairState) { r.Hints = []schema.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
 		},
 		"WARN  rebalancing (n4 joins) has made no progress for 5 min: starling cluster": func(s *State) {
-			s.Change = &schema.Change{What: "n4 joins", Phase: schema.PhaseCopy, Still: 300}
+			s.Change = &schema.Change{Description: "n4 joins", Phase: schema.PhaseCopy, StalledSeconds: 300}
 		},
 	} {
 		s := healthyState()
@@ -170,7 +170,7 @@ func TestWorstFirst(t *testing.T) {
 	s.Repairs["n1"].Machine.OpenFiles = 600
 	killNode(&s, 1)
 	killNode(&s, 2)
-	s.Layout.Copies.Short = 1024
+	s.Layout.Copies.BelowQuorum = 1024
 	found := Examine(s, now)
 	for _, f := range found {
 		if strings.Contains(f.Remedy, "remove") {
@@ -206,7 +206,7 @@ func TestWeeklyBackups(t *testing.T) {
 		s := healthyState()
 		before := now.Add(-age - week)
 		for name, r := range s.Repairs {
-			r.Backup = &schema.BackupMade{Time: now.Add(-age), Before: &before, Whole: true}
+			r.Backup = &schema.BackupInfo{Time: now.Add(-age), Previous: &before, Complete: true}
 			s.Repairs[name] = r
 		}
 		if found := Examine(s, now); (found[0].Row == Backup) != old {
@@ -233,8 +233,8 @@ func TestRunbook(t *testing.T) {
 
 func TestListNonLinearizable(t *testing.T) {
 	s := State{Repairs: map[string]schema.RepairState{
-		"n1": {Homeless: map[string]string{"redis-0": "", "redis-1": ""}},
-		"n2": {Homeless: map[string]string{"redis-0": "", "redis-1": "w=1: no"}},
+		"n1": {WithoutHomes: map[string]string{"redis-0": "", "redis-1": ""}},
+		"n2": {WithoutHomes: map[string]string{"redis-0": "", "redis-1": "w=1: no"}},
 		"n3": {},
 	}}
 	want := []string{
@@ -242,7 +242,7 @@ func TestListNonLinearizable(t *testing.T) {
 			"starling bucket set redis-0 --home fixes that permanently. No member can be downgraded to release 0.2 afterwards",
 		"redis-1 is not linearizable, so concurrent increments may return the same number: w=1: no",
 	}
-	if got := Homeless(s); !slices.Equal(got, want) {
+	if got := ListNonLinearizable(s); !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

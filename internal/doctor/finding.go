@@ -54,7 +54,7 @@ func Sort(all []Finding) {
 }
 
 // FormatDuration formats d in one coarse unit, such as "5 min" or "3 days".
-func Lasting(d time.Duration) string {
+func FormatDuration(d time.Duration) string {
 	switch {
 	case d < time.Minute:
 		return fmt.Sprintf("%d s", int(d.Seconds()))

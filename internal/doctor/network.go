@@ -25,13 +25,13 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 			continue
 		}
 		// Nodes of release 0.3, which report no uptime, keep trying to reach a member that was replaced.
-		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.What, name+" is replaced") {
+		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.Description, name+" is replaced") {
 			continue
 		}
-		for _, u := range report.Machine.Unreached {
-			if u.Node == name && u.Why != schema.UnreachedSecret && !slices.Contains(c.by, reporter.Name) {
+		for _, u := range report.Machine.Unreachable {
+			if u.Node == name && u.Reason != schema.UnreachableSecret && !slices.Contains(c.by, reporter.Name) {
 				c.by, c.address = append(c.by, reporter.Name), u.Address
-				c.listening, c.connectsOut = c.listening || u.Why != schema.UnreachedRefused, c.connectsOut || u.Calls
+				c.listening, c.connectsOut = c.listening || u.Reason != schema.UnreachableRefused, c.connectsOut || u.Inbound
 			}
 		}
 	}
@@ -98,8 +98,8 @@ func (e *examination) checkSecrets() {
 	e.secretMismatch = make(map[string]bool)
 	for _, n := range e.Nodes {
 		if m := e.Repairs[n.Name].Machine; m != nil {
-			for _, u := range m.Unreached {
-				if u.Why == schema.UnreachedSecret {
+			for _, u := range m.Unreachable {
+				if u.Reason == schema.UnreachableSecret {
 					differ.add(n.Name, u.Node)
 					e.secretMismatch[n.Name], e.secretMismatch[u.Node] = true, true
 				}
@@ -120,7 +120,7 @@ func (e *examination) checkPacketLoss() {
 	lost := make(pairs)
 	for _, n := range e.Nodes {
 		if m := e.Repairs[n.Name].Machine; m != nil {
-			for _, other := range m.Deaf {
+			for _, other := range m.GossipBlocked {
 				lost.add(n.Name, other)
 			}
 		}
@@ -140,7 +140,7 @@ func (e *examination) reportDown(n schema.Node) {
 	}
 	text, row := n.Name+" is down", NodeDown
 	if waiting := e.reapBlockedFor(n.Name); waiting > 0 {
-		text += " and has blocked tombstone garbage collection for " + Lasting(waiting)
+		text += " and has blocked tombstone garbage collection for " + FormatDuration(waiting)
 		row = DeletesWait
 	}
 	remedy := "start it"
@@ -154,7 +154,7 @@ func (e *examination) reportDown(n schema.Node) {
 // name.
 func (e *examination) hasNameConflict(name string) bool {
 	for _, report := range e.Repairs {
-		if report.Machine != nil && slices.Contains(report.Machine.Usurped, name) {
+		if report.Machine != nil && slices.Contains(report.Machine.NameConflicts, name) {
 			return true
 		}
 	}

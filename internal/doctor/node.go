@@ -26,7 +26,7 @@ func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 		text := n.Name + " refuses writes: its disk is full"
 		if m := report.Machine; m != nil {
 			text = fmt.Sprintf("%s refuses writes: %s are free on its disk, and it needs %s",
-				n.Name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskLeast))
+				n.Name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskMinimum))
 		}
 		e.addf(Fail, DiskFull, MoreSpace, "%s", text)
 	case "failed":
@@ -34,7 +34,7 @@ func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 	case "short of open files":
 		e.addf(Fail, OpenFiles, moreFiles, "%s refuses writes: it has reached its open file limit", n.Name)
 	}
-	if d := report.Standing.Doubted; d > 0 {
+	if d := report.Sync.Suspect; d > 0 {
 		e.addf(Warn, DiskFailed, "check dmesg on its host; other replicas have the data", "the disk of %s has lost data in %s",
 			n.Name, english.Plural(d, "key range", "key ranges"))
 	}
@@ -52,35 +52,35 @@ func (e *examination) checkMachine(name string, m schema.Machine) {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
 			name, humanize.Comma(int64(m.OpenFiles)), humanize.Comma(int64(m.FilesNeeded)))
 	}
-	if m.DiskFree >= m.DiskLeast && m.DiskFree < FewTimes*m.DiskLeast {
+	if m.DiskFree >= m.DiskMinimum && m.DiskFree < LowSpaceFactor*m.DiskMinimum {
 		e.addf(Warn, DiskFull, MoreSpace, "the disk of %s is nearly full: %s are free, and below %s it refuses writes",
-			name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskLeast))
+			name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskMinimum))
 	}
 	if took := fromSeconds(m.Sync); took > slowSync {
 		e.addf(Warn, DiskSlow, "give it a faster or dedicated disk",
 			"writes are slow on %s: an fsync takes %v", name, formatMillis(took))
 	}
-	if left := m.CertificateEnd.Sub(e.now); m.CertificateFile != "" && left < certificateWarning {
+	if left := m.CertificateExpiry.Sub(e.now); m.CertificateFile != "" && left < certificateWarning {
 		remedy := "write a new one to " + m.CertificateFile
 		if left < 0 {
 			e.addf(Fail, Certificate, remedy, "the certificate of %s has expired, so HTTPS clients reject it", name)
 		} else {
-			e.addf(Warn, Certificate, remedy, "the certificate of %s expires in %s", name, Lasting(left))
+			e.addf(Warn, Certificate, remedy, "the certificate of %s expires in %s", name, FormatDuration(left))
 		}
 	}
 }
 
 // checkSyncState reports a node that is catching up, has quarantined records, or fails a readiness check.
 func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, reached bool) {
-	s := report.Standing
-	if s.Registered && s.Fallen > 0 {
+	s := report.Sync
+	if s.Registered && s.CatchingUp > 0 {
 		why := ""
 		if s.Cause == "set back" {
 			why = " because its disk was emptied or rolled back"
 		}
 		e.addf(Warn, CatchingUp, "keep the other nodes running",
 			"%s is catching up%s: it does not count toward read quorums in %s of %s partitions",
-			n.Name, why, humanize.Comma(int64(s.Fallen)), humanize.Comma(int64(s.Partitions)))
+			n.Name, why, humanize.Comma(int64(s.CatchingUp)), humanize.Comma(int64(s.Partitions)))
 	}
 	if report.Quarantined > 0 {
 		e.addf(Warn, Quarantine, "starling quarantine", "%s has %s in quarantine, waiting for an operator's decision",
@@ -118,7 +118,7 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 		to, known := e.findNode(h.Node)
 		if age := fromSeconds(h.Oldest); known && to.Alive && h.Count > 0 && age > maxHintAge {
 			e.addf(Warn, Hints, "check the log of "+h.Node, "%s has not fetched %s from %s for %s",
-				h.Node, english.Plural(int(h.Count), "write", ""), name, Lasting(age))
+				h.Node, english.Plural(int(h.Count), "write", ""), name, FormatDuration(age))
 		}
 	}
 	unreachable := slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive })
@@ -127,10 +127,10 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 	}
 	if report.OldestClean != nil && fromSeconds(*report.OldestClean) > maxRepairAge {
 		e.addf(Warn, ReplicasDiffer, "starling repair",
-			"%s has not completed a clean anti-entropy comparison for %s", name, Lasting(fromSeconds(*report.OldestClean)))
+			"%s has not completed a clean anti-entropy comparison for %s", name, FormatDuration(fromSeconds(*report.OldestClean)))
 	}
 	if waiting := fromSeconds(report.Reap.Blocked); waiting > maxReapDelay && len(report.Reap.Missing) > 0 {
 		e.addf(Warn, DeletesWait, "check its log",
-			"tombstone garbage collection on %s has been blocked by %s for %s", name, strings.Join(report.Reap.Missing, ", "), Lasting(waiting))
+			"tombstone garbage collection on %s has been blocked by %s for %s", name, strings.Join(report.Reap.Missing, ", "), FormatDuration(waiting))
 	}
 }

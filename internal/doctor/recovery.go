@@ -79,8 +79,8 @@ func (e *examination) reportRetiring(n schema.Node) {
 // new node from the start, but requests still count on the old one until its partitions are copied.
 func (e *examination) checkReplacement() {
 	reported := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == CatchingUp })
-	if e.Change != nil && strings.Contains(e.Change.What, " replaced by ") && !reported {
-		e.addf(Warn, CatchingUp, keepRunning, "a replacement has not finished (%s)", e.Change.What)
+	if e.Change != nil && strings.Contains(e.Change.Description, " replaced by ") && !reported {
+		e.addf(Warn, CatchingUp, keepRunning, "a replacement has not finished (%s)", e.Change.Description)
 	}
 }
 
@@ -105,7 +105,7 @@ func (e *examination) checkUncontacted() bool {
 // confirmed by an operator.
 func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
-	if !n.Member || report.Standing.Registered || !e.lacksMajority || e.secretMismatch[n.Name] ||
+	if !n.Member || report.Sync.Registered || !e.lacksMajority || e.secretMismatch[n.Name] ||
 		m == nil || fromSeconds(m.Uptime) < settlingTime {
 		return
 	}
@@ -121,7 +121,7 @@ func (e *examination) findServingZones() (zones []string) {
 	for _, n := range e.Nodes {
 		switch {
 		case !n.Member || n.Zone == "":
-		case n.Alive && e.Repairs[n.Name].Standing.Registered:
+		case n.Alive && e.Repairs[n.Name].Sync.Registered:
 			balance[n.Zone]++
 		default:
 			balance[n.Zone]--

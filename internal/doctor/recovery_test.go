@@ -21,10 +21,10 @@ func TestExamineRecovery(t *testing.T) {
 		s.Nodes[2].Alive = false
 		s.Nodes = append(s.Nodes, schema.Node{Name: "n3", Alive: true, Store: "ok"})
 		for _, r := range s.Repairs {
-			r.Machine.Unreached = []schema.Unreached{{Node: "n3", Why: schema.UnreachedSilent}}
+			r.Machine.Unreachable = []schema.UnreachablePeer{{Node: "n3", Reason: schema.UnreachableSilent}}
 		}
 	}
-	replacing := &schema.Change{What: "n3 is replaced by a new node of its name"}
+	replacing := &schema.Change{Description: "n3 is replaced by a new node of its name"}
 	for _, c := range []struct {
 		name string
 		edit func(*State)
@@ -40,7 +40,7 @@ func TestExamineRecovery(t *testing.T) {
 			s.Change = replacing
 		}, []string{"WARN  n3 is being replaced by a new node of the same name: keep the other nodes running"}},
 		{"nodes of 0.3 still try to reach the replaced member", func(s *State) {
-			s.Repairs["n1"].Machine.Unreached = []schema.Unreached{{Node: "n3", Why: schema.UnreachedSilent}}
+			s.Repairs["n1"].Machine.Unreachable = []schema.UnreachablePeer{{Node: "n3", Reason: schema.UnreachableSilent}}
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished"}},
 		{"the layout already names the new node", func(s *State) {
@@ -53,7 +53,7 @@ func TestExamineRecovery(t *testing.T) {
 		{"the queried node has just started", func(s *State) {
 			killNode(s, 1)
 			killNode(s, 2)
-			s.Layout.Copies.Short = 1024
+			s.Layout.Copies.BelowQuorum = 1024
 			setUptime(s, 1)
 		}, []string{"WARN  n1 has just started, and has not heard from n2 and n3 yet"}},
 		{"a node is starting", func(s *State) {
@@ -64,7 +64,7 @@ func TestExamineRecovery(t *testing.T) {
 			killNode(s, 1)
 			killNode(s, 2)
 			setUptime(s, 60)
-			editReport(s, "n1", func(r *schema.RepairState) { r.Standing.Registered = false })
+			editReport(s, "n1", func(r *schema.RepairState) { r.Sync.Registered = false })
 		}, []string{
 			"FAIL  n1 was restarted and does not serve its data, because too few members are up to confirm that its disk was not " +
 				"rolled back: start n2, n3; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start n1",
@@ -72,7 +72,7 @@ func TestExamineRecovery(t *testing.T) {
 		}},
 		{"one zone serves", func(s *State) {
 			killNode(s, 2)
-			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[2].Zone, s.Layout.Copies.Short = "east", "east", "west", 7
+			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[2].Zone, s.Layout.Copies.BelowQuorum = "east", "east", "west", 7
 		}, []string{
 			"FAIL  requests are refused in 7 of 1,024 partitions: half or more of their replicas are down (local_quorum can still be used in east)",
 			"FAIL  n3 is down",

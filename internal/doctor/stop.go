@@ -42,7 +42,7 @@ func (c *stopCheck) run() {
 	}
 	if c.Change != nil {
 		// The state describes only one of the layouts, and the change needs the nodes of both.
-		c.addf(schema.StopRebalancing, "", "the cluster is rebalancing (%s): starling cluster shows the progress", c.Change.What)
+		c.addf(schema.StopRebalancing, "", "the cluster is rebalancing (%s): starling cluster shows the progress", c.Change.Description)
 		return
 	}
 	if holdsData := c.findReplicas(); holdsData {
@@ -87,23 +87,23 @@ func (c *stopCheck) checkQuorum() {
 // over from the target.
 func (c *stopCheck) checkReplica(n schema.Node) {
 	state, reported := c.Repairs[n.Name]
-	standing := state.Standing
+	standing := state.Sync
 	switch unreachedBy := c.findUnreachedBy(n.Name); {
 	case !n.Alive:
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down", n.Name)
 	case !reported:
-		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Silent[n.Name])
+		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Unresponsive[n.Name])
 	case standing.Partitions == 0: // Gossip has not noticed yet that the member was replaced by an empty node.
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
 	case len(n.Problems) > 0:
 		c.addf(schema.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
 	case !standing.Registered:
 		c.addf(schema.StopReplicaNotReady, n.Name, "%s is still starting", n.Name)
-	case standing.Fallen > 0:
+	case standing.CatchingUp > 0:
 		c.addf(schema.StopReplicaCatchingUp, n.Name, "%s is catching up in %s of %s partitions",
-			n.Name, humanize.Comma(int64(standing.Fallen)), humanize.Comma(int64(standing.Partitions)))
-	case standing.Doubted > 0:
-		c.addf(schema.StopReplicaCatchingUp, n.Name, "%s is repairing %s", n.Name, english.Plural(standing.Doubted, "damaged key range", ""))
+			n.Name, humanize.Comma(int64(standing.CatchingUp)), humanize.Comma(int64(standing.Partitions)))
+	case standing.Suspect > 0:
+		c.addf(schema.StopReplicaCatchingUp, n.Name, "%s is repairing %s", n.Name, english.Plural(standing.Suspect, "damaged key range", ""))
 	case len(unreachedBy) > 0:
 		c.addf(schema.StopReplicaUnreachable, n.Name, "%s cannot be reached by %s", n.Name, english.WordSeries(unreachedBy, "and"))
 	}
@@ -114,7 +114,7 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	for _, n := range c.Nodes {
 		m := c.Repairs[n.Name].Machine
 		if n.Member && c.replicas[n.Name] && m != nil &&
-			slices.ContainsFunc(m.Unreached, func(u schema.Unreached) bool { return u.Node == name }) {
+			slices.ContainsFunc(m.Unreachable, func(u schema.UnreachablePeer) bool { return u.Node == name }) {
 			by = append(by, n.Name)
 		}
 	}

@@ -29,26 +29,26 @@ func TestCheckStop(t *testing.T) {
 		{"healthy, any member", "", func(*State) {}, ""},
 		{"no layout", "n1", func(s *State) { s.Layout = nil }, "no_cluster n1"},
 		{"two replicas", "n1", func(s *State) { s.Layout.Copies.Wanted = 2 }, "too_few_replicas"},
-		{"rebalancing", "n1", func(s *State) { s.Change = &schema.Change{What: "n4 joins"} }, "rebalancing"},
+		{"rebalancing", "n1", func(s *State) { s.Change = &schema.Change{Description: "n4 joins"} }, "rebalancing"},
 		{"a replica is down", "n1", func(s *State) { killNode(s, 2) }, "replica_down n3"},
 		{"a replica is down, any member", "", func(s *State) { killNode(s, 2) }, "replica_down n3"},
 		{"the node itself is down", "n3", func(s *State) { killNode(s, 2) }, ""},
 		{"gossip has not noticed", "n1", func(s *State) { delete(s.Repairs, "n3") }, "replica_down n3"},
 		{"an empty node responds for a member", "n1", func(s *State) {
-			editReport(s, "n3", func(r *schema.RepairState) { r.Standing.Partitions = 0 })
+			editReport(s, "n3", func(r *schema.RepairState) { r.Sync.Partitions = 0 })
 		}, "replica_down n3"},
 		{"a disk is full", "n1", func(s *State) { s.Nodes[1].Problems = []string{"storage: full"} }, "replica_not_ready n2"},
 		{"a replica is starting", "n1", func(s *State) {
-			editReport(s, "n2", func(r *schema.RepairState) { r.Standing.Registered = false })
+			editReport(s, "n2", func(r *schema.RepairState) { r.Sync.Registered = false })
 		}, "replica_not_ready n2"},
 		{"a replica is catching up", "n1", func(s *State) {
-			editReport(s, "n2", func(r *schema.RepairState) { r.Standing.Fallen = 1 })
+			editReport(s, "n2", func(r *schema.RepairState) { r.Sync.CatchingUp = 1 })
 		}, "replica_catching_up n2"},
 		{"a replica is damaged", "n1", func(s *State) {
-			editReport(s, "n2", func(r *schema.RepairState) { r.Standing.Doubted = 1 })
+			editReport(s, "n2", func(r *schema.RepairState) { r.Sync.Suspect = 1 })
 		}, "replica_catching_up n2"},
 		{"the other replicas do not reach each other", "n1", func(s *State) {
-			s.Repairs["n2"].Machine.Unreached = []schema.Unreached{{Node: "n3"}}
+			s.Repairs["n2"].Machine.Unreachable = []schema.UnreachablePeer{{Node: "n3"}}
 		}, "replica_unreachable n3"},
 		{"hints on the node", "n1", hints("n1", "n2"), "pending_hints n2"},
 		{"hints for another replica", "n1", hints("n3", "n2"), "pending_hints n2"},

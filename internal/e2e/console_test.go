@@ -163,7 +163,7 @@ func startDevCluster(t *testing.T) *devCluster {
 		if !dev.Running() {
 			t.Fatalf("starling dev has exited:\n%s", strings.Join(dev.LogTail(40), "\n"))
 		}
-		all, err := devcluster.Ask(t.Context(), devcluster.SocketPath(base), devcluster.OpStatus, "")
+		all, err := devcluster.Send(t.Context(), devcluster.SocketPath(base), devcluster.OpStatus, "")
 		return err == nil && !slices.ContainsFunc(all, func(s devcluster.Status) bool { return s.State != "ready" })
 	})
 	return &devCluster{t, devcluster.Plan{Nodes: nodes, PortBase: base}}

@@ -39,13 +39,13 @@ func startObjectStore(t *testing.T) {
 	}
 }
 
-func openRepository(t *testing.T, url string) *repository.Vault {
+func openRepository(t *testing.T, url string) *repository.Repository {
 	t.Helper()
-	store, err := repository.Open(url, repository.Options{Getenv: os.Getenv, Waits: func(string) {}})
+	store, err := repository.Open(url, repository.Options{Getenv: os.Getenv, OnWait: func(string) {}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return &repository.Vault{Place: store}
+	return &repository.Repository{Backend: store}
 }
 
 // TestObjectStore takes two backups of a node into an object store, and then verifies, restores and prunes them.

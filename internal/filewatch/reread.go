@@ -25,8 +25,8 @@ func New[T any](first T, read func(last T) T) *Files[T] {
 // Last returns at once what the files said last.
 func (f *Files[T]) Last() T { return *f.last.Load() }
 
-// Silent returns for how long the files have not answered, if they are being read.
-func (f *Files[T]) Silent() time.Duration {
+// PendingFor returns for how long the files have not answered, if they are being read.
+func (f *Files[T]) PendingFor() time.Duration {
 	if since := f.since.Load(); since != nil {
 		return time.Since(*since)
 	}

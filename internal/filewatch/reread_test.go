@@ -22,13 +22,13 @@ func TestHungMount(t *testing.T) {
 			f.Run(ctx, time.Second)
 		}()
 		time.Sleep(time.Minute)
-		if f.Last() != 1 || f.Silent() != time.Minute {
-			t.Errorf("%d, silent for %v", f.Last(), f.Silent())
+		if f.Last() != 1 || f.PendingFor() != time.Minute {
+			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
 		}
 		answers <- 2
 		synctest.Wait()
-		if f.Last() != 2 || f.Silent() != 0 {
-			t.Errorf("%d, silent for %v", f.Last(), f.Silent())
+		if f.Last() != 2 || f.PendingFor() != 0 {
+			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
 		}
 		time.Sleep(2 * time.Second)
 		cancel()

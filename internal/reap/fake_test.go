@@ -45,7 +45,7 @@ type host struct {
 
 func (h *host) View() ring.View { return h.view }
 
-func (h *host) Standing(uint16) bool { return !h.outOfSync }
+func (h *host) InSync(uint16) bool { return !h.outOfSync }
 
 func (h *host) Restoring() bool { return h.restoring }
 
@@ -59,12 +59,12 @@ func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
 	err := fn(hostTx{h})
 	if h.maxRemovals > 0 && len(before)-len(h.records) > h.maxRemovals {
 		h.records = before
-		return ErrTooMuch
+		return ErrTooLarge
 	}
 	return err
 }
 
-func (h *host) Number(partition uint16) uint64 { return h.number[partition] }
+func (h *host) ReapNumber(partition uint16) uint64 { return h.number[partition] }
 
 func (h *host) Root(partition uint16) (sum uint64) {
 	for slot, r := range h.records { // addition does not depend on the map order
@@ -141,7 +141,7 @@ func (tx hostTx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix
 
 func (tx hostTx) Session() uint64 { return tx.session }
 
-func (tx hostTx) Number(partition uint16) (uint64, error) { return tx.number[partition], nil }
+func (tx hostTx) ReapNumber(partition uint16) (uint64, error) { return tx.number[partition], nil }
 
 func (tx hostTx) Raise(partition uint16, to uint64) {
 	tx.number[partition] = to

@@ -24,7 +24,7 @@ type Tx interface {
 	// nodes.
 	HintTargets() []kv.NodeID
 	// ReapNumber returns the reap number of a partition.
-	Number(partition uint16) (uint64, error)
+	ReapNumber(partition uint16) (uint64, error)
 	// Raise increases the reap number of a partition.
 	Raise(partition uint16, to uint64)
 	// HasItems reports whether any slot holds a collection item of the key with the given kind and name
@@ -43,7 +43,7 @@ type Store interface {
 }
 
 // ErrTooLarge means that the changes of a step do not fit into one transaction.
-var ErrTooMuch = errors.New("too many changes for one transaction")
+var ErrTooLarge = errors.New("too many changes for one transaction")
 
 // Node provides the cluster state that a [Member] needs. Its methods are called inside store transactions and
 // must not block.
@@ -52,7 +52,7 @@ type Node interface {
 	View() ring.View
 	// InSync reports whether the node has registered its start with the cluster and has recovered from any
 	// data loss in the partition.
-	Standing(partition uint16) bool
+	InSync(partition uint16) bool
 	// StartsDigest returns a digest of the known start counts of all members, including this one. A node must
 	// record another member's start before it sends that member any reap numbers.
 	StartsDigest() uint64
@@ -122,7 +122,7 @@ func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() !
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	reply, err := m.applyInOneStep(ctx, req)
 	half := len(req.Items) / 2
-	if !errors.Is(err, ErrTooMuch) || half == 0 {
+	if !errors.Is(err, ErrTooLarge) || half == 0 {
 		return reply, err
 	}
 	first, second := req, req
@@ -154,7 +154,7 @@ func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error)
 func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
 	var reply Reply // owned by the transaction until it has finished
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
-		number, err := tx.Number(req.Partition)
+		number, err := tx.ReapNumber(req.Partition)
 		if err != nil {
 			return fmt.Errorf("read the reap number: %w", err)
 		}
@@ -164,7 +164,7 @@ func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx
 			reply = Reply{Refusal: RefusedView, Number: number}
 		case !inPartition(view, req):
 			return errWrongPartition
-		case !m.node.Standing(req.Partition):
+		case !m.node.InSync(req.Partition):
 			reply = Reply{Refusal: RefusedOutOfSync, Number: number}
 		default:
 			reply = fn(tx, number)

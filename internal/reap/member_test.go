@@ -142,8 +142,8 @@ func TestApplyInSteps(t *testing.T) {
 		t.Errorf("%+v, %v, left %v", got, err, d.records)
 	}
 	d.maxRemovals = 0
-	d.stepErr = ErrTooMuch
-	if _, err := d.member.Apply(t.Context(), d.req); !errors.Is(err, ErrTooMuch) {
+	d.stepErr = ErrTooLarge
+	if _, err := d.member.Apply(t.Context(), d.req); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("one item that is too large by itself: %v", err)
 	}
 }

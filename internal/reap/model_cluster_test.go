@@ -498,7 +498,7 @@ func (n *modelNode) applyEverywhere(r *round, confirmed map[kv.Key]kv.Record) {
 
 func (n *modelNode) View() ring.View { return n.view }
 
-func (n *modelNode) Standing(uint16) bool { return true }
+func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
@@ -547,7 +547,7 @@ func (tx *modelTx) Put(slot kv.Slot, r kv.Record) {
 	tx.slots[slot] = at
 }
 
-func (tx *modelTx) Number(uint16) (uint64, error) {
+func (tx *modelTx) ReapNumber(uint16) (uint64, error) {
 	switch {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil

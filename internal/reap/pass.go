@@ -119,7 +119,7 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 	if key.Kind != 0 {
 		p.leaf.noteItem(key)
 	}
-	s := subject{key: key, record: r, lastWriteWins: p.Latest != nil && p.Latest(key.Bucket)}
+	s := subject{key: key, record: r, lastWriteWins: p.LastWriteWins != nil && p.LastWriteWins(key.Bucket)}
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
 		if s.own, err = p.getOwnRecord(key); err != nil {
@@ -257,7 +257,7 @@ const maxNumberStep = 1 << 16
 
 // runRound runs both phases of one round, and returns the items that all members confirmed.
 func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
-	number := max(p.Local.Number(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
+	number := max(p.Local.ReapNumber(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
 	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
 	p.Rounds++
 	for to, more := rd.nextMember(); more; to, more = rd.nextMember() {

@@ -18,7 +18,7 @@ import (
 // Local gives a [Reaper] read access to this node's records.
 type Local interface {
 	// ReapNumber returns the reap number of a partition.
-	Number(partition uint16) uint64
+	ReapNumber(partition uint16) uint64
 	// Root returns a hash that changes whenever a record of the partition changes.
 	Root(partition uint16) uint64
 	// Scan calls fn for each regular record of a partition and its digest, in a stable order, starting after
@@ -49,7 +49,7 @@ type Config struct {
 	Starts func() uint64 // see [Node.StartsDigest]
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
-	Latest func(bucket string) bool
+	LastWriteWins func(bucket string) bool
 	// Random supplies jitter for the cycles and the steps between reap numbers. It is never called
 	// concurrently.
 	Random func() uint64
@@ -57,7 +57,7 @@ type Config struct {
 
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
-	Every time.Duration
+	Interval time.Duration
 	// Rescan is how long a partition with nothing due is skipped even though it is being written, because new
 	// writes rarely become due soon. An older record that becomes due ends the skipping. Default After/16, at
 	// most 10 min.
@@ -131,7 +131,7 @@ const maxAttempts = 3
 // New returns a Reaper. It does nothing until Run or Reap is called.
 func New(cfg Config) *Reaper {
 	cfg.Rules = cfg.withDefaults()
-	cfg.Every = cmp.Or(cfg.Every, time.Minute)
+	cfg.Interval = cmp.Or(cfg.Interval, time.Minute)
 	cfg.Rescan = cmp.Or(cfg.Rescan, min(cfg.After/16, 10*time.Minute))
 	cfg.Rate = cmp.Or(cfg.Rate, 5_000)
 	cfg.Timeout = cmp.Or(cfg.Timeout, 5*time.Second)
@@ -152,7 +152,7 @@ func (r *Reaper) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		begun := r.Now()
 		r.runCycle(ctx)
-		every := r.Every - time.Duration(r.randomBelow(uint64(max(1, r.Every/8))))
+		every := r.Interval - time.Duration(r.randomBelow(uint64(max(1, r.Interval/8))))
 		_ = deadline.Sleep(ctx, max(every-r.Now().Sub(begun), minSleep))
 	}
 }

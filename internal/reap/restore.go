@@ -31,7 +31,7 @@ const (
 // of the same write. After a round it must not be merged, because its counter may have been folded. Nor is it
 // needed: an increment that no other node has seen is not merged either, so a later attempt of that increment
 // correctly counts.
-func Judge(key kv.Key, old, present kv.Record, then, now uint64) Verdict {
+func ClassifyOld(key kv.Key, old, present kv.Record, then, now uint64) Verdict {
 	switch {
 	case then == now && !present.Covers(old):
 		return Restore

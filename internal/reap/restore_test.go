@@ -49,7 +49,7 @@ func TestClassifyOld(t *testing.T) {
 		{"unseen receipt, after a round", receipt, writtenTimes(2), kv.Record{}, 5, 6, Drop},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			if got := Judge(c.key, c.old, c.present, c.then, c.now); got != c.want {
+			if got := ClassifyOld(c.key, c.old, c.present, c.then, c.now); got != c.want {
 				t.Errorf("verdict %d, want %d", got, c.want)
 			}
 		})
@@ -96,7 +96,7 @@ func runBackups(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool
 
 func (n *modelNode) restoreBackup(b savedRecord) {
 	slot := ownSlot(b.key)
-	verdict := Judge(slot.Key, b.record, n.slots[slot].record, b.number, n.number)
+	verdict := ClassifyOld(slot.Key, b.record, n.slots[slot].record, b.number, n.number)
 	if n.flaw == flawRestore {
 		verdict = Restore
 	}

@@ -10,7 +10,7 @@ import (
 
 // SyncMessage tells a peer which layouts the sender knows. It carries digests of the whole state, plus the
 // parts that the peer lacks. See [Syncer].
-type Word struct {
+type SyncMessage struct {
 	// ViewDigest and ProspectDigest cover the sender's whole state. Active and Proposed are the hashes of its
 	// layouts.
 	ViewDigest, ProspectDigest uint64
@@ -39,31 +39,31 @@ type ProposalUpdate struct {
 // Reply is the response to a [SyncMessage]: the receiver's status and the layouts that it knows.
 type Reply struct {
 	Status
-	Knows Word
+	Message SyncMessage
 }
 
 // Status is a node's report about its own rebalancing state. It describes the current run of the node's
 // process, and the digests cover only state that is on disk.
 type Status struct {
-	View  uint64 // digest of the node's view
-	Ahead uint64 // digest of the node's pending view; see [ring.View.Ahead]
-	Start uint64 // how many times the node has been started
+	View        uint64 // digest of the node's view
+	PendingView uint64 // digest of the node's pending view; see [ring.View.Ahead]
+	Start       uint64 // how many times the node has been started
 	// Registered is set if enough members of every active layout have recorded this start of the node.
-	Settled bool
+	Registered bool
 	// Synced is set if the node has merged each of its partitions in the pending view from every other
 	// replica, at a time when both nodes used that view.
 	Synced bool
 	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
-	Wants bool
+	WantsToJoin bool
 	// Behind is the number of partitions, out of Partitions, that the node has yet to merge.
 	Behind, Partitions uint64
 	// Unowned counts the records that the node stores but does not own. ToHandOff counts its fallback and
 	// quarantined records and, if the node is leaving, the unowned ones as well.
-	Surplus, Owed uint64
+	Unowned, ToHandOff uint64
 	// Bytes is the size of the node's data on disk, and Free the space available for more.
 	Bytes, Free uint64
 	// MaxN is the highest replication factor of any record on the node.
-	Widest uint64
+	MaxN uint64
 	// Progress is the node's information about the current topology change.
 	Progress Progress
 }
@@ -78,7 +78,7 @@ const maxPartLen = 64 << 20
 // Append appends the encoding of w to dst: the version; both digests (8 bytes each); the count and hashes of
 // the active layouts; the hash of the proposal; View and Prospect, each prefixed by its length; the flags;
 // the missing hashes; and the proposal update, with its pause counter as a varint.
-func (w Word) Append(dst []byte) []byte {
+func (w SyncMessage) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, encodingVersion), w.ViewDigest)
 	dst = binary.BigEndian.AppendUint64(dst, w.ProspectDigest)
 	dst = append(appendHashes(dst, w.Active), w.Proposed[:]...)
@@ -103,7 +103,7 @@ func packFlags(flags ...bool) (b byte) {
 
 // Append appends the encoding of r to dst: the length-prefixed status, then the sync message.
 func (r Reply) Append(dst []byte) []byte {
-	return r.Knows.Append(wire.AppendBytes(dst, r.Status.Append(nil)))
+	return r.Message.Append(wire.AppendBytes(dst, r.Status.Append(nil)))
 }
 
 // DecodeReply reads what [Reply.Append] writes.
@@ -117,15 +117,15 @@ func DecodeReply(b []byte) (Reply, error) {
 	if err != nil {
 		return Reply{}, err
 	}
-	w, err := DecodeWord(r.Rest())
+	w, err := DecodeSyncMessage(r.Rest())
 	return Reply{s, w}, err
 }
 
 // DecodeSyncMessage decodes the output of [SyncMessage.Append]. View and Prospect alias b.
-func DecodeWord(b []byte) (Word, error) {
+func DecodeSyncMessage(b []byte) (SyncMessage, error) {
 	r := wire.NewReader(b)
 	version := r.Byte()
-	w := Word{ViewDigest: r.Uint64(), ProspectDigest: r.Uint64()}
+	w := SyncMessage{ViewDigest: r.Uint64(), ProspectDigest: r.Uint64()}
 	w.Active, w.Proposed = readHashes(r), readHash(r)
 	w.View, w.Prospect = r.Bytes(maxPartLen), r.Bytes(maxPartLen)
 	flags := r.Byte()
@@ -137,7 +137,7 @@ func DecodeWord(b []byte) (Word, error) {
 		r.Fail(wire.ErrBadValue)
 	}
 	if err := r.Err(); err != nil {
-		return Word{}, fmt.Errorf("decode layout sync message: %w", err)
+		return SyncMessage{}, fmt.Errorf("decode layout sync message: %w", err)
 	}
 	return w, nil
 }
@@ -168,9 +168,9 @@ func readHash(r *wire.Reader) (h ring.Hash) {
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
 // other numbers as varints in field order, and the length-prefixed progress.
 func (s Status) Append(dst []byte) []byte {
-	dst = append(dst, encodingVersion, packFlags(s.Settled, s.Synced, s.Wants))
-	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.Ahead)
-	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Surplus, s.Owed, s.Bytes, s.Free, s.Widest} {
+	dst = append(dst, encodingVersion, packFlags(s.Registered, s.Synced, s.WantsToJoin))
+	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.PendingView)
+	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Unowned, s.ToHandOff, s.Bytes, s.Free, s.MaxN} {
 		dst = binary.AppendUvarint(dst, n)
 	}
 	return wire.AppendBytes(dst, s.Progress.append(nil))
@@ -181,10 +181,10 @@ func DecodeStatus(b []byte) (Status, error) {
 	r := wire.NewReader(b)
 	version, flags := r.Byte(), r.Byte()
 	s := Status{
-		View: r.Uint64(), Ahead: r.Uint64(),
-		Settled: flags&1 != 0, Synced: flags&2 != 0, Wants: flags&4 != 0,
+		View: r.Uint64(), PendingView: r.Uint64(),
+		Registered: flags&1 != 0, Synced: flags&2 != 0, WantsToJoin: flags&4 != 0,
 	}
-	for _, n := range []*uint64{&s.Start, &s.Behind, &s.Partitions, &s.Surplus, &s.Owed, &s.Bytes, &s.Free, &s.Widest} {
+	for _, n := range []*uint64{&s.Start, &s.Behind, &s.Partitions, &s.Unowned, &s.ToHandOff, &s.Bytes, &s.Free, &s.MaxN} {
 		*n = r.Uvarint()
 	}
 	progress := r.Bytes(maxPartLen)
@@ -202,7 +202,7 @@ func DecodeStatus(b []byte) (Status, error) {
 }
 
 // DecodeView decodes the view in w. It returns the zero View if w carries none.
-func (w Word) DecodeView() (ring.View, error) {
+func (w SyncMessage) DecodeView() (ring.View, error) {
 	if len(w.View) == 0 {
 		return ring.View{}, nil
 	}
@@ -210,7 +210,7 @@ func (w Word) DecodeView() (ring.View, error) {
 }
 
 // DecodeProspect decodes the pending layout in w. It returns the zero Prospect if w carries none.
-func (w Word) DecodeProspect() (ring.Prospect, error) {
+func (w SyncMessage) DecodeProspect() (ring.Prospect, error) {
 	if len(w.Prospect) == 0 {
 		return ring.Prospect{}, nil
 	}

@@ -97,7 +97,7 @@ func (d *modelNode) setView(next ring.View, err error) {
 	}
 	before := d.view
 	d.view = next
-	d.mergeProspect(ring.Prospect{Gone: Dropped(before, next)})
+	d.mergeProspect(ring.Prospect{Gone: DroppedMembers(before, next)})
 }
 
 func (d *modelNode) mergeState(v ring.View, p ring.Prospect) {
@@ -127,7 +127,7 @@ func (d *modelNode) syncWith(o *modelNode) (Status, bool) {
 	}
 	v, p := o.knownLayouts()
 	d.mergeState(v, p)
-	return Status{View: v.Digest(), Ahead: v.Ahead(p).Digest(), Settled: true, Synced: d.healed || d.drawInt("copies", 4) > 0}, true
+	return Status{View: v.Digest(), PendingView: v.Ahead(p).Digest(), Registered: true, Synced: d.healed || d.drawInt("copies", 4) > 0}, true
 }
 
 // poll syncs with the members one at a time. Random other actions may happen in between.
@@ -185,14 +185,14 @@ func (d *modelNode) applyPlan(p Plan) {
 		return
 	}
 	next := p.Prospect.Proposed
-	if p.Views() {
+	if p.ChangesView() {
 		if !d.isActiveMember() {
 			return
 		}
 		if next != nil {
 			d.mergeProspect(ring.Prospect{Proposed: next})
 		}
-		view, err := p.Enact(d.view)
+		view, err := p.NextView(d.view)
 		if err != nil {
 			d.withdrawProposal(next)
 			return
@@ -212,7 +212,7 @@ func (d *modelNode) sendProposal(p Plan) {
 	d.mergeProspect(first)
 	agree := 0
 	for _, status := range d.poll(members) {
-		if status.Ahead == d.view.Ahead(d.prospect).Digest() {
+		if status.PendingView == d.view.Ahead(d.prospect).Digest() {
 			agree++
 		}
 	}
@@ -231,7 +231,7 @@ func (d *modelNode) withdrawProposal(proposed *ring.Layout) {
 }
 
 // submit sends a change request to the node, and reports whether it was accepted.
-func (d *modelNode) submit(o Order) bool {
+func (d *modelNode) submit(o ChangeRequest) bool {
 	if _, member := d.view.Member(d.ID); !d.up || !member {
 		return false
 	}
@@ -240,7 +240,7 @@ func (d *modelNode) submit(o Order) bool {
 		all[i] = n.Member
 	}
 	said := d.poll(all)
-	k := Known{N: 3}
+	k := ClusterState{N: 3}
 	k.View, k.Prospect = d.knownLayouts()
 	for _, m := range all {
 		n := Node{Member: m}
@@ -255,7 +255,7 @@ func (d *modelNode) submit(o Order) bool {
 		return false
 	}
 	d.Logf("%s: %s %v, %s", d.Name, o.Kind, o.Nodes, plan.Title)
-	if o.Kind != OrderJoin && o.Kind != OrderSet {
+	if o.Kind != KindJoin && o.Kind != KindSet {
 		for _, name := range o.Nodes {
 			d.named[idOf(name)] = true
 		}
@@ -281,23 +281,23 @@ func (c *modelCluster) randomAction() {
 			d.lost = d.lost && !d.up // a node that was declared lost may still come back
 		}
 	default:
-		kinds := []Kind{OrderJoin, OrderLeave, OrderRemove, OrderReplace, OrderSet, OrderCancel, OrderCancel, OrderPause, OrderResume}
-		order := Order{Kind: kinds[c.drawInt("order", len(kinds))]}
+		kinds := []Kind{KindJoin, KindLeave, KindRemove, KindReplace, KindSet, KindCancel, KindCancel, KindPause, KindResume}
+		order := ChangeRequest{Kind: kinds[c.drawInt("order", len(kinds))]}
 		switch order.Kind {
-		case OrderRemove:
+		case KindRemove:
 			if slices.ContainsFunc(c.nodes, func(d *modelNode) bool { return d.lost }) {
 				return // a majority of the members must survive
 			}
 			o.up, o.lost = false, true
 			order.Nodes = []string{o.Name}
-		case OrderReplace:
+		case KindReplace:
 			order.Nodes = []string{o.Name, c.randomNode().Name}
-		case OrderSet:
+		case KindSet:
 			weight := uint32(1 + c.drawInt("weight", 3))
 			order.Nodes, order.Weight = []string{o.Name}, &weight
-		case OrderJoin, OrderLeave:
+		case KindJoin, KindLeave:
 			order.Nodes = []string{o.Name}
-		case OrderCancel, OrderPause, OrderResume:
+		case KindCancel, KindPause, KindResume:
 		}
 		d.submit(order)
 	}
@@ -334,12 +334,12 @@ func (c *modelCluster) hasConverged() bool {
 func (d *modelNode) repeatRequests() {
 	view, prospect := d.knownLayouts()
 	if prospect.Paused() {
-		d.submit(Order{Kind: OrderResume, Minority: true})
+		d.submit(ChangeRequest{Kind: KindResume, Minority: true})
 	}
 	for _, m := range view.Ahead(prospect).Members() {
 		if o := d.nodes[m.ID-1]; o.lost || o.gone && int(o.ID) > d.first {
-			if !d.submit(Order{Kind: OrderRemove, Nodes: []string{m.Name}, Minority: true}) {
-				d.submit(Order{Kind: OrderCancel, Minority: true}) // the removal was refused because all other members are leaving
+			if !d.submit(ChangeRequest{Kind: KindRemove, Nodes: []string{m.Name}, Minority: true}) {
+				d.submit(ChangeRequest{Kind: KindCancel, Minority: true}) // the removal was refused because all other members are leaving
 			}
 			return
 		}

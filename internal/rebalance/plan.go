@@ -17,20 +17,20 @@ type Kind string
 
 // The kinds of change requests.
 const (
-	OrderJoin   Kind = "join"   // add the nodes as members
-	OrderLeave  Kind = "leave"  // let the nodes hand off their data and leave
-	OrderSet    Kind = "set"    // change the weight or zone of the nodes
-	OrderRemove Kind = "remove" // declare the nodes permanently lost
+	KindJoin   Kind = "join"   // add the nodes as members
+	KindLeave  Kind = "leave"  // let the nodes hand off their data and leave
+	KindSet    Kind = "set"    // change the weight or zone of the nodes
+	KindRemove Kind = "remove" // declare the nodes permanently lost
 	// Replace the first node with the second. Given one name, replace that member with a new node of the same
 	// name.
-	OrderReplace Kind = "replace"
-	OrderCancel  Kind = "cancel" // undo the change in progress
-	OrderPause   Kind = "pause"  // pause the change in progress
-	OrderResume  Kind = "resume" // resume a paused change
+	KindReplace Kind = "replace"
+	KindCancel  Kind = "cancel" // undo the change in progress
+	KindPause   Kind = "pause"  // pause the change in progress
+	KindResume  Kind = "resume" // resume a paused change
 )
 
 // ChangeRequest is an operator's request to change the topology of the cluster.
-type Order struct {
+type ChangeRequest struct {
 	Kind  Kind     `json:"order"`
 	Nodes []string `json:"nodes,omitempty"`
 	// Weight and Zone are the new values for [KindSet]. A nil value leaves the setting unchanged.
@@ -41,15 +41,15 @@ type Order struct {
 }
 
 // Includes reports whether the request names the given node.
-func (o Order) Names(name string) bool { return slices.Contains(o.Nodes, name) }
+func (o ChangeRequest) Includes(name string) bool { return slices.Contains(o.Nodes, name) }
 
 // ClusterState is the input from which a [Plan] is computed.
-type Known struct {
+type ClusterState struct {
 	View     ring.View
 	Prospect ring.Prospect
 	All      []Node // the members and all other known nodes
 	N        int    // default replication factor
-	Widest   int    // highest replication factor of any stored key
+	MaxN     int    // highest replication factor of any stored key
 }
 
 // Node is the latest information about one node.
@@ -59,12 +59,12 @@ type Node struct {
 	ring.Member
 	Status *Status // nil if the node does not respond
 	// Unreachable has one explanation for each connectivity problem between this node and a member.
-	Unreached []string
+	Unreachable []string
 }
 
 // Plan describes how a change request will be carried out and what its effects are.
 type Plan struct {
-	Order
+	ChangeRequest
 
 	Title string `json:"title"`
 	// Basis is a fingerprint of the plan's inputs, excluding disk usage.
@@ -91,11 +91,11 @@ type Plan struct {
 }
 
 // ChangesView reports whether the plan changes the view in addition to the pending layout.
-func (p Plan) Views() bool { return p.View.Digest() != p.from.Digest() }
+func (p Plan) ChangesView() bool { return p.View.Digest() != p.from.Digest() }
 
 // NextView returns the plan's view. It fails if now differs from the view from which the plan was computed: a
 // proposal that the plan withdraws may have become the only layout, and withdrawing it would leave none.
-func (p Plan) Enact(now ring.View) (ring.View, error) {
+func (p Plan) NextView(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errViewChanged
 	}
@@ -106,24 +106,24 @@ func (p Plan) Enact(now ring.View) (ring.View, error) {
 type RefusedError struct {
 	Reasons []string
 	// Invalid is set if the request itself is wrong, so that retrying later will not help.
-	Mistaken bool
+	Invalid bool
 }
 
 func (r *RefusedError) Error() string { return strings.Join(r.Reasons, "; ") }
 
 // planner computes a plan. It collects all objections, so that the operator sees them together.
 type planner struct {
-	Order
-	Known
+	ChangeRequest
+	ClusterState
 
 	plan    Plan
 	refused RefusedError
 }
 
 // Plan computes the plan for the request. Any error is a [*RefusedError].
-func (o Order) Plan(k Known) (Plan, error) {
+func (o ChangeRequest) Plan(k ClusterState) (Plan, error) {
 	k.Prospect = k.Prospect.Under(k.View)
-	p := &planner{Order: o, Known: k, plan: Plan{Order: o, View: k.View, Prospect: k.Prospect, from: k.View}}
+	p := &planner{ChangeRequest: o, ClusterState: k, plan: Plan{ChangeRequest: o, View: k.View, Prospect: k.Prospect, from: k.View}}
 	if p.checkRequest(); len(p.refused.Reasons) == 0 {
 		p.computeLayout()
 	}
@@ -141,7 +141,7 @@ func (o Order) Plan(k Known) (Plan, error) {
 func (p *planner) estimateEffects() {
 	p.warnOfLoss()
 	p.plan.Layout = p.plan.View.Ahead(p.plan.Prospect).Newest().Version()
-	p.plan.Done = p.Kind == OrderPause || p.plan.Prospect.Proposed == nil && len(p.plan.View.Active()) == 1
+	p.plan.Done = p.Kind == KindPause || p.plan.Prospect.Proposed == nil && len(p.plan.View.Active()) == 1
 	if next := p.newProposal(); next != nil {
 		p.computeShares(next)
 		p.warnOfZones(next)
@@ -153,19 +153,19 @@ func (p *planner) estimateEffects() {
 // computeLayout computes the layout that results from the request.
 func (p *planner) computeLayout() {
 	switch p.Kind {
-	case OrderJoin:
+	case KindJoin:
 		p.planJoin()
-	case OrderLeave:
+	case KindLeave:
 		p.planLeave()
-	case OrderSet:
+	case KindSet:
 		p.planSet()
-	case OrderRemove:
+	case KindRemove:
 		p.planRemove()
-	case OrderReplace:
+	case KindReplace:
 		p.planReplace()
-	case OrderCancel:
+	case KindCancel:
 		p.planCancel()
-	case OrderPause, OrderResume:
+	case KindPause, KindResume:
 		p.planPause()
 	}
 }
@@ -187,7 +187,7 @@ func (p *planner) refusef(format string, args ...any) {
 // invalidf records a mistake in the request itself.
 func (p *planner) invalidf(format string, args ...any) {
 	p.refusef(format, args...)
-	p.refused.Mistaken = true
+	p.refused.Invalid = true
 }
 
 // fingerprint returns a hash of the plan's inputs and result.
@@ -226,7 +226,7 @@ func (p *planner) checkRequest() {
 	p.checkNames()
 	p.checkChangeInProgress()
 	p.checkMajority()
-	if p.Kind == OrderSet && p.Weight == nil && p.Zone == nil {
+	if p.Kind == KindSet && p.Weight == nil && p.Zone == nil {
 		p.invalidf("nothing to set: specify a weight, a zone, or both")
 	}
 }
@@ -235,15 +235,15 @@ func (p *planner) checkRequest() {
 func (p *planner) checkNames() {
 	count := len(p.Nodes)
 	switch p.Kind {
-	case OrderJoin, OrderLeave, OrderSet, OrderRemove:
+	case KindJoin, KindLeave, KindSet, KindRemove:
 		if count == 0 {
 			p.invalidf("specify at least one node")
 		}
-	case OrderReplace:
+	case KindReplace:
 		if count != 1 && count != 2 {
 			p.invalidf("specify two nodes: the one to replace, and its replacement")
 		}
-	case OrderCancel, OrderPause, OrderResume:
+	case KindCancel, KindPause, KindResume:
 		if count > 0 {
 			p.invalidf("this command applies to the whole change: do not specify a node")
 		}
@@ -255,7 +255,7 @@ func (p *planner) checkNames() {
 			p.invalidf("%s is named twice", name)
 			continue
 		}
-		p.checkName(name, p.Kind == OrderJoin || p.Kind == OrderReplace && i == 1)
+		p.checkName(name, p.Kind == KindJoin || p.Kind == KindReplace && i == 1)
 	}
 }
 
@@ -265,7 +265,7 @@ func (p *planner) checkName(name string, incoming bool) {
 	has, member := p.findMember(name)
 	_, met := p.findNewcomer(name)
 	switch {
-	case p.Kind == OrderJoin && member && met && !p.Prospect.IsGone(has.ID):
+	case p.Kind == KindJoin && member && met && !p.Prospect.IsGone(has.ID):
 		p.invalidf("a member is already named %s: run starling cluster replace %s to replace it with the new node", name, name)
 	case !member && !met:
 		p.invalidf("there is no node %s: the known nodes are %s", name, strings.Join(p.allNames(), ", "))
@@ -273,7 +273,7 @@ func (p *planner) checkName(name string, incoming bool) {
 		p.invalidf("%s is already a member", name)
 	case !incoming && !member:
 		p.invalidf("%s is not a member: add it with starling cluster join %s", name, name)
-	case p.Kind == OrderReplace && len(p.Nodes) == 1 && !met:
+	case p.Kind == KindReplace && len(p.Nodes) == 1 && !met:
 		p.invalidf("there is no new node named %s: start one with an empty directory and --rejoin-empty, "+
 			"or specify the replacement node", name)
 	}
@@ -285,16 +285,16 @@ func (p *planner) checkChangeInProgress() {
 	version := p.targetLayout().Version()
 	idle := p.Prospect.Proposed == nil && len(p.View.Active()) == 1
 	switch p.Kind {
-	case OrderJoin, OrderLeave, OrderSet, OrderReplace:
+	case KindJoin, KindLeave, KindSet, KindReplace:
 		if !idle {
 			p.refusef("the change to layout %d is still in progress, and only one can run at a time: wait for it, "+
 				"or undo it with starling cluster cancel", version)
 		}
-	case OrderCancel, OrderPause, OrderResume:
+	case KindCancel, KindPause, KindResume:
 		if idle {
 			p.refusef("no change is in progress: layout %d is active", version)
 		}
-	case OrderRemove:
+	case KindRemove:
 	}
 }
 
@@ -324,7 +324,7 @@ func (p *planner) checkNewcomer(n Node) {
 	case n.Status == nil:
 		p.refusef("%s does not respond: start it, or check its log", n.Name)
 	}
-	for _, why := range n.Unreached {
+	for _, why := range n.Unreachable {
 		p.refusef("%s", why)
 	}
 }
@@ -376,7 +376,7 @@ func (p *planner) allNames() []string {
 
 // DescribeChange describes in words how the membership of next differs from that of l, or returns "" if both
 // are equal. Package doctor matches the text for replacements, also from nodes of older releases.
-func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
+func DescribeChange(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	var join, replaced, leave, lost []string
 	for _, m := range next.Members() {
 		_, is := l.Member(m.ID)

@@ -24,7 +24,7 @@ type Share struct {
 	Bytes        uint64 `json:"bytes"`
 	NextBytes    uint64 `json:"next_bytes"`
 	Free         uint64 `json:"free_bytes"`
-	Answers      bool   `json:"answers"` // if false, the sizes are estimates
+	Responding   bool   `json:"answers"` // if false, the sizes are estimates
 }
 
 // copyRate is a rough estimate of how many bytes per second a new node copies while the cluster serves
@@ -51,14 +51,14 @@ func (p *planner) computeShares(next *ring.Layout) {
 		s := Share{Name: m.Name, Zone: m.Zone, Weight: m.Weight, Replicas: before[m.ID], NextReplicas: after[m.ID]}
 		s.Bytes = uint64(size * float64(s.Replicas))
 		if status := p.findNode(m.ID).Status; status != nil {
-			s.Answers, s.Bytes, s.Free = true, status.Bytes, status.Free
+			s.Responding, s.Bytes, s.Free = true, status.Bytes, status.Free
 		}
 		fetched := uint64(size * float64(incoming[m.ID]))
 		if kept := s.NextReplicas - incoming[m.ID]; kept > 0 {
 			s.NextBytes = uint64(float64(s.Bytes) * float64(kept) / float64(s.Replicas))
 		}
 		s.NextBytes += fetched
-		if s.Answers && fetched > s.Free && p.Kind != OrderCancel {
+		if s.Responding && fetched > s.Free && p.Kind != KindCancel {
 			p.refusef("%s has only %s free, but would receive %s: free some space, or lower its weight",
 				m.Name, humanize.Bytes(s.Free), humanize.Bytes(fetched))
 		}
@@ -164,7 +164,7 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 // warnOfSize warns if the cluster would have too few nodes for its replication factor, or too many for its
 // partitions.
 func (p *planner) warnOfSize(next *ring.Layout) {
-	asked := max(p.N, p.Widest)
+	asked := max(p.N, p.MaxN)
 	if width := next.Width(); width < asked && width < p.View.Newest().Width() {
 		p.warnf("there are keys with %d replicas, and %s will be left: those keys will have fewer replicas",
 			asked, english.Plural(width, "node", ""))

@@ -129,7 +129,7 @@ func (p *planner) planSet() {
 	members := p.remainingMembers(p.targetLayout())
 	for i := range members {
 		m := &members[i]
-		if !p.Names(m.Name) {
+		if !p.Includes(m.Name) {
 			continue
 		}
 		if p.Weight != nil {
@@ -145,7 +145,7 @@ func (p *planner) planSet() {
 	}
 	p.proposeMembers(members)
 	if next := p.newProposal(); next != nil {
-		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), Difference(p.View.Newest(), next, p.plan.Prospect.IsGone))
+		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), DescribeChange(p.View.Newest(), next, p.plan.Prospect.IsGone))
 	}
 }
 
@@ -242,7 +242,7 @@ func (p *planner) planCancel() {
 
 // CanCancel reports whether there is a topology change that a cancel would undo.
 func CanCancel(v ring.View, prospect ring.Prospect) bool {
-	p := &planner{Known: Known{View: v, Prospect: prospect}, plan: Plan{Prospect: prospect}}
+	p := &planner{ClusterState: ClusterState{View: v, Prospect: prospect}, plan: Plan{Prospect: prospect}}
 	roots := v.Roots()
 	return len(roots) == 1 && p.membersDiffer(p.targetLayout(), p.remainingMembers(roots[0]))
 }
@@ -284,7 +284,7 @@ func (p *planner) membersDiffer(l *ring.Layout, members []ring.Member) bool {
 
 // planPause pauses or resumes the proposal.
 func (p *planner) planPause() {
-	stop := p.Kind == OrderPause
+	stop := p.Kind == KindPause
 	switch proposed := p.Prospect.Proposed; {
 	case len(p.View.Active()) > 1:
 		p.refusef("layout %d is already active: the remaining steps are short and cannot be paused", p.View.Newest().Version())

@@ -23,9 +23,9 @@ func idOf(name string) kv.NodeID {
 const gigabyte = 1_000_000_000
 
 // newState returns a cluster with the given members, which hold 1 GB each, and the given non-members.
-func newState(t *testing.T, members, newcomers string) Known {
+func newState(t *testing.T, members, newcomers string) ClusterState {
 	t.Helper()
-	k := Known{N: 3}
+	k := ClusterState{N: 3}
 	var first []ring.Member
 	for i, name := range strings.Fields(members + " " + newcomers) {
 		n := Node{
@@ -49,12 +49,12 @@ func newState(t *testing.T, members, newcomers string) Known {
 }
 
 // nodeNamed returns a pointer to the named node, so that a test can modify it.
-func (k Known) nodeNamed(name string) *Node {
+func (k ClusterState) nodeNamed(name string) *Node {
 	return &k.All[slices.IndexFunc(k.All, func(n Node) bool { return n.Name == name })]
 }
 
 // afterRequest returns the state after all nodes have received the plan for o.
-func (k Known) afterRequest(t *testing.T, o Order) Known {
+func (k ClusterState) afterRequest(t *testing.T, o ChangeRequest) ClusterState {
 	t.Helper()
 	p, err := o.Plan(k)
 	if err != nil {
@@ -70,7 +70,7 @@ func (k Known) afterRequest(t *testing.T, o Order) Known {
 }
 
 // afterAdoption returns the state after the proposal has become an active layout.
-func (k Known) afterAdoption(t *testing.T) Known {
+func (k ClusterState) afterAdoption(t *testing.T) ClusterState {
 	t.Helper()
 	var err error
 	if k.View, err = k.View.With(k.Prospect.Proposed); err != nil {
@@ -80,10 +80,12 @@ func (k Known) afterAdoption(t *testing.T) Known {
 	return k
 }
 
-func newRequest(kind Kind, names ...string) Order { return Order{Kind: kind, Nodes: names} }
+func newRequest(kind Kind, names ...string) ChangeRequest {
+	return ChangeRequest{Kind: kind, Nodes: names}
+}
 
 // memberNames returns the names of the members of the newest layout in the pending view.
-func (k Known) memberNames() string {
+func (k ClusterState) memberNames() string {
 	var names []string
 	l := k.View.Ahead(k.Prospect).Newest()
 	for _, m := range l.Members() {
@@ -95,7 +97,7 @@ func (k Known) memberNames() string {
 }
 
 func TestJoinPlan(t *testing.T) {
-	p, err := newRequest(OrderJoin, "n4", "n5").Plan(newState(t, "n1 n2 n3", "n4 n5"))
+	p, err := newRequest(KindJoin, "n4", "n5").Plan(newState(t, "n1 n2 n3", "n4 n5"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -119,84 +121,84 @@ func TestChangeRequests(t *testing.T) {
 	two := uint32(2)
 	for _, c := range []struct {
 		name   string
-		orders []Order // the kind "adopt" stands for the rebalancer's Adopt step
+		orders []ChangeRequest // the kind "adopt" stands for the rebalancer's Adopt step
 		down   string
 		left   string // expected members of the pending view
 		gone   []kv.NodeID
 		active int
 	}{
-		{"join", []Order{newRequest(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
-		{"join canceled", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"join", []ChangeRequest{newRequest(KindJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
+		{"join canceled", []ChangeRequest{newRequest(KindJoin, "n5"), newRequest(KindCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
 		{
 			"join canceled after adoption",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest("adopt"), newRequest(KindCancel)},
 			"", "n1 n2 n3 n4", nil, 3,
 		},
 		{
 			"join canceled after adoption, new node down",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest("adopt"), newRequest(KindCancel)},
 			"n5", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			3,
 		},
-		{"leave", []Order{newRequest(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
-		{"leave canceled", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
-		{"remove", []Order{newRequest(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
+		{"leave", []ChangeRequest{newRequest(KindLeave, "n1")}, "", "n2 n3 n4", nil, 1},
+		{"leave canceled", []ChangeRequest{newRequest(KindLeave, "n1"), newRequest(KindCancel)}, "", "n1 n2 n3 n4", nil, 1},
+		{"remove", []ChangeRequest{newRequest(KindRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
 		{
 			"a newcomer is removed",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n5")},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest(KindRemove, "n5")},
 			"", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			1,
 		},
 		{
 			"one of two new nodes is removed",
-			[]Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")},
+			[]ChangeRequest{newRequest(KindJoin, "n5", "n6"), newRequest(KindRemove, "n5")},
 			"", "n1 n2 n3 n4 n6",
 			[]kv.NodeID{5},
 			1,
 		},
 		{
 			"a member is removed during a join",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest(KindRemove, "n2")},
 			"n2", "n1 n3 n4 n5",
 			[]kv.NodeID{2},
 			1,
 		},
 		{
 			"a member is removed, then the join is canceled",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2"), newRequest(OrderCancel)},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest(KindRemove, "n2"), newRequest(KindCancel)},
 			"n2", "n1 n3 n4",
 			[]kv.NodeID{2, 5},
 			1,
 		},
 		{
 			"a leaving member is removed",
-			[]Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")},
+			[]ChangeRequest{newRequest(KindLeave, "n2"), newRequest(KindRemove, "n2")},
 			"", "n1 n3 n4",
 			[]kv.NodeID{2},
 			1,
 		},
 		{
 			"a leaving member is removed after adoption",
-			[]Order{newRequest(OrderLeave, "n2"), newRequest("adopt"), newRequest(OrderRemove, "n2")},
+			[]ChangeRequest{newRequest(KindLeave, "n2"), newRequest("adopt"), newRequest(KindRemove, "n2")},
 			"", "n1 n3 n4",
 			[]kv.NodeID{2},
 			2,
 		},
 		{
 			"a new node is removed after adoption",
-			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderRemove, "n5")},
+			[]ChangeRequest{newRequest(KindJoin, "n5"), newRequest("adopt"), newRequest(KindRemove, "n5")},
 			"", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			2,
 		},
-		{"replace a live member", []Order{newRequest(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
-		{"replace a lost member", []Order{newRequest(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
-		{"set a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
+		{"replace a live member", []ChangeRequest{newRequest(KindReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
+		{"replace a lost member", []ChangeRequest{newRequest(KindReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"set a weight", []ChangeRequest{{Kind: KindSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
 		{
 			"paused and resumed",
-			[]Order{newRequest(OrderLeave, "n1"), newRequest(OrderPause), newRequest(OrderResume)},
+			[]ChangeRequest{newRequest(KindLeave, "n1"), newRequest(KindPause), newRequest(KindResume)},
 			"", "n2 n3 n4", nil, 1,
 		},
 	} {
@@ -225,7 +227,7 @@ func TestReplaceMovesOnlyThatShare(t *testing.T) {
 	k.nodeNamed("n2").Status = nil
 	k.nodeNamed("n6").Weight = 7 // ignored: a replacement inherits the old weight
 	k.nodeNamed("n6").Address = k.nodeNamed("n2").Address
-	p, err := newRequest(OrderReplace, "n2", "n6").Plan(k)
+	p, err := newRequest(KindReplace, "n2", "n6").Plan(k)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -243,14 +245,14 @@ func TestReplaceByTheSameName(t *testing.T) {
 	k.nodeNamed("n2").Status = nil
 	k.nodeNamed("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier n2, which was removed
 	k.nodeNamed("n9").Name = "n2"
-	p, err := newRequest(OrderReplace, "n2").Plan(k)
+	p, err := newRequest(KindReplace, "n2").Plan(k)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if m, _ := p.Prospect.Proposed.MemberByName("n2"); m.ID != 9 || p.Title != "layout 2: a new n2 replaces the old one" {
 		t.Errorf("%s: %v", p.Title, m)
 	}
-	if got := Difference(k.View.Newest(), p.Prospect.Proposed, p.Prospect.IsGone); got != "n2 is replaced by a new node of its name" {
+	if got := DescribeChange(k.View.Newest(), p.Prospect.Proposed, p.Prospect.IsGone); got != "n2 is replaced by a new node of its name" {
 		t.Error(got)
 	}
 }
@@ -261,7 +263,7 @@ func TestAddressesFollowGossip(t *testing.T) {
 	k.nodeNamed("n4").Address = "n3:8901" // n4 now runs on the machine of n3
 	k.nodeNamed("n3").Status = nil
 	k.nodeNamed("n1").Address = "new:8901"
-	k = k.afterRequest(t, newRequest(OrderJoin, "n4"))
+	k = k.afterRequest(t, newRequest(KindJoin, "n4"))
 	for name, want := range map[string]string{"n1": "new:8901", "n2": "n2:8901", "n4": "n3:8901"} {
 		if m, _ := k.Prospect.Proposed.MemberByName(name); m.Address != want {
 			t.Errorf("%s at %s, want %s", name, m.Address, want)
@@ -274,81 +276,81 @@ func TestRefusals(t *testing.T) {
 	none := uint32(0)
 	for _, c := range []struct {
 		name   string
-		order  Order
-		change func(k *Known)
+		order  ChangeRequest
+		change func(k *ClusterState)
 		want   string
 	}{
-		{"no such node", newRequest(OrderJoin, "n9"), nil, "the known nodes are n1, n2, n3, n4"},
-		{"a member joins", newRequest(OrderJoin, "n2"), nil, "n2 is already a member"},
+		{"no such node", newRequest(KindJoin, "n9"), nil, "the known nodes are n1, n2, n3, n4"},
+		{"a member joins", newRequest(KindJoin, "n2"), nil, "n2 is already a member"},
 		{
-			"a node with a member's name joins", newRequest(OrderJoin, "n2"),
-			func(k *Known) { k.nodeNamed("n4").Name = "n2" }, "starling cluster replace n2",
+			"a node with a member's name joins", newRequest(KindJoin, "n2"),
+			func(k *ClusterState) { k.nodeNamed("n4").Name = "n2" }, "starling cluster replace n2",
 		},
-		{"a non-member leaves", newRequest(OrderLeave, "n4"), nil, "starling cluster join n4"},
-		{"duplicate name", newRequest(OrderLeave, "n1", "n1"), nil, "named twice"},
-		{"no names", newRequest(OrderJoin), nil, "specify at least one node"},
-		{"replace without a new node", newRequest(OrderReplace, "n1"), nil, "no new node named n1"},
-		{"replace with three names", newRequest(OrderReplace, "n1", "n2", "n4"), nil, "specify two nodes"},
-		{"cancel with a name", newRequest(OrderCancel, "n1"), nil, "do not specify a node"},
+		{"a non-member leaves", newRequest(KindLeave, "n4"), nil, "starling cluster join n4"},
+		{"duplicate name", newRequest(KindLeave, "n1", "n1"), nil, "named twice"},
+		{"no names", newRequest(KindJoin), nil, "specify at least one node"},
+		{"replace without a new node", newRequest(KindReplace, "n1"), nil, "no new node named n1"},
+		{"replace with three names", newRequest(KindReplace, "n1", "n2", "n4"), nil, "specify two nodes"},
+		{"cancel with a name", newRequest(KindCancel, "n1"), nil, "do not specify a node"},
 		{"unknown kind", newRequest("dance"), nil, `"dance"`},
-		{"all members leave", newRequest(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
+		{"all members leave", newRequest(KindLeave, "n1", "n2", "n3"), nil, "no node would be left"},
 		{
 			"all weights are zero",
-			Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none},
+			ChangeRequest{Kind: KindSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none},
 			nil, "at least one node a weight",
 		},
-		{"nothing to set", newRequest(OrderSet, "n1"), nil, "specify a weight"},
-		{"setting is unchanged", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
-		{"nothing to cancel", newRequest(OrderCancel), nil, "layout 1 is active"},
-		{"nothing to pause", newRequest(OrderPause), nil, "no change is in progress"},
+		{"nothing to set", newRequest(KindSet, "n1"), nil, "specify a weight"},
+		{"setting is unchanged", ChangeRequest{Kind: KindSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
+		{"nothing to cancel", newRequest(KindCancel), nil, "layout 1 is active"},
+		{"nothing to pause", newRequest(KindPause), nil, "no change is in progress"},
 		{
-			"an unreachable member leaves", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil },
+			"an unreachable member leaves", newRequest(KindLeave, "n3"), func(k *ClusterState) { k.nodeNamed("n3").Status = nil },
 			"starling cluster remove n3",
 		},
 		{
-			"the new node does not respond", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil },
+			"the new node does not respond", newRequest(KindJoin, "n4"), func(k *ClusterState) { k.nodeNamed("n4").Status = nil },
 			"n4 does not respond: start it",
 		},
 		{
-			"the new node's disk is too small", newRequest(OrderJoin, "n4"),
-			func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has only 500 MB free",
+			"the new node's disk is too small", newRequest(KindJoin, "n4"),
+			func(k *ClusterState) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has only 500 MB free",
 		},
 		{
-			"a member cannot reach the new node", newRequest(OrderJoin, "n4"),
-			func(k *Known) { k.nodeNamed("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
+			"a member cannot reach the new node", newRequest(KindJoin, "n4"),
+			func(k *ClusterState) { k.nodeNamed("n4").Unreachable = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
 		},
 		{
-			"only a minority responds", newRequest(OrderJoin, "n4"),
-			func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members respond",
+			"only a minority responds", newRequest(KindJoin, "n4"),
+			func(k *ClusterState) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members respond",
 		},
 		{
-			"a gone node joins", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} },
+			"a gone node joins", newRequest(KindJoin, "n4"), func(k *ClusterState) { k.Prospect.Gone = []kv.NodeID{4} },
 			"restart it, which makes it a new node",
 		},
 		{
-			"a second change", newRequest(OrderJoin, "n4"),
-			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "starling cluster cancel",
+			"a second change", newRequest(KindJoin, "n4"),
+			func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindLeave, "n1")) }, "starling cluster cancel",
 		},
 		{
-			"paused twice", newRequest(OrderPause),
-			func(k *Known) {
-				*k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterRequest(t, newRequest(OrderPause))
+			"paused twice", newRequest(KindPause),
+			func(k *ClusterState) {
+				*k = k.afterRequest(t, newRequest(KindLeave, "n1")).afterRequest(t, newRequest(KindPause))
 			}, "already paused",
 		},
 		{
-			"resume without a pause", newRequest(OrderResume),
-			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused",
+			"resume without a pause", newRequest(KindResume),
+			func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindLeave, "n1")) }, "is not paused",
 		},
 		{
-			"pause after adoption", newRequest(OrderPause),
-			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "already active",
+			"pause after adoption", newRequest(KindPause),
+			func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindLeave, "n1")).afterAdoption(t) }, "already active",
 		},
 		{
-			"cancel a removal", newRequest(OrderCancel),
-			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "removal of n1 is permanent",
+			"cancel a removal", newRequest(KindCancel),
+			func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindRemove, "n1")) }, "removal of n1 is permanent",
 		},
-		{"no cluster", newRequest(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
-		{"set the zone of an unknown node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
+		{"no cluster", newRequest(KindJoin, "n4"), func(k *ClusterState) { k.View = ring.View{} }, "--bootstrap"},
+		{"set the zone of an unknown node", ChangeRequest{Kind: KindSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := newState(t, "n1 n2 n3", "n4")
@@ -364,8 +366,8 @@ func TestRefusals(t *testing.T) {
 }
 
 func TestWarnings(t *testing.T) {
-	inZones := func(zones ...string) func(*Known) {
-		return func(k *Known) {
+	inZones := func(zones ...string) func(*ClusterState) {
+		return func(k *ClusterState) {
 			members := slices.Clone(k.View.Newest().Members())
 			for i := range members {
 				members[i].Zone = zones[i]
@@ -381,36 +383,36 @@ func TestWarnings(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name   string
-		order  Order
-		change func(k *Known)
+		order  ChangeRequest
+		change func(k *ClusterState)
 		want   string
 	}{
 		{
-			"a member is down", newRequest(OrderJoin, "n5"),
-			func(k *Known) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: the change waits until it does",
+			"a member is down", newRequest(KindJoin, "n5"),
+			func(k *ClusterState) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: the change waits until it does",
 		},
 		{
-			"too few nodes for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 },
+			"too few nodes for some keys", newRequest(KindLeave, "n1"), func(k *ClusterState) { k.MaxN = 4 },
 			"keys with 4 replicas, and 3 nodes will be left",
 		},
-		{"a live member is removed", newRequest(OrderRemove, "n1"), nil, "starling cluster leave n1"},
+		{"a live member is removed", newRequest(KindRemove, "n1"), nil, "starling cluster leave n1"},
 		{
 			"all replicas are removed",
-			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
-			func(k *Known) {
+			ChangeRequest{Kind: KindRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
+			func(k *ClusterState) {
 				k.nodeNamed("n1").Status, k.nodeNamed("n2").Status, k.nodeNamed("n3").Status = nil, nil, nil
 			}, "lost permanently",
 		},
 		{
 			"a quorum is lost",
-			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2"}, Minority: true},
-			func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
+			ChangeRequest{Kind: KindRemove, Nodes: []string{"n1", "n2"}, Minority: true},
+			func(k *ClusterState) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
 		},
-		{"too few zones", newRequest(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
-		{"plain join", newRequest(OrderJoin, "n5"), nil, ""},
+		{"too few zones", newRequest(KindLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
+		{"plain join", newRequest(KindJoin, "n5"), nil, ""},
 		{
-			"a leaving member is removed", newRequest(OrderRemove, "n1"),
-			func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive",
+			"a leaving member is removed", newRequest(KindRemove, "n1"),
+			func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindLeave, "n1")) }, "n1 is alive",
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -434,7 +436,7 @@ func TestManyNodes(t *testing.T) {
 	}
 	k := newState(t, members.String(), "n300 n301")
 	for names, want := range map[string]bool{"n300": false, "n300 n301": true} {
-		p, err := newRequest(OrderJoin, strings.Fields(names)...).Plan(k)
+		p, err := newRequest(KindJoin, strings.Fields(names)...).Plan(k)
 		if warned := strings.Contains(strings.Join(p.Warnings, " "), "cannot be distributed evenly"); err != nil || warned != want {
 			t.Errorf("%s join: %v, %q", names, err, p.Warnings)
 		}
@@ -443,27 +445,27 @@ func TestManyNodes(t *testing.T) {
 
 func TestBasisFollowsTheCluster(t *testing.T) {
 	k := newState(t, "n1 n2 n3", "n4 n5")
-	basis := func(o Order) string {
+	basis := func(o ChangeRequest) string {
 		p, err := o.Plan(k)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return p.Basis
 	}
-	first := basis(newRequest(OrderJoin, "n4"))
+	first := basis(newRequest(KindJoin, "n4"))
 	k.nodeNamed("n1").Status.Bytes *= 2
-	if basis(newRequest(OrderJoin, "n4")) != first {
+	if basis(newRequest(KindJoin, "n4")) != first {
 		t.Error("a change in data size changed the plan's basis")
 	}
-	if basis(newRequest(OrderJoin, "n5")) == first {
+	if basis(newRequest(KindJoin, "n5")) == first {
 		t.Error("a different new node did not change the plan's basis")
 	}
-	k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t)
+	k = k.afterRequest(t, newRequest(KindLeave, "n1")).afterAdoption(t)
 	var err error
 	if k.View, err = k.View.Retire(k.View.Active()[1].Hash()); err != nil {
 		t.Fatal(err)
 	}
-	if basis(newRequest(OrderJoin, "n4")) == first {
+	if basis(newRequest(KindJoin, "n4")) == first {
 		t.Error("a new layout did not change the plan's basis")
 	}
 }
@@ -473,7 +475,7 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 func TestCancelOfAReplacement(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "n5")
 	k.nodeNamed("n4").Status = nil
-	k = k.afterRequest(t, newRequest(OrderReplace, "n4", "n5")).afterAdoption(t).afterRequest(t, newRequest(OrderCancel))
+	k = k.afterRequest(t, newRequest(KindReplace, "n4", "n5")).afterAdoption(t).afterRequest(t, newRequest(KindCancel))
 	if got := k.memberNames(); got != "n1 n2 n3" {
 		t.Errorf("members %s", got)
 	}

@@ -15,43 +15,43 @@ import (
 // leader's report.
 type Progress struct {
 	// Target is the layout that results from the change. It is zero if no change is known to be in progress.
-	To    ring.Hash
-	Waits []Blocker
+	Target   ring.Hash
+	Blockers []Blocker
 	// Remaining is the number of partition replicas, out of Replicas, that have yet to be merged. Bytes
 	// estimates how much data has yet to be copied.
-	Left, Replicas, Bytes uint64
+	Remaining, Replicas, Bytes uint64
 	// Age is how long the change has been running, and Stalled how long it has made no progress.
-	Age, Still time.Duration
+	Age, Stalled time.Duration
 }
 
 // agedBy returns p with d added to all of its durations.
 func (p Progress) agedBy(d time.Duration) Progress {
-	if p.To == (ring.Hash{}) {
+	if p.Target == (ring.Hash{}) {
 		return p
 	}
 	p.Age += d
-	p.Still += d
-	p.Waits = slices.Clone(p.Waits)
-	for i := range p.Waits {
-		p.Waits[i].For += d
+	p.Stalled += d
+	p.Blockers = slices.Clone(p.Blockers)
+	for i := range p.Blockers {
+		p.Blockers[i].For += d
 	}
 	return p
 }
 
 // withTimesFrom returns p with the durations carried over from an earlier report about the same change.
 func (p Progress) withTimesFrom(earlier Progress) Progress {
-	if earlier.To != p.To {
+	if earlier.Target != p.Target {
 		return p
 	}
 	p.Age = max(p.Age, earlier.Age)
 	same := func(a, b Blocker) bool { return a.Node == b.Node && a.Reason == b.Reason }
-	if earlier.Left == p.Left && slices.EqualFunc(earlier.Waits, p.Waits, same) {
-		p.Still = max(p.Still, earlier.Still)
+	if earlier.Remaining == p.Remaining && slices.EqualFunc(earlier.Blockers, p.Blockers, same) {
+		p.Stalled = max(p.Stalled, earlier.Stalled)
 	}
-	for i := range p.Waits {
-		w := &p.Waits[i]
-		if at := slices.IndexFunc(earlier.Waits, func(o Blocker) bool { return same(o, *w) }); at >= 0 {
-			w.For = max(w.For, earlier.Waits[at].For)
+	for i := range p.Blockers {
+		w := &p.Blockers[i]
+		if at := slices.IndexFunc(earlier.Blockers, func(o Blocker) bool { return same(o, *w) }); at >= 0 {
+			w.For = max(w.For, earlier.Blockers[at].For)
 		}
 	}
 	return p
@@ -61,9 +61,9 @@ func (p Progress) withTimesFrom(earlier Progress) Progress {
 // is the default replication factor.
 func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	pending := s.View.Ahead(s.Prospect)
-	p := Progress{To: pending.Newest().Hash(), Waits: slices.Clone(blockers)}
+	p := Progress{Target: pending.Newest().Hash(), Blockers: slices.Clone(blockers)}
 	for _, status := range s.Statuses {
-		p.Left += status.Behind
+		p.Remaining += status.Behind
 		p.Replicas += status.Partitions
 	}
 	if s.Prospect.Proposed != nil {
@@ -109,14 +109,14 @@ func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool
 // hash; the counts and durations (in milliseconds) as varints; and the number of blockers, each with an
 // 8-byte ID, a reason byte and a duration.
 func (p Progress) append(dst []byte) []byte {
-	if p.To == (ring.Hash{}) {
+	if p.Target == (ring.Hash{}) {
 		return dst
 	}
-	dst = append(dst, p.To[:]...)
-	for _, n := range []uint64{p.Left, p.Replicas, p.Bytes, toMillis(p.Age), toMillis(p.Still), uint64(len(p.Waits))} {
+	dst = append(dst, p.Target[:]...)
+	for _, n := range []uint64{p.Remaining, p.Replicas, p.Bytes, toMillis(p.Age), toMillis(p.Stalled), uint64(len(p.Blockers))} {
 		dst = binary.AppendUvarint(dst, n)
 	}
-	for _, w := range p.Waits {
+	for _, w := range p.Blockers {
 		dst = append(binary.BigEndian.AppendUint64(dst, uint64(w.Node)), byte(w.Reason))
 		dst = binary.AppendUvarint(dst, toMillis(w.For))
 	}
@@ -131,17 +131,17 @@ func decodeProgress(b []byte) (Progress, error) {
 	if len(b) < len(ring.Hash{}) {
 		return Progress{}, nil
 	}
-	p := Progress{To: ring.Hash(b)}
-	r := wire.NewReader(b[len(p.To):])
+	p := Progress{Target: ring.Hash(b)}
+	r := wire.NewReader(b[len(p.Target):])
 	duration := func() time.Duration {
 		return time.Duration(min(r.Uvarint(), toMillis(math.MaxInt64))) * time.Millisecond
 	}
-	p.Left, p.Replicas, p.Bytes = r.Uvarint(), r.Uvarint(), r.Uvarint()
-	p.Age, p.Still = duration(), duration()
+	p.Remaining, p.Replicas, p.Bytes = r.Uvarint(), r.Uvarint(), r.Uvarint()
+	p.Age, p.Stalled = duration(), duration()
 	for range r.Count(10, ring.MaxMembers) {
 		w := Blocker{Node: kv.NodeID(r.Uint64()), Reason: Reason(r.Byte()), For: duration()}
 		if int(w.Reason) < len(reasonTexts) {
-			p.Waits = append(p.Waits, w)
+			p.Blockers = append(p.Blockers, w)
 		}
 	}
 	return p, r.Err()

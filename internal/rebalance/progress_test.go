@@ -10,35 +10,35 @@ import (
 
 // A rebalancer that becomes the leader continues the durations that the previous leader reported.
 func TestProgress(t *testing.T) {
-	k := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(OrderJoin, "n4"))
+	k := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	pending := k.View.Ahead(k.Prospect)
 	s := Situation{View: k.View, Prospect: k.Prospect, Statuses: make(map[kv.NodeID]Status)}
 	for _, n := range k.All {
 		if n.Name != "n2" {
-			s.Statuses[n.ID] = Status{View: k.View.Digest(), Ahead: pending.Digest(), Settled: true, Synced: n.Name != "n4", Bytes: n.Status.Bytes}
+			s.Statuses[n.ID] = Status{View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Synced: n.Name != "n4", Bytes: n.Status.Bytes}
 		}
 	}
-	s.Statuses[4] = Status{View: k.View.Digest(), Ahead: pending.Digest(), Settled: true, Behind: 192, Partitions: 768}
+	s.Statuses[4] = Status{View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Behind: 192, Partitions: 768}
 	_, blockers := s.Next()
 	first := s.computeProgress(blockers, 3)
-	if len(blockers) != 2 || first.Left != 192 || first.Bytes < gigabyte*18/100 || first.Bytes > gigabyte*19/100 || first.Age != 0 {
+	if len(blockers) != 2 || first.Remaining != 192 || first.Bytes < gigabyte*18/100 || first.Bytes > gigabyte*19/100 || first.Age != 0 {
 		t.Fatalf("waits for %v: %+v", blockers, first)
 	}
 	third := s.Statuses[3]
 	third.Progress = first.agedBy(time.Hour)
 	s.Statuses[3] = third
 	now := s.computeProgress(blockers, 3)
-	if now.Age != time.Hour || now.Still != time.Hour || now.Waits[0].For != time.Hour || now.Waits[0].Reason != Silent {
+	if now.Age != time.Hour || now.Stalled != time.Hour || now.Blockers[0].For != time.Hour || now.Blockers[0].Reason != ReasonUnreachable {
 		t.Errorf("%+v", now)
 	}
 	fourth := s.Statuses[4]
 	fourth.Behind--
 	s.Statuses[4] = fourth
-	if now = s.computeProgress(blockers, 3); now.Age != time.Hour || now.Still != 0 {
+	if now = s.computeProgress(blockers, 3); now.Age != time.Hour || now.Stalled != 0 {
 		t.Errorf("after progress was made: %+v", now)
 	}
 
-	want := Status{View: 1, Ahead: 2, Start: 3, Synced: true, Free: 4, Widest: 5, Progress: now}
+	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now}
 	got, err := DecodeStatus(want.Append(nil))
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%v: read\n%+v, wrote\n%+v", err, got, want)

@@ -41,9 +41,9 @@ type Layouts interface {
 	Known() (ring.View, ring.Prospect)
 	// Sync exchanges layouts with a node until both have the same state on disk, and returns that node's
 	// status. Given this node's own ID, it returns the local status.
-	Consult(ctx context.Context, id kv.NodeID) (Status, error)
+	Sync(ctx context.Context, id kv.NodeID) (Status, error)
 	// UpdateView replaces the view with the result of fn and stores it on disk, unless fn fails.
-	Change(fn func(ring.View) (ring.View, error)) error
+	UpdateView(fn func(ring.View) (ring.View, error)) error
 	// Alive reports whether a node is believed to be up. It does not block.
 	Alive(id kv.NodeID) bool
 	// Newcomers returns the live nodes that are not members.
@@ -51,11 +51,11 @@ type Layouts interface {
 	// Admit proposes a layout that adds the given nodes.
 	Admit(ctx context.Context, newcomers []ring.Member) error
 	// ApplyPlan carries out a plan by sending it to the other nodes.
-	Carry(ctx context.Context, p Plan) error
+	ApplyPlan(ctx context.Context, p Plan) error
 }
 
 // Config configures a [Rebalancer]. All fields are required.
-type StewardConfig struct {
+type Config struct {
 	Self    kv.NodeID
 	Layouts Layouts
 	// N is the default replication factor.
@@ -65,8 +65,8 @@ type StewardConfig struct {
 
 // Rebalancer drives topology changes to completion. Every member runs one. The rebalancer on the live member
 // with the smallest ID, the leader, takes the steps, and the others report to it.
-type Steward struct {
-	StewardConfig
+type Rebalancer struct {
+	Config
 
 	wake     chan struct{} // signaled when there may be work to do
 	progress atomic.Pointer[timedProgress]
@@ -101,35 +101,35 @@ type timedProgress struct {
 }
 
 // New returns a Rebalancer. It does nothing until Run is called.
-func NewSteward(c StewardConfig) *Steward {
-	s := &Steward{StewardConfig: c, wake: make(chan struct{}, 1)}
+func New(c Config) *Rebalancer {
+	s := &Rebalancer{Config: c, wake: make(chan struct{}, 1)}
 	s.setProgress(Progress{})
 	return s
 }
 
 // Progress returns this node's latest information about the current topology change.
-func (s *Steward) Progress() Progress {
+func (s *Rebalancer) Progress() Progress {
 	last := s.progress.Load()
 	return last.agedBy(time.Since(last.at))
 }
 
-func (s *Steward) setProgress(p Progress) { s.progress.Store(&timedProgress{p, time.Now()}) }
+func (s *Rebalancer) setProgress(p Progress) { s.progress.Store(&timedProgress{p, time.Now()}) }
 
 // Wake notifies the rebalancer that the known layouts have changed.
-func (s *Steward) Wake() { notify.Set(s.wake) }
+func (s *Rebalancer) Wake() { notify.Set(s.wake) }
 
 // Ready reports whether this node has done its part for the next step of the current topology change.
-func (s *Steward) Ready() bool { return s.ready.Load() }
+func (s *Rebalancer) Ready() bool { return s.ready.Load() }
 
 // MarkReady records that a member has become ready, and wakes the rebalancer if it was the last blocker.
-func (s *Steward) Heard(id kv.NodeID) {
+func (s *Rebalancer) MarkReady(id kv.NodeID) {
 	if s.awaited.remove(id) {
 		s.Wake()
 	}
 }
 
 // Run drives topology changes until ctx is canceled. It leaves no goroutines behind.
-func (s *Steward) Run(ctx context.Context) {
+func (s *Rebalancer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		time.Sleep(wakeDelay) // one change causes several wake-ups
 		select {
@@ -149,7 +149,7 @@ func (s *Steward) Run(ctx context.Context) {
 }
 
 // runOnce does any pending work, and returns how long to sleep unless woken earlier.
-func (s *Steward) runOnce(ctx context.Context) time.Duration {
+func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	view, prospect := s.Layouts.Known()
 	situation, pending := Situation{View: view, Prospect: prospect}, view.Ahead(prospect)
 	if _, member := pending.Member(s.Self); !member {
@@ -179,7 +179,7 @@ func (s *Steward) runOnce(ctx context.Context) time.Duration {
 		case !s.syncWithLeader(ctx, leader):
 			next = followInterval
 		case !idle:
-			next = max(followInterval, pollInterval(len(pending.Members()), s.Progress().Still))
+			next = max(followInterval, pollInterval(len(pending.Members()), s.Progress().Stalled))
 		}
 		s.nextPoll = time.Now().Add(next)
 	}
@@ -195,9 +195,9 @@ func (s *Steward) runOnce(ctx context.Context) time.Duration {
 
 // checkSelf updates this node's ready flag. When the node becomes ready, checkSelf schedules an immediate
 // poll so that the leader finds out.
-func (s *Steward) checkSelf(ctx context.Context, now Situation, leader kv.NodeID) {
+func (s *Rebalancer) checkSelf(ctx context.Context, now Situation, leader kv.NodeID) {
 	was := s.Ready()
-	own, err := s.Layouts.Consult(ctx, s.Self)
+	own, err := s.Layouts.Sync(ctx, s.Self)
 	now.Statuses = map[kv.NodeID]Status{s.Self: own}
 	s.ready.Store(err == nil && now.isReady(s.Self))
 	if was || !s.Ready() {
@@ -210,10 +210,10 @@ func (s *Steward) checkSelf(ctx context.Context, now Situation, leader kv.NodeID
 
 // syncWithLeader tells the leader whether this node is ready, and fetches the progress of the change. It
 // reports whether the leader replied.
-func (s *Steward) syncWithLeader(ctx context.Context, leader kv.NodeID) bool {
+func (s *Rebalancer) syncWithLeader(ctx context.Context, leader kv.NodeID) bool {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
-	status, err := s.Layouts.Consult(ctx, leader)
+	status, err := s.Layouts.Sync(ctx, leader)
 	if err == nil {
 		s.setProgress(status.Progress)
 	} // a leader that does not reply is polled again or soon replaced
@@ -222,7 +222,7 @@ func (s *Steward) syncWithLeader(ctx context.Context, leader kv.NodeID) bool {
 
 // advanceChange takes the next step if no member blocks it, and returns how long to wait before the next
 // attempt.
-func (s *Steward) advanceChange(ctx context.Context, situation Situation, pending ring.View) time.Duration {
+func (s *Rebalancer) advanceChange(ctx context.Context, situation Situation, pending ring.View) time.Duration {
 	step, blockers := s.decideStep(ctx, &situation, pending)
 	if now, then := s.Layouts.Known(); now.Digest() != situation.View.Digest() || !then.Equal(situation.Prospect) {
 		return 0 // polling revealed newer layouts
@@ -231,20 +231,20 @@ func (s *Steward) advanceChange(ctx context.Context, situation Situation, pendin
 	s.setProgress(progress)
 	s.logStep(step, blockers, pending)
 	if step == Wait {
-		return pollInterval(len(blockers), progress.Still)
+		return pollInterval(len(blockers), progress.Stalled)
 	}
 	if err := s.takeStep(ctx, step, situation); err != nil {
 		s.Log.Warn("rebalancing step failed; retrying", zap.Stringer("step", step), zap.Error(err))
 		return selfCheckInterval
 	}
-	s.Ask(ctx, pending.Members()) // members reject requests until they learn of the step
+	s.Poll(ctx, pending.Members()) // members reject requests until they learn of the step
 	return 0
 }
 
 // decideStep polls members and returns the next step. While the change is blocked, it polls only the blockers
 // and the members that seem to be down. Taking a step requires a fresh status from every member, all for the
 // same view.
-func (s *Steward) decideStep(ctx context.Context, now *Situation, pending ring.View) (step Step, blockers []Blocker) {
+func (s *Rebalancer) decideStep(ctx context.Context, now *Situation, pending ring.View) (step Step, blockers []Blocker) {
 	if s.statuses.pendingView != pending.Digest() {
 		s.statuses = statusCache{pendingView: pending.Digest(), byNode: make(map[kv.NodeID]timedStatus)}
 	}
@@ -265,7 +265,7 @@ func (s *Steward) decideStep(ctx context.Context, now *Situation, pending ring.V
 
 // refreshStatuses polls the members that block the change, seem to be down, or have a status older than
 // maxAge. It also refreshes this node's own status, which records how long the change has been waiting.
-func (s *Steward) refreshStatuses(ctx context.Context, members []ring.Member, blockers []Blocker, maxAge time.Duration) {
+func (s *Rebalancer) refreshStatuses(ctx context.Context, members []ring.Member, blockers []Blocker, maxAge time.Duration) {
 	members = slices.DeleteFunc(slices.Clone(members), func(m ring.Member) bool {
 		awaited := slices.ContainsFunc(blockers, func(o Blocker) bool { return o.Node == m.ID })
 		last, replied := s.statuses.byNode[m.ID]
@@ -275,20 +275,20 @@ func (s *Steward) refreshStatuses(ctx context.Context, members []ring.Member, bl
 		delete(s.statuses.byNode, m.ID)
 	}
 	asked := time.Now()
-	for id, status := range s.Ask(ctx, members) {
+	for id, status := range s.Poll(ctx, members) {
 		s.statuses.byNode[id] = timedStatus{status, asked}
 	}
 }
 
-func (s *Steward) takeStep(ctx context.Context, step Step, now Situation) error {
+func (s *Rebalancer) takeStep(ctx context.Context, step Step, now Situation) error {
 	if step == Amend {
 		p, err := now.amendPlan()
 		if err != nil {
 			return err
 		}
-		return s.Layouts.Carry(ctx, p)
+		return s.Layouts.ApplyPlan(ctx, p)
 	}
-	return s.Layouts.Change(func(v ring.View) (ring.View, error) { return now.applyStep(step, v) })
+	return s.Layouts.UpdateView(func(v ring.View) (ring.View, error) { return now.applyStep(step, v) })
 }
 
 // Leader returns the live member with the smallest ID, or 0 if none is alive.
@@ -302,7 +302,7 @@ func Leader(members []ring.Member, alive func(kv.NodeID) bool) kv.NodeID {
 }
 
 // Poll syncs with the members concurrently, and returns the statuses of the members that replied.
-func (s *Steward) Ask(ctx context.Context, members []ring.Member) map[kv.NodeID]Status {
+func (s *Rebalancer) Poll(ctx context.Context, members []ring.Member) map[kv.NodeID]Status {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	statuses := make(map[kv.NodeID]Status, len(members))
@@ -326,21 +326,21 @@ func (s *Steward) Ask(ctx context.Context, members []ring.Member) map[kv.NodeID]
 
 // syncWithRetry syncs with a member and retries after a timeout, so that one lost message does not delay a
 // step that needs every member.
-func (s *Steward) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, error) {
+func (s *Rebalancer) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, error) {
 	for timeout := pollTimeout / 8; timeout <= pollTimeout/4; timeout *= 2 {
 		try, cancel := context.WithTimeout(ctx, timeout)
-		status, err := s.Layouts.Consult(try, id)
+		status, err := s.Layouts.Sync(try, id)
 		late := try.Err() != nil
 		cancel()
 		if !late || err == nil {
 			return status, err
 		}
 	}
-	return s.Layouts.Consult(ctx, id)
+	return s.Layouts.Sync(ctx, id)
 }
 
 // logStep logs a step. It logs a wait only if the blockers have changed.
-func (s *Steward) logStep(step Step, blockers []Blocker, pending ring.View) {
+func (s *Rebalancer) logStep(step Step, blockers []Blocker, pending ring.View) {
 	if step != Wait {
 		s.blockers = nil
 		s.Log.Info("taking rebalancing step", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
@@ -358,7 +358,7 @@ func (s *Steward) logStep(step Step, blockers []Blocker, pending ring.View) {
 
 // admitNewcomers proposes a layout with the nodes that want to join, once all members are alive and no
 // further node has appeared for joinDelay. It returns how long to wait before the next attempt.
-func (s *Steward) admitNewcomers(ctx context.Context, pending ring.View) time.Duration {
+func (s *Rebalancer) admitNewcomers(ctx context.Context, pending ring.View) time.Duration {
 	newcomers := s.Layouts.Newcomers()
 	if len(newcomers) == 0 || slices.ContainsFunc(pending.Members(), func(m ring.Member) bool {
 		return m.ID != s.Self && !s.Layouts.Alive(m.ID)
@@ -366,8 +366,8 @@ func (s *Steward) admitNewcomers(ctx context.Context, pending ring.View) time.Du
 		s.candidates = nil
 		return idleInterval
 	}
-	statuses := s.Ask(ctx, newcomers)
-	newcomers = slices.DeleteFunc(newcomers, func(m ring.Member) bool { return !statuses[m.ID].Wants })
+	statuses := s.Poll(ctx, newcomers)
+	newcomers = slices.DeleteFunc(newcomers, func(m ring.Member) bool { return !statuses[m.ID].WantsToJoin })
 	ids := make([]kv.NodeID, len(newcomers))
 	for i, m := range newcomers {
 		ids[i] = m.ID

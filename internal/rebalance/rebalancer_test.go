@@ -53,7 +53,7 @@ func (h *fakeNode) mergeState(v ring.View, p ring.Prospect) error {
 
 var errDown = errors.New("down")
 
-func (h *fakeNode) Consult(_ context.Context, id kv.NodeID) (Status, error) {
+func (h *fakeNode) Sync(_ context.Context, id kv.NodeID) (Status, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	o := h.nodes[id]
@@ -61,10 +61,10 @@ func (h *fakeNode) Consult(_ context.Context, id kv.NodeID) (Status, error) {
 		return Status{}, errDown
 	}
 	err := errors.Join(o.mergeState(h.view, h.prospect), h.mergeState(o.view, o.prospect))
-	return Status{View: o.view.Digest(), Ahead: o.view.Ahead(o.prospect).Digest(), Settled: true, Synced: true, Wants: o.wants}, err
+	return Status{View: o.view.Digest(), PendingView: o.view.Ahead(o.prospect).Digest(), Registered: true, Synced: true, WantsToJoin: o.wants}, err
 }
 
-func (h *fakeNode) Change(fn func(ring.View) (ring.View, error)) error {
+func (h *fakeNode) UpdateView(fn func(ring.View) (ring.View, error)) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	next, err := fn(h.view)
@@ -92,7 +92,7 @@ func (h *fakeNode) Newcomers() []ring.Member {
 	return list
 }
 
-func (h *fakeNode) Carry(_ context.Context, p Plan) error {
+func (h *fakeNode) ApplyPlan(_ context.Context, p Plan) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.mergeState(p.View, p.Prospect)
@@ -114,7 +114,7 @@ func (w *fakeCluster) runRebalancers() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	for _, h := range w.nodes {
-		s := NewSteward(StewardConfig{Self: h.id, Layouts: h, Log: zap.NewNop()})
+		s := New(Config{Self: h.id, Layouts: h, Log: zap.NewNop()})
 		running.Go(func() { s.Run(ctx) })
 	}
 	time.Sleep(time.Minute)
@@ -288,8 +288,8 @@ type traffic struct{ calls, sent, received int }
 type lossyNode struct {
 	*lossyCluster
 	id         kv.NodeID
-	syncer     *Courier
-	rebalancer *Steward
+	syncer     *Syncer
+	rebalancer *Rebalancer
 
 	// The following fields are guarded by lossyCluster.mu.
 	down        bool
@@ -325,7 +325,7 @@ func (c *lossyNode) Learn(v ring.View, p ring.Prospect) error {
 func (c *lossyNode) Status() Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := Status{View: c.view.Digest(), Ahead: c.pendingView, Settled: true, Synced: !time.Now().Before(c.copied), Partitions: 100}
+	s := Status{View: c.view.Digest(), PendingView: c.pendingView, Registered: true, Synced: !time.Now().Before(c.copied), Partitions: 100}
 	s.Progress = c.rebalancer.Progress()
 	if !s.Synced {
 		s.Behind = s.Partitions
@@ -335,14 +335,14 @@ func (c *lossyNode) Status() Status {
 
 func (c *lossyNode) Ready() bool { return c.rebalancer.Ready() }
 
-func (c *lossyNode) Consult(ctx context.Context, id kv.NodeID) (Status, error) {
+func (c *lossyNode) Sync(ctx context.Context, id kv.NodeID) (Status, error) {
 	if id == c.id {
 		return c.Status(), nil
 	}
-	return c.syncer.Consult(ctx, id, c.send)
+	return c.syncer.Sync(ctx, id, c.send)
 }
 
-func (c *lossyNode) Change(fn func(ring.View) (ring.View, error)) error {
+func (c *lossyNode) UpdateView(fn func(ring.View) (ring.View, error)) error {
 	v, _ := c.Known()
 	next, err := fn(v)
 	if err != nil {
@@ -361,26 +361,26 @@ func (*lossyNode) Newcomers() []ring.Member { return nil }
 
 func (*lossyNode) Admit(context.Context, []ring.Member) error { return nil }
 
-func (*lossyNode) Carry(context.Context, Plan) error { return nil }
+func (*lossyNode) ApplyPlan(context.Context, Plan) error { return nil }
 
 // send encodes a message, delivers it to a node, and returns the decoded reply.
-func (c *lossyNode) send(ctx context.Context, to kv.NodeID, w Word) (Reply, error) {
+func (c *lossyNode) send(ctx context.Context, to kv.NodeID, w SyncMessage) (Reply, error) {
 	there := c.nodes[to]
 	request, err := c.deliver(ctx, c, there, w.Append(nil), w)
 	if err != nil {
 		return Reply{}, err
 	}
-	if w, err = DecodeWord(request); err != nil {
+	if w, err = DecodeSyncMessage(request); err != nil {
 		return Reply{}, err
 	}
-	reply, err := there.syncer.Told(w)
+	reply, err := there.syncer.Handle(w)
 	if err != nil {
 		return Reply{}, err
 	}
-	if w.Ready && w.ViewDigest == reply.Knows.ViewDigest && w.ProspectDigest == reply.Knows.ProspectDigest {
-		there.rebalancer.Heard(c.id)
+	if w.Ready && w.ViewDigest == reply.Message.ViewDigest && w.ProspectDigest == reply.Message.ProspectDigest {
+		there.rebalancer.MarkReady(c.id)
 	}
-	answer, err := c.deliver(ctx, there, c, reply.Append(nil), reply.Knows)
+	answer, err := c.deliver(ctx, there, c, reply.Append(nil), reply.Message)
 	if err != nil {
 		return Reply{}, err
 	}
@@ -388,7 +388,7 @@ func (c *lossyNode) send(ctx context.Context, to kv.NodeID, w Word) (Reply, erro
 }
 
 // deliver passes a message from one node to another, or drops it at random.
-func (w *lossyCluster) deliver(ctx context.Context, from, to *lossyNode, message []byte, holds Word) ([]byte, error) {
+func (w *lossyCluster) deliver(ctx context.Context, from, to *lossyNode, message []byte, holds SyncMessage) ([]byte, error) {
 	w.mu.Lock()
 	size := len(message) + frameBytes
 	from.traffic.calls++
@@ -438,8 +438,8 @@ func newLossyCluster(tb testing.TB, count int) *lossyCluster {
 	}
 	for _, m := range members {
 		c := &lossyNode{lossyCluster: w, id: m.ID, view: v, pendingView: v.Digest()}
-		c.syncer = NewCourier(c)
-		c.rebalancer = NewSteward(StewardConfig{Self: m.ID, Layouts: c, N: 3, Log: zap.NewNop()})
+		c.syncer = NewSyncer(c)
+		c.rebalancer = New(Config{Self: m.ID, Layouts: c, N: 3, Log: zap.NewNop()})
 		w.nodes[m.ID] = c
 	}
 	next, err := v.Succeed(members)
@@ -543,7 +543,7 @@ func TestALongWaitCostsLittle(t *testing.T) {
 		pass(15 * time.Second)
 		leader := w.nodes[1<<40]
 		waited := leader.rebalancer.Progress()
-		waited.Still += time.Hour
+		waited.Stalled += time.Hour
 		leader.rebalancer.setProgress(waited)
 		pass(15 * time.Second)
 		before := leader.traffic

@@ -42,15 +42,15 @@ type Reason uint8
 
 // The reasons for waiting, most serious first.
 const (
-	Silent    Reason = iota // the member does not respond
-	_                       // used by release 0.1; reserved because the values are sent between nodes
-	Differs                 // the member knows different layouts than the others
-	Unsettled               // too few members have recorded the member's latest start
-	Copying                 // the member is still merging the partitions that it owns or will own
+	ReasonUnreachable  Reason = iota // the member does not respond
+	_                                // used by release 0.1; reserved because the values are sent between nodes
+	ReasonOtherView                  // the member knows different layouts than the others
+	ReasonUnregistered               // too few members have recorded the member's latest start
+	ReasonCopying                    // the member is still merging the partitions that it owns or will own
 	// The member is leaving, but still holds fallback records, quarantined records or records from an earlier
 	// layout.
-	Owing
-	Paused // an operator paused the change; no member is at fault
+	ReasonHandoff
+	ReasonPaused // an operator paused the change; no member is at fault
 )
 
 // reasonTexts are values in the JSON of /cluster, which the CLI of any release matches. They must not change.
@@ -93,7 +93,7 @@ func (s Situation) Next() (Step, []Blocker) {
 	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
 		return Amend, nil // the proposal predates the current layout and arrived late
 	case s.Prospect.Paused():
-		return Wait, []Blocker{{Reason: Paused}}
+		return Wait, []Blocker{{Reason: ReasonPaused}}
 	}
 	return s.stepOrWait(Adopt)
 }
@@ -162,15 +162,15 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Rea
 	_, stays := next.Member(id)
 	switch {
 	case !replied:
-		return Silent, false
-	case status.View != s.View.Digest() || status.Ahead != pending:
-		return Differs, false
-	case !status.Settled:
-		return Unsettled, false
+		return ReasonUnreachable, false
+	case status.View != s.View.Digest() || status.PendingView != pending:
+		return ReasonOtherView, false
+	case !status.Registered:
+		return ReasonUnregistered, false
 	case !status.Synced:
-		return Copying, false
-	case !stays && status.Owed > 0:
-		return Owing, false
+		return ReasonCopying, false
+	case !stays && status.ToHandOff > 0:
+		return ReasonHandoff, false
 	}
 	return 0, true
 }
@@ -187,7 +187,7 @@ func RetireOlder(v ring.View) (next ring.View, err error) {
 }
 
 // DroppedMembers returns the sorted IDs of the members that are in the view before but not in the view after.
-func Dropped(before, after ring.View) []kv.NodeID {
+func DroppedMembers(before, after ring.View) []kv.NodeID {
 	var ids []kv.NodeID
 	for _, m := range before.Members() {
 		if _, stays := after.Member(m.ID); !stays {

@@ -9,11 +9,11 @@ import (
 )
 
 // allReady returns a situation in which every member of the pending view has replied and is ready.
-func allReady(k Known) Situation {
+func allReady(k ClusterState) Situation {
 	s := Situation{View: k.View, Prospect: k.Prospect, Statuses: make(map[kv.NodeID]Status)}
 	pending := k.View.Ahead(k.Prospect)
 	for _, m := range pending.Members() {
-		s.Statuses[m.ID] = Status{View: k.View.Digest(), Ahead: pending.Digest(), Settled: true, Synced: true}
+		s.Statuses[m.ID] = Status{View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Synced: true}
 	}
 	return s
 }
@@ -28,10 +28,10 @@ func (s Situation) withStatus(node string, differ func(*Status)) Situation {
 
 func TestNext(t *testing.T) {
 	stalled := newState(t, "n1 n2 n3", "n4")
-	joining := stalled.afterRequest(t, newRequest(OrderJoin, "n4"))
+	joining := stalled.afterRequest(t, newRequest(KindJoin, "n4"))
 	joined := joining.afterAdoption(t)
-	paused := joining.afterRequest(t, newRequest(OrderPause))
-	leaving := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n4"))
+	paused := joining.afterRequest(t, newRequest(KindPause))
+	leaving := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(KindLeave, "n4"))
 	left := leaving.afterAdoption(t)
 	silent := allReady(joined)
 	delete(silent.Statuses, idOf("n2"))
@@ -47,34 +47,34 @@ func TestNext(t *testing.T) {
 		{"the new node has copied its data", allReady(joining), Adopt, "", 0},
 		{
 			"the new node is still copying", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait,
-			"n4", Copying,
+			"n4", ReasonCopying,
 		},
 		{
-			"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.Ahead = s.View }),
-			Wait, "n2", Differs,
+			"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.PendingView = s.View }),
+			Wait, "n2", ReasonOtherView,
 		},
-		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Settled = false }), Wait, "n3", Unsettled},
-		{"an operator paused it", allReady(paused), Wait, "", Paused},
+		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Registered = false }), Wait, "n3", ReasonUnregistered},
+		{"an operator paused it", allReady(paused), Wait, "", ReasonPaused},
 		{"all members have caught up", allReady(joined), Retire, "", 0},
 		{
 			"an old replica is still merging", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait,
-			"n1", Copying,
+			"n1", ReasonCopying,
 		},
 		{
 			"an old replica does not know the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }),
-			Wait, "n1", Differs,
+			Wait, "n1", ReasonOtherView,
 		},
-		{"an old replica does not respond", silent, Wait, "n2", Silent},
+		{"an old replica does not respond", silent, Wait, "n2", ReasonUnreachable},
 		{
-			"a leaving member hands off before adoption", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }),
-			Wait, "n4", Owing,
-		},
-		{
-			"a leaving member hands off before retirement", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }),
-			Wait, "n4", Owing,
+			"a leaving member hands off before adoption", allReady(leaving).withStatus("n4", func(s *Status) { s.ToHandOff = 7 }),
+			Wait, "n4", ReasonHandoff,
 		},
 		{
-			"a remaining member may keep fallback records", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }),
+			"a leaving member hands off before retirement", allReady(left).withStatus("n4", func(s *Status) { s.ToHandOff = 7 }),
+			Wait, "n4", ReasonHandoff,
+		},
+		{
+			"a remaining member may keep fallback records", allReady(left).withStatus("n3", func(s *Status) { s.ToHandOff = 7 }),
 			Retire, "", 0,
 		},
 	} {
@@ -92,7 +92,7 @@ func TestNext(t *testing.T) {
 }
 
 func TestApply(t *testing.T) {
-	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(OrderJoin, "n4"))
+	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	s := allReady(joining)
 	adopted, err := s.applyStep(Adopt, joining.View)
 	if err != nil || len(adopted.Active()) != 2 || adopted.Newest() != joining.Prospect.Proposed {
@@ -105,7 +105,7 @@ func TestApply(t *testing.T) {
 	if err != nil || len(retired.Active()) != 1 || retired.Newest() != adopted.Newest() {
 		t.Fatalf("%d layouts stay, %v", len(retired.Active()), err)
 	}
-	if dropped := Dropped(adopted, retired); len(dropped) > 0 {
+	if dropped := DroppedMembers(adopted, retired); len(dropped) > 0 {
 		t.Errorf("a join dropped %v", dropped)
 	}
 }
@@ -113,7 +113,7 @@ func TestApply(t *testing.T) {
 // Both sides of a network partition changed the layout: one added n5, and the other added n6 and dropped n2.
 func TestJoinOfTwoHeads(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "n5 n6")
-	one := k.afterRequest(t, newRequest(OrderJoin, "n5")).afterAdoption(t)
+	one := k.afterRequest(t, newRequest(KindJoin, "n5")).afterAdoption(t)
 	two, err := k.View.Succeed([]ring.Member{
 		k.nodeNamed("n1").Member, k.nodeNamed("n3").Member, k.nodeNamed("n4").Member, k.nodeNamed("n6").Member,
 	})
@@ -149,16 +149,16 @@ func TestJoinOfTwoHeads(t *testing.T) {
 
 // A change is canceled concurrently with its last step, in which n4 leaves.
 func TestCancelComesTooLate(t *testing.T) {
-	left := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n4")).afterAdoption(t)
+	left := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(KindLeave, "n4")).afterAdoption(t)
 	retired, err := RetireOlder(left.View)
 	if err != nil {
 		t.Fatal(err)
 	}
-	both, err := left.afterRequest(t, newRequest(OrderCancel)).View.Merge(retired)
+	both, err := left.afterRequest(t, newRequest(KindCancel)).View.Merge(retired)
 	if err != nil {
 		t.Fatal(err)
 	}
-	k := Known{View: both, Prospect: ring.Prospect{Gone: []kv.NodeID{idOf("n4")}}}
+	k := ClusterState{View: both, Prospect: ring.Prospect{Gone: []kv.NodeID{idOf("n4")}}}
 	s := allReady(k)
 	step, _ := s.Next()
 	if step != Join {
@@ -190,8 +190,8 @@ func TestHalfOfTheMembersAreGone(t *testing.T) {
 
 // An operator cancels while n1 is leaving and n4 is lost. n1 must stay a member throughout.
 func TestCancelKeepsLeavingMember(t *testing.T) {
-	k := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t)
-	k = k.afterRequest(t, newRequest(OrderRemove, "n4")).afterRequest(t, newRequest(OrderCancel))
+	k := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(KindLeave, "n1")).afterAdoption(t)
+	k = k.afterRequest(t, newRequest(KindRemove, "n4")).afterRequest(t, newRequest(KindCancel))
 	if step, blockers := allReady(k).Next(); step != Adopt {
 		t.Fatalf("next is %v for %v", step, blockers)
 	}
@@ -203,26 +203,26 @@ func TestCancelKeepsLeavingMember(t *testing.T) {
 		t.Fatalf("the following step is %v, want retire", step)
 	}
 	next, err := RetireOlder(k.View)
-	if err != nil || !slices.Equal(Dropped(k.View, next), []kv.NodeID{idOf("n4")}) {
-		t.Errorf("%v are dropped, %v", Dropped(k.View, next), err)
+	if err != nil || !slices.Equal(DroppedMembers(k.View, next), []kv.NodeID{idOf("n4")}) {
+		t.Errorf("%v are dropped, %v", DroppedMembers(k.View, next), err)
 	}
 }
 
 // A plan that withdraws a proposal fails if that proposal has meanwhile become the only layout.
 func TestWithdrawnTooLate(t *testing.T) {
-	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(OrderJoin, "n4"))
-	plan, err := newRequest(OrderCancel).Plan(joining)
-	if err != nil || !plan.Views() {
+	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
+	plan, err := newRequest(KindCancel).Plan(joining)
+	if err != nil || !plan.ChangesView() {
 		t.Fatalf("%+v, %v", plan, err)
 	}
-	if v, err := plan.Enact(joining.View); err != nil || v.Newest().Version() != 1 {
+	if v, err := plan.NextView(joining.View); err != nil || v.Newest().Version() != 1 {
 		t.Errorf("in time: layout %d, %v", v.Newest().Version(), err)
 	}
 	joined, err := RetireOlder(joining.afterAdoption(t).View)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := plan.Enact(joined); err == nil {
+	if _, err := plan.NextView(joined); err == nil {
 		t.Error("withdrawing the only layout succeeded, want an error")
 	}
 }

@@ -39,7 +39,7 @@ var errNotConverged = errors.New("the peer's layouts have not converged with thi
 // Syncer brings the layouts known to this node and to its peers into agreement. Layouts can be large, so
 // nodes first exchange hashes, and a node that lacks a layout requests it only once. A Syncer is safe for
 // concurrent use.
-type Courier struct {
+type Syncer struct {
 	LocalNode
 
 	mu          sync.Mutex
@@ -47,12 +47,12 @@ type Courier struct {
 }
 
 // NewSyncer returns a Syncer for the given node.
-func NewCourier(h LocalNode) *Courier { return &Courier{LocalNode: h} }
+func NewSyncer(h LocalNode) *Syncer { return &Syncer{LocalNode: h} }
 
 // Sync exchanges messages with a peer until both nodes know the same layouts, and returns the peer's status.
 // send delivers one message to the peer and returns its reply.
-func (c *Courier) Consult(
-	ctx context.Context, to kv.NodeID, send func(context.Context, kv.NodeID, Word) (Reply, error),
+func (c *Syncer) Sync(
+	ctx context.Context, to kv.NodeID, send func(context.Context, kv.NodeID, SyncMessage) (Reply, error),
 ) (Status, error) {
 	msg, pause := c.localState().summary(), initialBackoff
 	for round := range maxSyncRounds {
@@ -61,19 +61,19 @@ func (c *Courier) Consult(
 		if err != nil {
 			return Status{}, err
 		}
-		if err := c.mergeMessage(reply.Knows); err != nil {
+		if err := c.mergeMessage(reply.Message); err != nil {
 			return Status{}, err
 		}
 		own := c.localState()
-		if own.matchesDigests(reply.Knows) {
+		if own.matchesDigests(reply.Message) {
 			return reply.Status, nil
 		}
 		msg = own.summary()
-		if reply.Knows.WantsState {
-			msg = own.deltaFor(reply.Knows)
+		if reply.Message.WantsState {
+			msg = own.deltaFor(reply.Message)
 		}
-		msg.WantsState, msg.Missing = c.shouldRequest(own, reply.Knows)
-		if round < 2 && (msg.WantsState || reply.Knows.WantsState) {
+		msg.WantsState, msg.Missing = c.shouldRequest(own, reply.Message)
+		if round < 2 && (msg.WantsState || reply.Message.WantsState) {
 			continue
 		}
 		// The missing layout is in transit from a third node, so wait for it.
@@ -88,25 +88,25 @@ func (c *Courier) Consult(
 }
 
 // Handle merges a peer's message into the local state and returns the reply.
-func (c *Courier) Told(w Word) (Reply, error) {
+func (c *Syncer) Handle(w SyncMessage) (Reply, error) {
 	if err := c.mergeMessage(w); err != nil {
 		return Reply{}, err
 	}
 	own, status := c.localState(), c.Status()
 	reply := Reply{status, own.summary()}
 	if w.WantsState && !own.matchesDigests(w) {
-		reply.Knows = own.deltaFor(w)
+		reply.Message = own.deltaFor(w)
 	}
-	reply.Knows.WantsState, reply.Knows.Missing = c.shouldRequest(own, w)
+	reply.Message.WantsState, reply.Message.Missing = c.shouldRequest(own, w)
 	return reply, nil
 }
 
-func (c *Courier) localState() layoutState {
+func (c *Syncer) localState() layoutState {
 	v, p := c.Known()
 	return layoutState{v, p}
 }
 
-func (c *Courier) mergeMessage(w Word) error {
+func (c *Syncer) mergeMessage(w SyncMessage) error {
 	received, err := c.localState().decodeMessage(w)
 	if err != nil || received.isEmpty() {
 		return err
@@ -116,7 +116,7 @@ func (c *Courier) mergeMessage(w Word) error {
 
 // shouldRequest reports whether to request the state of the peer that sent theirs, and returns the layouts to
 // request.
-func (c *Courier) shouldRequest(own layoutState, theirs Word) (bool, []ring.Hash) {
+func (c *Syncer) shouldRequest(own layoutState, theirs SyncMessage) (bool, []ring.Hash) {
 	lacks := own.missingLayouts(theirs)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -159,20 +159,20 @@ func (k layoutState) proposalHash() ring.Hash {
 	return k.prospect.Proposed.Hash()
 }
 
-func (k layoutState) matchesDigests(w Word) bool {
+func (k layoutState) matchesDigests(w SyncMessage) bool {
 	return k.view.Digest() == w.ViewDigest && k.prospect.Digest() == w.ProspectDigest
 }
 
 // missingLayouts returns the layouts that the sender of w has and this node lacks.
-func (k layoutState) missingLayouts(w Word) []ring.Hash {
+func (k layoutState) missingLayouts(w SyncMessage) []ring.Hash {
 	return slices.DeleteFunc(append(slices.Clone(w.Active), w.Proposed), func(h ring.Hash) bool {
 		return h == ring.Hash{} || h == k.proposalHash() || k.view.Knows(h)
 	})
 }
 
 // summary returns a message with the digests and hashes of the state, but no layouts.
-func (k layoutState) summary() Word {
-	w := Word{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposalHash()}
+func (k layoutState) summary() SyncMessage {
+	w := SyncMessage{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposalHash()}
 	for _, l := range k.view.Active() {
 		w.Active = append(w.Active, l.Hash())
 	}
@@ -181,7 +181,7 @@ func (k layoutState) summary() Word {
 
 // deltaFor returns a message with the parts of the state that the sender of theirs lacks, including the
 // layouts that it requested.
-func (k layoutState) deltaFor(theirs Word) Word {
+func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 	w := k.summary()
 	has := func(h ring.Hash) bool { return !slices.Contains(theirs.Missing, h) }
 	if h := theirs.Proposed; h != (ring.Hash{}) {
@@ -207,7 +207,7 @@ func (k layoutState) deltaFor(theirs Word) Word {
 
 // decodeMessage returns the state that w carries. If w refers to this node's proposal by hash, the result
 // includes that proposal.
-func (k layoutState) decodeMessage(w Word) (received layoutState, err error) {
+func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err error) {
 	if received.view, err = w.DecodeView(); err != nil {
 		return layoutState{}, err
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestSyncMessageRoundTrip(t *testing.T) {
-	for _, w := range []Word{
+	for _, w := range []SyncMessage{
 		{ViewDigest: 1, ProspectDigest: 2, Active: []ring.Hash{{3}}, Missing: []ring.Hash{}},
 		{
 			ViewDigest: 1, Active: []ring.Hash{{3}, {4}}, Proposed: ring.Hash{5}, View: []byte("view"), Prospect: []byte("prospect"),
@@ -18,7 +18,7 @@ func TestSyncMessageRoundTrip(t *testing.T) {
 		},
 	} {
 		b := w.Append(nil)
-		got, err := DecodeWord(b)
+		got, err := DecodeSyncMessage(b)
 		if len(w.View) == 0 {
 			got.View, got.Prospect = nil, nil
 		}
@@ -26,7 +26,7 @@ func TestSyncMessageRoundTrip(t *testing.T) {
 			t.Errorf("%+v became %+v, %v", w, got, err)
 		}
 		for n := range b {
-			if _, err := DecodeWord(b[:n]); err == nil {
+			if _, err := DecodeSyncMessage(b[:n]); err == nil {
 				t.Errorf("a message truncated to %d of %d bytes was accepted", n, len(b))
 			}
 		}
@@ -81,16 +81,16 @@ func TestLayoutIsRequestedOnce(t *testing.T) {
 }
 
 func FuzzMessages(f *testing.F) {
-	word := Word{
+	word := SyncMessage{
 		ViewDigest: 1, Active: []ring.Hash{{3}, {4}}, Proposed: ring.Hash{5}, View: []byte("view"), Prospect: []byte("prospect"),
 		Proposal: ProposalUpdate{Hash: ring.Hash{6}, Adopted: true, Pauses: 300}, WantsState: true, Missing: []ring.Hash{{7}}, Ready: true,
 	}
-	status := Status{View: 1, Ahead: 2, Start: 3, Synced: true, Free: 4, Widest: 5, Progress: Progress{
-		To: ring.Hash{5}, Left: 7, Age: time.Hour, Waits: []Blocker{{Node: 2, Reason: Silent, For: time.Second}},
+	status := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: Progress{
+		Target: ring.Hash{5}, Remaining: 7, Age: time.Hour, Blockers: []Blocker{{Node: 2, Reason: ReasonUnreachable, For: time.Second}},
 	}}
 	wiretest.Fuzz(f,
-		wiretest.Message(DecodeWord, word),
+		wiretest.Message(DecodeSyncMessage, word),
 		wiretest.Message(DecodeStatus, status),
-		wiretest.Message(DecodeReply, Reply{Status: status, Knows: word}),
+		wiretest.Message(DecodeReply, Reply{Status: status, Message: word}),
 	)
 }

@@ -39,11 +39,11 @@ var (
 )
 
 // AnnouncerConfig configures an [Announcer]. All fields are required.
-type KeeperConfig struct {
-	Ledger *Ledger
+type AnnouncerConfig struct {
+	Tracker *Tracker
 	// Announce sends an announcement to a member and returns the reply. It is called concurrently, but never
 	// twice at once for the same member. It must return soon after ctx is canceled.
-	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (Known, error)
+	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
 	// Connected reports whether there is an open connection to a member. It must not block. A disconnected
 	// member gets a new announcement, because it may have accepted another process with this node's ID.
 	Connected func(kv.NodeID) bool
@@ -53,7 +53,7 @@ type KeeperConfig struct {
 	// OnRollback is called when a disk rollback is detected, while the node is unregistered. It must move all
 	// records to quarantine, durably raise the start number above beyond, and return the new number. If it
 	// fails or the process exits, it is called again, even after a restart.
-	OnSetBack func(ctx context.Context, beyond uint64) (starts uint64, err error)
+	OnRollback func(ctx context.Context, beyond uint64) (starts uint64, err error)
 	// CheckpointInterval is the minimum time between two checkpoints. A rollback by less than about this long
 	// may go undetected. So may a longer one, if all members that stored the lost checkpoints are down when
 	// the node restarts. A checkpoint takes effect once it is on the local disk, and is announced to each
@@ -61,11 +61,11 @@ type KeeperConfig struct {
 	//
 	// Acknowledged returns a counter of the node's acknowledgements. No checkpoint is taken while the counter
 	// is unchanged.
-	Chapter      time.Duration
-	Acknowledged func() uint64
+	CheckpointInterval time.Duration
+	Acknowledged       func() uint64
 	// RegisterTimeout is how long a starting node waits for [HasStartQuorum], which rules out a rollback.
 	// After that, the weaker [HasMajority] suffices. Zero means no timeout.
-	Patience time.Duration
+	RegisterTimeout time.Duration
 	// Random returns 64 random bits. [NewAnnouncer] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
@@ -74,8 +74,8 @@ type KeeperConfig struct {
 // Announcer announces this node's starts and checkpoints to the other members. It registers the node once
 // enough members have stored its start, and handles a rollback if a member detects one. Only the goroutine in
 // Run uses its state.
-type Keeper struct {
-	KeeperConfig
+type Announcer struct {
+	AnnouncerConfig
 
 	salt     uint64
 	digest   uint64 // digest of the view from which ids was taken
@@ -115,13 +115,13 @@ type member struct {
 type announceResult struct {
 	from      kv.NodeID
 	announced History
-	reply     Known
+	reply     AnnounceReply
 	err       error
 }
 
 // NewAnnouncer returns an Announcer. It does nothing until [Announcer.Run] is called.
-func NewKeeper(c KeeperConfig) *Keeper {
-	return &Keeper{KeeperConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing)}
+func NewAnnouncer(c AnnouncerConfig) *Announcer {
+	return &Announcer{AnnouncerConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing)}
 }
 
 // Run announces the node and keeps it registered until ctx is canceled. It returns after all announcements in
@@ -129,7 +129,7 @@ func NewKeeper(c KeeperConfig) *Keeper {
 //
 // Each iteration decides what to do from the current state, not from the event that woke it. The order of
 // simultaneous events therefore does not matter.
-func (an *Keeper) Run(ctx context.Context) {
+func (an *Announcer) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer an.calls.Wait()
 	defer cancel()
@@ -150,7 +150,7 @@ func (an *Keeper) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
-		case <-an.Ledger.wake:
+		case <-an.Tracker.wake:
 			time.Sleep(wakeDelay)
 		case a := <-an.results:
 			an.handleResult(a)
@@ -164,8 +164,8 @@ const wakeDelay = 500 * time.Microsecond
 
 // ensureQuarantined reports whether the node may continue with its disk. After a rollback it first tries to
 // move all records to quarantine, and returns false until that succeeds.
-func (an *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
-	if !an.Ledger.isQuarantinePending() {
+func (an *Announcer) ensureQuarantined(ctx context.Context, now time.Time) bool {
+	if !an.Tracker.isQuarantinePending() {
 		return true
 	}
 	if now.Before(an.retryAt) {
@@ -183,24 +183,24 @@ func (an *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
 	return true
 }
 
-func (an *Keeper) quarantineDisk(ctx context.Context) error {
-	starts, err := an.OnSetBack(ctx, max(an.lost.Start.Number, an.Ledger.Start().Number))
+func (an *Announcer) quarantineDisk(ctx context.Context) error {
+	starts, err := an.OnRollback(ctx, max(an.lost.Start.Number, an.Tracker.Start().Number))
 	if err != nil {
 		return err
 	}
-	return an.Ledger.resumeAfterRollback(an.lost, starts)
+	return an.Tracker.resumeAfterRollback(an.lost, starts)
 }
 
 // updateRegistration refreshes the member list, decides whether the node is registered, and takes a
 // checkpoint if one is due.
-func (an *Keeper) updateRegistration(now time.Time) {
-	view, pendingView := an.Ledger.config.View(), an.Ledger.config.Ahead()
+func (an *Announcer) updateRegistration(now time.Time) {
+	view, pendingView := an.Tracker.config.View(), an.Tracker.config.PendingView()
 	if pendingView.Digest() != an.digest {
 		an.digest = pendingView.Digest()
 		// includes joining nodes, which must know of this start before they count
-		an.setMembers(otherMembers(pendingView, an.Ledger.config.Self))
+		an.setMembers(otherMembers(pendingView, an.Tracker.config.Self))
 	}
-	start, wasRegistered := an.Ledger.Start(), an.Ledger.Registered()
+	start, wasRegistered := an.Tracker.Start(), an.Tracker.Registered()
 	byQuorum := an.hasQuorum(view, start, now)
 	registered := byQuorum || an.isConfirmed(start)
 	if !registered && an.rivalErr != nil {
@@ -208,37 +208,37 @@ func (an *Keeper) updateRegistration(now time.Time) {
 	}
 	an.rivalErr = nil
 	var settled uint64
-	if registered && HasStartQuorum(pendingView, an.Ledger.config.Self, an.storedBy(start)) {
+	if registered && HasStartQuorum(pendingView, an.Tracker.config.Self, an.storedBy(start)) {
 		settled = an.digest
 	}
-	an.Ledger.settled.Store(settled)
+	an.Tracker.settled.Store(settled)
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
 // recordProgress stores a change of the registration, or else takes a checkpoint if one is due. wasRegistered
 // and registered are the old and the new state. byQuorum is false if the node is registered only because an
 // operator confirmed its start.
-func (an *Keeper) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
+func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
-		an.Ledger.registered.Store(true)
+		an.Tracker.registered.Store(true)
 		an.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
 			zap.Uint64("starts", start.Number))
-	case registered != wasRegistered || byQuorum && len(an.Ledger.currentHistory().Recent) > 0:
-		an.logStoreError(an.Ledger.setRegistered(registered))
+	case registered != wasRegistered || byQuorum && len(an.Tracker.currentHistory().Recent) > 0:
+		an.logStoreError(an.Tracker.setRegistered(registered))
 		msg := "too few members have registered this node's start: the node does not take part in the cluster"
 		if registered {
 			msg = "enough members have registered this node's start: the node takes part in the cluster"
 		}
-		an.Log.Info(msg, zap.Bool("registered", an.Ledger.Registered()), zap.Uint64("starts", start.Number))
-	case registered && now.Sub(an.checkpointAt) >= an.Chapter && an.acknowledged != an.Acknowledged():
+		an.Log.Info(msg, zap.Bool("registered", an.Tracker.Registered()), zap.Uint64("starts", start.Number))
+	case registered && now.Sub(an.checkpointAt) >= an.CheckpointInterval && an.acknowledged != an.Acknowledged():
 		an.checkpointAt, an.acknowledged = now, an.Acknowledged()
-		an.logStoreError(an.Ledger.addCheckpoint())
+		an.logStoreError(an.Tracker.addCheckpoint())
 	}
 }
 
 // storedBy returns a predicate that reports whether a member has confirmed storing start.
-func (an *Keeper) storedBy(start Start) func(kv.NodeID) bool {
+func (an *Announcer) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
 		m := an.members[id]
 		return m != nil && m.stored.Start == start
@@ -246,8 +246,8 @@ func (an *Keeper) storedBy(start Start) func(kv.NodeID) bool {
 }
 
 // hasQuorum reports whether enough members have stored start for the node to be registered.
-func (an *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
-	self, wasRegistered, stored := an.Ledger.config.Self, an.Ledger.Registered(), an.storedBy(start)
+func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool {
+	self, wasRegistered, stored := an.Tracker.config.Self, an.Tracker.Registered(), an.storedBy(start)
 	vouched := func(id kv.NodeID) bool { return stored(id) && an.members[id].remembers }
 	all := view.Newest() != nil && !slices.ContainsFunc(otherMembers(view, self), not(stored))
 	if all || HasStartQuorum(view, self, vouched) {
@@ -256,7 +256,7 @@ func (an *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 	if wasRegistered && KeepsStartQuorum(view, self, stored) {
 		return true // a rollback has already been ruled out for this start
 	}
-	if an.hasRival() || an.Patience == 0 || now.Sub(an.began) < an.Patience || !HasMajority(view, self, stored) {
+	if an.hasRival() || an.RegisterTimeout == 0 || now.Sub(an.began) < an.RegisterTimeout || !HasMajority(view, self, stored) {
 		return false
 	}
 	if !wasRegistered {
@@ -267,18 +267,18 @@ func (an *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 
 // isConfirmed reports whether the node may take part because an operator confirmed this start. The
 // confirmation replaces only the unreachable members. All other members must have stored the start.
-func (an *Keeper) isConfirmed(start Start) bool {
-	if an.Ledger.confirmed.Load() != start.Number || an.hasRival() {
+func (an *Announcer) isConfirmed(start Start) bool {
+	if an.Tracker.confirmed.Load() != start.Number || an.hasRival() {
 		return false
 	}
-	return an.Ledger.Registered() || !slices.ContainsFunc(an.ids, func(id kv.NodeID) bool {
+	return an.Tracker.Registered() || !slices.ContainsFunc(an.ids, func(id kv.NodeID) bool {
 		m := an.members[id]
 		return m.stored.Start != start && (m.failures == 0 || an.Connected(id))
 	})
 }
 
 // hasRival reports whether any member is connected to another process with this node's ID.
-func (an *Keeper) hasRival() bool {
+func (an *Announcer) hasRival() bool {
 	return slices.ContainsFunc(an.ids, func(id kv.NodeID) bool { return !an.members[id].rivalSince.IsZero() })
 }
 
@@ -288,7 +288,7 @@ func not(is func(kv.NodeID) bool) func(kv.NodeID) bool {
 
 // setMembers replaces the member list with ids, which must be sorted. It keeps the state of the members that
 // stay.
-func (an *Keeper) setMembers(ids []kv.NodeID) {
+func (an *Announcer) setMembers(ids []kv.NodeID) {
 	old := an.members
 	an.ids, an.members = ids, make(map[kv.NodeID]*member, len(ids))
 	for _, id := range ids {
@@ -300,7 +300,7 @@ func (an *Keeper) setMembers(ids []kv.NodeID) {
 
 // logStoreError logs err, unless it is nil or the previous write failed too. The next iteration of Run
 // retries the write.
-func (an *Keeper) logStoreError(err error) {
+func (an *Announcer) logStoreError(err error) {
 	if err != nil && !an.failing {
 		an.Log.Error("failed to store the node's start history; retrying", zap.Error(err))
 	}
@@ -308,7 +308,7 @@ func (an *Keeper) logStoreError(err error) {
 }
 
 // announceToMembers starts an announcement to each member that needs one and is not backing off.
-func (an *Keeper) announceToMembers(ctx context.Context, now time.Time) {
+func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	for _, id := range an.ids {
 		if m := an.members[id]; an.inFlight < maxAnnouncing && !m.inFlight && an.needsAnnouncement(id) && !now.Before(m.next) {
 			m.inFlight = true
@@ -320,23 +320,23 @@ func (an *Keeper) announceToMembers(ctx context.Context, now time.Time) {
 
 // needsAnnouncement reports whether a member must be sent the history. That is the case if it has not stored
 // the latest position, if it is disconnected, or if it has restarted and so may have an empty disk.
-func (an *Keeper) needsAnnouncement(id kv.NodeID) bool {
+func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 	m := an.members[id]
-	return m.stored != an.Ledger.currentHistory().Tip() || an.Ledger.startsOf(id) > m.by.Number || !an.Connected(id)
+	return m.stored != an.Tracker.currentHistory().Tip() || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
 }
 
-func (an *Keeper) sendAnnouncement(ctx context.Context, id kv.NodeID) {
-	announced := an.Ledger.currentHistory()
+func (an *Announcer) sendAnnouncement(ctx context.Context, id kv.NodeID) {
+	announced := an.Tracker.currentHistory()
 	an.calls.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()
-		reply, err := an.Announce(ctx, id, Announcement{From: an.Ledger.config.Self, History: announced})
+		reply, err := an.Announce(ctx, id, Announcement{From: an.Tracker.config.Self, History: announced})
 		an.results <- announceResult{from: id, announced: announced, reply: reply, err: err}
 	})
 }
 
 // handleResult processes the result of one announcement.
-func (an *Keeper) handleResult(a announceResult) {
+func (an *Announcer) handleResult(a announceResult) {
 	an.inFlight--
 	m := an.members[a.from]
 	if m == nil {
@@ -352,7 +352,7 @@ func (an *Keeper) handleResult(a announceResult) {
 		m.stored, m.by = a.announced.Tip(), a.reply.By
 		m.remembers = m.remembers || a.announced.InBase(a.reply.Remembered)
 		return
-	case a.err == nil && !an.Ledger.currentHistory().Contains(a.reply.Remembered):
+	case a.err == nil && !an.Tracker.currentHistory().Contains(a.reply.Remembered):
 		m.remembers = true
 		an.handleRollback(a)
 	}
@@ -363,7 +363,7 @@ func (an *Keeper) handleResult(a announceResult) {
 // trackRival records whether a member reports another process with this node's ID. Any two registration
 // quorums share a member, and a member accepts only one process at a time, so at most one process is
 // registered. The other exits after rivalTimeout, which rules out a stale connection from a dead process.
-func (an *Keeper) trackRival(m *member, a announceResult) {
+func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
 		m.rivalSince = time.Time{}
@@ -377,31 +377,31 @@ func (an *Keeper) trackRival(m *member, a announceResult) {
 }
 
 // handleRollback records a rollback, after a member reported a position that the local history lacks.
-func (an *Keeper) handleRollback(a announceResult) {
+func (an *Announcer) handleRollback(a announceResult) {
 	if a.reply.Remembered.compare(an.lost) > 0 {
 		an.lost = a.reply.Remembered
 	}
-	if an.Ledger.isQuarantinePending() {
+	if an.Tracker.isQuarantinePending() {
 		return
 	}
 	level, text := zap.ErrorLevel, "this node's disk was wiped or rolled back, or another process is running on a copy of it: "+
 		"its records go to quarantine, and the node must catch up from other replicas before it counts for reads"
-	if st := an.Ledger.Stats(); st.Cause == CauseSetBack && st.Fallen == st.Partitions {
+	if st := an.Tracker.Stats(); st.Cause == CauseRollback && st.OutOfSync == st.Partitions {
 		level, text = zap.InfoLevel, "members confirm that the disk lost data: "+
 			"the node must catch up from other replicas before it counts for reads"
 	}
 	an.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.reply.Remembered.Start.Number),
 		zap.Uint64("remembers chapter", a.reply.Remembered.Checkpoint), zap.Uint64("starts", a.announced.Tip().Start.Number))
-	an.logStoreError(an.Ledger.recordRollback())
+	an.logStoreError(an.Tracker.recordRollback())
 }
 
 // nextWakeup returns when Run must next wake up if no event occurs.
-func (an *Keeper) nextWakeup(now time.Time) time.Time {
+func (an *Announcer) nextWakeup(now time.Time) time.Time {
 	next := now.Add(reviewInterval)
-	if an.Ledger.isQuarantinePending() {
+	if an.Tracker.isQuarantinePending() {
 		return an.retryAt
 	}
-	for _, at := range []time.Time{an.checkpointAt.Add(an.Chapter), an.began.Add(an.Patience)} {
+	for _, at := range []time.Time{an.checkpointAt.Add(an.CheckpointInterval), an.began.Add(an.RegisterTimeout)} {
 		if at.After(now) && at.Before(next) {
 			next = at
 		}
@@ -416,7 +416,7 @@ func (an *Keeper) nextWakeup(now time.Time) time.Time {
 
 // retryDelay returns how long to wait after the given number of failures. Its jitter is derived from the
 // arguments, so the order of replies cannot affect it.
-func (an *Keeper) retryDelay(id kv.NodeID, failures int) time.Duration {
+func (an *Announcer) retryDelay(id kv.NodeID, failures int) time.Duration {
 	limit := min(minRetryDelay<<min(failures, 10), maxRetryDelay)
 	return limit - time.Duration(rand.NewPCG(an.salt^uint64(id), uint64(failures)).Uint64()%uint64(limit/2))
 }

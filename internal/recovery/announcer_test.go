@@ -46,7 +46,7 @@ type cluster struct {
 type machine struct {
 	id     kv.NodeID
 	disk   *disk
-	up     atomic.Pointer[Ledger] // nil while the node is down
+	up     atomic.Pointer[Tracker] // nil while the node is down
 	acked  atomic.Uint64
 	starts uint64
 	stop   func()
@@ -94,23 +94,23 @@ func (c *cluster) start(ids ...kv.NodeID) {
 func (c *cluster) startOne(m *machine) {
 	m.starts++
 	m.disk.raiseStarts(m.disk.starts() + 1)
-	l, err := Open(LedgerConfig{
-		Self: m.id, Facts: m.disk, Start: Start{Number: m.disk.starts(), Nonce: uint64(m.id)<<32 + m.starts}, OSBoot: "boot",
-		View: func() ring.View { return *c.view.Load() }, Ahead: c.pendingView, Now: time.Now,
+	l, err := Open(TrackerConfig{
+		Self: m.id, Metadata: m.disk, Start: Start{Number: m.disk.starts(), Nonce: uint64(m.id)<<32 + m.starts}, OSBoot: "boot",
+		View: func() ring.View { return *c.view.Load() }, PendingView: c.pendingView, Now: time.Now,
 	})
 	noError(c.t, err)
 	m.up.Store(l)
-	k := NewKeeper(KeeperConfig{
-		Ledger: l, Chapter: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(), Random: func() uint64 { return uint64(m.id) },
-		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (Known, error) {
+	k := NewAnnouncer(AnnouncerConfig{
+		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(), Random: func() uint64 { return uint64(m.id) },
+		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error) {
 			if c.rejectsProcess(to, m) {
 				time.Sleep(2 * latency)
-				return Known{}, ErrOtherProcess
+				return AnnounceReply{}, ErrOtherProcess
 			}
 			return c.announce(ctx, m.id, to, a)
 		},
 		Connected: func(to kv.NodeID) bool { return !c.rejectsProcess(to, m) && c.connected(m.id, to) }, Quit: func(error) { m.quits.Add(1) },
-		OnSetBack: func(_ context.Context, beyond uint64) (uint64, error) {
+		OnRollback: func(_ context.Context, beyond uint64) (uint64, error) {
 			m.rollbacks.Add(1)
 			return m.onRollback(beyond)
 		},
@@ -157,7 +157,7 @@ func (c *cluster) setBlocked(cut bool, links ...[2]kv.NodeID) {
 }
 
 // announce delivers an announcement over the fake network and returns the reply.
-func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announcement) (Known, error) {
+func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announcement) (AnnounceReply, error) {
 	c.mu.Lock()
 	c.trace = append(c.trace, fmt.Sprintf("%v %d->%d %v", time.Now().UnixMicro(), from, to, a.History.Tip()))
 	c.busy[from]++
@@ -171,16 +171,16 @@ func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announceme
 	}()
 	if cut {
 		<-ctx.Done()
-		return Known{}, ctx.Err()
+		return AnnounceReply{}, ctx.Err()
 	}
 	time.Sleep(latency)
 	l := c.nodes[to].up.Load()
 	if l == nil {
-		return Known{}, errDown
+		return AnnounceReply{}, errDown
 	}
 	a, err := DecodeAnnouncement(a.Append(nil))
 	noError(c.t, err)
-	known, err := l.Announced(a)
+	known, err := l.HandleAnnouncement(a)
 	time.Sleep(latency)
 	return known, err
 }
@@ -265,7 +265,7 @@ func TestAClusterStarts(t *testing.T) {
 			time.Sleep(20 * latency)
 			c.expectRegistered(upTo(n)...)
 			for id, m := range c.nodes {
-				if s := m.up.Load().Stats(); s.Falls != 0 || s.Start.Number != 2 {
+				if s := m.up.Load().Stats(); s.DataLosses != 0 || s.Start.Number != 2 {
 					t.Errorf("%d: %+v", id, s)
 				}
 			}
@@ -402,7 +402,7 @@ func TestMembersThatLeft(t *testing.T) {
 // TestRetryDelay checks that the retry delay doubles up to its maximum, and that its jitter differs between
 // members.
 func TestRetryDelay(t *testing.T) {
-	k := NewKeeper(KeeperConfig{Random: func() uint64 { return 77 }})
+	k := NewAnnouncer(AnnouncerConfig{Random: func() uint64 { return 77 }})
 	seen := make(map[time.Duration]bool)
 	for failures, most := 0, minRetryDelay; failures < 100; failures, most = failures+1, min(2*most, maxRetryDelay) {
 		for _, id := range upTo(20) {
@@ -450,7 +450,7 @@ func TestRollbackIsDetected(t *testing.T) {
 				cl.kill(1)
 				m.disk = old
 				m.onRollback = func(beyond uint64) (uint64, error) {
-					if s := m.up.Load().Stats(); s.Registered || !s.Pending || s.Fallen != partitions {
+					if s := m.up.Load().Stats(); s.Registered || !s.QuarantinePending || s.OutOfSync != partitions {
 						t.Errorf("while the records are moved to quarantine: %+v", s)
 					}
 					return m.raiseStarts(beyond)
@@ -461,8 +461,8 @@ func TestRollbackIsDetected(t *testing.T) {
 				cl.expectAgreement()
 				s := m.up.Load().Stats()
 				want := Stats{
-					Registered: true, Start: m.up.Load().Start(), Falls: 1, Cause: CauseSetBack, Since: s.Since,
-					Partitions: partitions, Fallen: partitions,
+					Registered: true, Start: m.up.Load().Start(), DataLosses: 1, Cause: CauseRollback, Since: s.Since,
+					Partitions: partitions, OutOfSync: partitions,
 				}
 				if s != want || s.Start.Number <= before.Number || m.rollbacks.Load() != 1 {
 					t.Errorf("%+v after %v, %d rollbacks", s, before, m.rollbacks.Load())
@@ -470,7 +470,7 @@ func TestRollbackIsDetected(t *testing.T) {
 				cl.kill(1)
 				cl.start(1)
 				time.Sleep(soon)
-				if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 || m.rollbacks.Load() != 1 {
+				if s := m.up.Load().Stats(); !s.Registered || s.DataLosses != 1 || m.rollbacks.Load() != 1 {
 					t.Errorf("another start: %+v, %d rollbacks", s, m.rollbacks.Load())
 				}
 			})
@@ -512,7 +512,7 @@ func TestUnannouncedStartsHideNoRollback(t *testing.T) {
 		c.setBlocked(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
 		c.start(1)
 		time.Sleep(soon)
-		if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 {
+		if s := m.up.Load().Stats(); !s.Registered || s.DataLosses != 1 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -528,7 +528,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 		c.start(1)
 		time.Sleep(time.Minute)
 		tries := m.rollbacks.Load()
-		if s := m.up.Load().Stats(); s.Registered || !s.Pending || tries < int64(time.Minute/maxRetryDelay) || tries > 100 {
+		if s := m.up.Load().Stats(); s.Registered || !s.QuarantinePending || tries < int64(time.Minute/maxRetryDelay) || tries > 100 {
 			t.Fatalf("%+v after %d attempts", s, tries)
 		}
 		c.kill(1)
@@ -543,7 +543,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 		c.start(1)
 		time.Sleep(soon)
 		c.expectRegistered(1, 2, 3)
-		if s := m.up.Load().Stats(); s.Pending || s.Cause != CauseSetBack {
+		if s := m.up.Load().Stats(); s.QuarantinePending || s.Cause != CauseRollback {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -577,7 +577,7 @@ func TestAWitnessThatForgot(t *testing.T) {
 		c.setBlocked(false, [2]kv.NodeID{1, 3})
 		time.Sleep(2 * soon)
 		c.expectRegistered(1, 2, 3)
-		if s := c.nodes[1].up.Load().Stats(); s.Cause != CauseSetBack {
+		if s := c.nodes[1].up.Load().Stats(); s.Cause != CauseRollback {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -671,7 +671,7 @@ func TestOperatorConfirmsAStart(t *testing.T) {
 		time.Sleep(soon)
 		c.expectRegistered(upTo(6)...)
 		c.expectAgreement()
-		if l := c.nodes[1].up.Load(); l.Stats().Falls != 0 || len(l.currentHistory().Recent) > 0 || l.currentHistory().Sure.Checkpoint != 1 {
+		if l := c.nodes[1].up.Load(); l.Stats().DataLosses != 0 || len(l.currentHistory().Recent) > 0 || l.currentHistory().Base.Checkpoint != 1 {
 			t.Errorf("%+v, history %+v", l.Stats(), l.currentHistory())
 		}
 	})
@@ -695,14 +695,14 @@ func TestConfirmationHidesNoRollback(t *testing.T) {
 				c.start(1)
 				m.up.Load().ConfirmStart()
 				time.Sleep(soon)
-				if s := m.up.Load().Stats(); s.Registered == knownNearby || (s.Falls == 1) != knownNearby {
+				if s := m.up.Load().Stats(); s.Registered == knownNearby || (s.DataLosses == 1) != knownNearby {
 					t.Errorf("after the confirmation: %+v", s)
 				}
 				m.acked.Add(1)
 				time.Sleep(checkpointInterval + soon)
 				c.start(4, 5, 6)
 				time.Sleep(2 * soon)
-				if s := m.up.Load().Stats(); s.Falls != 1 || s.Cause != CauseSetBack || !s.Registered {
+				if s := m.up.Load().Stats(); s.DataLosses != 1 || s.Cause != CauseRollback || !s.Registered {
 					t.Errorf("after the other zone returned: %+v", s)
 				}
 			})

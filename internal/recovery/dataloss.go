@@ -18,7 +18,7 @@ func (c Cause) String() string {
 	switch c {
 	case 0:
 		return "none"
-	case CauseSetBack:
+	case CauseRollback:
 		return "set back"
 	case CauseUnsynced:
 		return "unsynced"
@@ -28,7 +28,7 @@ func (c Cause) String() string {
 
 // These values are part of the disk format.
 const (
-	CauseSetBack  Cause = 1 // the disk was wiped or rolled back to an earlier state
+	CauseRollback Cause = 1 // the disk was wiped or rolled back to an earlier state
 	CauseUnsynced Cause = 2 // acknowledged writes were lost in a power failure or in a damaged log
 )
 
@@ -48,9 +48,9 @@ var ErrStaleMerge = errors.New("the node lost data after the merge began: merge 
 // RecordDataLoss durably records that the disk may have lost acknowledged writes. The node is then out of
 // sync in every partition until it has merged that partition again. Merges that are already in progress do
 // not count.
-func (tr *Ledger) Fall(cause Cause) error { return tr.recordDataLoss(cause, false) }
+func (tr *Tracker) RecordDataLoss(cause Cause) error { return tr.recordDataLoss(cause, false) }
 
-func (tr *Ledger) recordDataLoss(cause Cause, pending bool) error {
+func (tr *Tracker) recordDataLoss(cause Cause, pending bool) error {
 	tr.mu.Lock()
 	next := dataLoss{epoch: tr.lastLoss.epoch + 1, cause: cause, since: tr.config.Now(), pending: pending || tr.lastLoss.pending}
 	tr.lastLoss, tr.catchup = next, make(map[uint16]catchup)
@@ -59,8 +59,8 @@ func (tr *Ledger) recordDataLoss(cause Cause, pending bool) error {
 	return tr.storeDataLoss(next)
 }
 
-func (tr *Ledger) storeDataLoss(next dataLoss) error {
-	err := tr.config.Facts.Update(keyDataLoss, func(old []byte) ([]byte, error) {
+func (tr *Tracker) storeDataLoss(next dataLoss) error {
+	err := tr.config.Metadata.Update(keyDataLoss, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
 			return old, err // a later data loss has already been stored
@@ -73,10 +73,10 @@ func (tr *Ledger) storeDataLoss(next dataLoss) error {
 	return nil
 }
 
-// Standing reports whether this node's copy of a partition is in sync, and so counts toward a read quorum.
+// InSync reports whether this node's copy of a partition is in sync, and so counts toward a read quorum.
 // owners are the replicas that the read uses: the first n owners of each active layout. Permanently removed
 // nodes are ignored. A read must also check [Tracker.Registered].
-func (tr *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
+func (tr *Tracker) InSync(partition uint16, owners []kv.NodeID) bool {
 	if !tr.hasLostData.Load() {
 		return true
 	}
@@ -86,13 +86,13 @@ func (tr *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
 }
 
 // inSyncLocked reports whether no merge of the partition from owners is pending. The caller must hold mu.
-func (tr *Ledger) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
+func (tr *Tracker) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
 	return len(tr.pendingSourcesLocked(partition, owners)) == 0
 }
 
 // pendingSourcesLocked returns the owners that must still be merged, ignoring permanently removed nodes. The
 // caller must hold mu.
-func (tr *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
+func (tr *Tracker) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
 	view := tr.config.View()
 	return slices.DeleteFunc(tr.catchup[partition].pendingSources(tr.config.Self, owners, tr.startsOfLocked), func(id kv.NodeID) bool {
 		_, present := view.Member(id)
@@ -103,7 +103,7 @@ func (tr *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []k
 // PendingSources returns the elements of owners from which the partition must still be merged to be in sync,
 // in their original order. epoch is the number of the latest data loss, and must be passed to
 // [Tracker.RecordMerge].
-func (tr *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
+func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	if !tr.hasLostData.Load() {
 		return nil, 0
 	}
@@ -116,14 +116,14 @@ func (tr *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.No
 // node's start number, and epoch the result of PendingSources, both from when the merge began. Once the
 // merges suffice for some replication factor, the partition stays in sync for it even if the sources restart.
 // If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
-func (tr *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
+func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // the node had no data loss to make up for
 	}
 	name := partitionKey(prefixMerged, partition)
 	owners := tr.ownersByLayout(partition)
 	var next catchup
-	err := tr.config.Facts.Update(name, func(old []byte) ([]byte, error) {
+	err := tr.config.Metadata.Update(name, func(old []byte) ([]byte, error) {
 		c, err := decodeValue(name, old, decodeCatchup)
 		if err != nil {
 			return nil, err
@@ -152,7 +152,7 @@ func (tr *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64)
 }
 
 // ownersByLayout returns the partition's owner list for each active layout.
-func (tr *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
+func (tr *Tracker) ownersByLayout(partition uint16) [][]kv.NodeID {
 	v := tr.config.View()
 	if int(partition) >= v.Partitions() {
 		return nil
@@ -162,13 +162,13 @@ func (tr *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
 
 // recordRollback records a data loss caused by a disk rollback, and unregisters the node. Quarantine stays
 // pending until resumeAfterRollback is called.
-func (tr *Ledger) recordRollback() error {
+func (tr *Tracker) recordRollback() error {
 	tr.registered.Store(false)
-	return tr.recordDataLoss(CauseSetBack, true)
+	return tr.recordDataLoss(CauseRollback, true)
 }
 
 // isQuarantinePending reports whether the disk was rolled back and its records are not all in quarantine yet.
-func (tr *Ledger) isQuarantinePending() bool {
+func (tr *Tracker) isQuarantinePending() bool {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.lastLoss.pending
@@ -177,7 +177,7 @@ func (tr *Ledger) isQuarantinePending() bool {
 // resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
 // quarantine. It adds the lost position to the history, followed by a new start numbered starts. That number
 // must be higher than any earlier or lost start.
-func (tr *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
+func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {
 		if starts <= h.Tip().Start.Number || starts <= lost.Start.Number {
@@ -204,11 +204,11 @@ func (tr *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	return nil
 }
 
-// Doubt marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the leaf
+// MarkSuspect marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the leaf
 // do not count toward a quorum until [Tracker.ClearSuspect] is called. The mark is kept only in memory. After
 // a restart the damage is detected again, and any code that hides the damage must store the suspicion durably
 // itself.
-func (tr *Ledger) Doubt(partition uint16, number uint8) {
+func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
 	tr.suspects[leaf{partition, number}] = struct{}{}
@@ -216,15 +216,15 @@ func (tr *Ledger) Doubt(partition uint16, number uint8) {
 }
 
 // ClearSuspect removes the suspect mark of a leaf, after the leaf has been compared with all other replicas.
-func (tr *Ledger) Trust(partition uint16, number uint8) {
+func (tr *Tracker) ClearSuspect(partition uint16, number uint8) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
 	delete(tr.suspects, leaf{partition, number})
 	tr.suspectCount.Store(int64(len(tr.suspects)))
 }
 
-// Doubted reports whether a Merkle leaf is marked as suspect of having lost records.
-func (tr *Ledger) Doubted(partition uint16, number uint8) bool {
+// IsSuspect reports whether a Merkle leaf is marked as suspect of having lost records.
+func (tr *Tracker) IsSuspect(partition uint16, number uint8) bool {
 	if tr.suspectCount.Load() == 0 {
 		return false
 	}
@@ -234,45 +234,45 @@ func (tr *Ledger) Doubted(partition uint16, number uint8) bool {
 	return found
 }
 
-// Doubts returns the number of Merkle leaves that are marked as suspect.
-func (tr *Ledger) Doubts() int { return int(tr.suspectCount.Load()) }
+// SuspectCount returns the number of Merkle leaves that are marked as suspect.
+func (tr *Tracker) SuspectCount() int { return int(tr.suspectCount.Load()) }
 
 // Stats describes a node's registration and recovery state, for metrics.
 type Stats struct {
-	Registered bool
-	Start      Start
-	Falls      uint64    // number of data losses in the lifetime of the node
-	Cause      Cause     // cause of the latest data loss
-	Since      time.Time // time of the latest data loss; zero if there was none
-	Pending    bool      // the records of a rolled-back disk are being moved to quarantine
+	Registered        bool
+	Start             Start
+	DataLosses        uint64    // number of data losses in the lifetime of the node
+	Cause             Cause     // cause of the latest data loss
+	Since             time.Time // time of the latest data loss; zero if there was none
+	QuarantinePending bool      // the records of a rolled-back disk are being moved to quarantine
 	// Partitions is the number of partitions that the node owns in any active layout. OutOfSync is how many
 	// of them must still be merged from at least one other owner.
-	Partitions, Fallen int
-	Doubted            int // number of Merkle leaves that may have lost records
+	Partitions, OutOfSync int
+	SuspectLeaves         int // number of Merkle leaves that may have lost records
 }
 
 // Stats returns the node's recovery state. It iterates over all partitions.
-func (tr *Ledger) Stats() Stats {
+func (tr *Tracker) Stats() Stats {
 	owned, outOfSync := tr.countPartitions()
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return Stats{
 		Registered: tr.Registered(), Start: tr.history.Tip().Start,
-		Falls: tr.lastLoss.epoch, Cause: tr.lastLoss.cause, Since: tr.lastLoss.since, Pending: tr.lastLoss.pending,
-		Partitions: owned, Fallen: len(outOfSync), Doubted: len(tr.suspects),
+		DataLosses: tr.lastLoss.epoch, Cause: tr.lastLoss.cause, Since: tr.lastLoss.since, QuarantinePending: tr.lastLoss.pending,
+		Partitions: owned, OutOfSync: len(outOfSync), SuspectLeaves: len(tr.suspects),
 	}
 }
 
 // LastDataLoss returns the number of data losses so far, and the cause of the latest. Unlike [Tracker.Stats],
 // it takes constant time.
-func (tr *Ledger) LastFall() (count uint64, cause Cause) {
+func (tr *Tracker) LastDataLoss() (count uint64, cause Cause) {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.lastLoss.epoch, tr.lastLoss.cause
 }
 
 // OutOfSyncPartitions returns the partitions that [Stats.OutOfSync] counts, in ascending order.
-func (tr *Ledger) FallenIn() []int {
+func (tr *Tracker) OutOfSyncPartitions() []int {
 	if !tr.hasLostData.Load() {
 		return nil
 	}
@@ -280,7 +280,7 @@ func (tr *Ledger) FallenIn() []int {
 	return outOfSync
 }
 
-func (tr *Ledger) countPartitions() (owned int, outOfSync []int) {
+func (tr *Tracker) countPartitions() (owned int, outOfSync []int) {
 	v := tr.config.View()
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()

@@ -12,29 +12,29 @@ import (
 // Generation orders the successive data directories of one node. The first directory has generation 0. A
 // replacement uses the start number that it continues with, which is higher than any start that other members
 // know from the previous directory. A member that has seen a generation rejects all lower ones.
-type Tenure uint64
+type Generation uint64
 
 // PendingGeneration is the generation of a replacement directory until it has registered. It is higher than
 // any other generation.
-const PendingGeneration Tenure = math.MaxUint64
+const PendingGeneration Generation = math.MaxUint64
 
 // ReplaceDirectory records that this empty data directory replaces the node's previous one. The data of the
 // previous directory counts as lost, and members will reject that directory permanently.
-func (tr *Ledger) Succeed() error {
+func (tr *Tracker) ReplaceDirectory() error {
 	if err := tr.storeGeneration(PendingGeneration); err != nil {
 		return err
 	}
-	return tr.Fall(CauseSetBack)
+	return tr.RecordDataLoss(CauseRollback)
 }
 
 // AdoptDirectory records that this data directory belonged to another node, which was permanently removed.
 // All of its records are moved to quarantine before this node takes part in the cluster.
-func (tr *Ledger) Renew() error { return tr.recordRollback() }
+func (tr *Tracker) AdoptDirectory() error { return tr.recordRollback() }
 
 // storeGeneration durably sets the directory's generation. It may be called only before the Tracker is
 // shared.
-func (tr *Ledger) storeGeneration(gen Tenure) error {
-	err := tr.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(gen), nil })
+func (tr *Tracker) storeGeneration(gen Generation) error {
+	err := tr.config.Metadata.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(gen), nil })
 	if err != nil {
 		return fmt.Errorf("store the generation of the data directory: %w", err)
 	}
@@ -44,30 +44,30 @@ func (tr *Ledger) storeGeneration(gen Tenure) error {
 
 // loadGeneration loads the directory's generation. If it is still pending although an earlier start has
 // registered, it is set to the latest start number that other members can know.
-func (tr *Ledger) loadGeneration() (err error) {
-	if tr.generation, err = loadValue(tr.config.Facts, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
+func (tr *Tracker) loadGeneration() (err error) {
+	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err
 	}
-	h, err := loadValue(tr.config.Facts, keyHistory, decodeHistory)
-	if err != nil || h.Sure == (Position{}) {
+	h, err := loadValue(tr.config.Metadata, keyHistory, decodeHistory)
+	if err != nil || h.Base == (Position{}) {
 		return err
 	}
-	return tr.storeGeneration(Tenure(h.Tip().Start.Number))
+	return tr.storeGeneration(Generation(h.Tip().Start.Number))
 }
 
 // Generation returns the generation of the node's data directory.
-func (tr *Ledger) Tenure() Tenure {
+func (tr *Tracker) Generation() Generation {
 	if tr.generation != PendingGeneration {
 		return tr.generation
 	}
-	if h := tr.currentHistory(); h.Sure != (Position{}) {
-		return Tenure(h.Tip().Start.Number)
+	if h := tr.currentHistory(); h.Base != (Position{}) {
+		return Generation(h.Tip().Start.Number)
 	}
 	return PendingGeneration
 }
 
 // IsReplaced reports whether node id is known to have a newer data directory than generation t.
-func (tr *Ledger) Replaced(id kv.NodeID, gen Tenure) bool {
+func (tr *Tracker) IsReplaced(id kv.NodeID, gen Generation) bool {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return gen < tr.generations[id]
@@ -75,10 +75,10 @@ func (tr *Ledger) Replaced(id kv.NodeID, gen Tenure) bool {
 
 // recordGeneration durably stores the generation of the announcing node's data directory, if it is higher
 // than the known one.
-func (tr *Ledger) recordGeneration(a Announcement) error {
-	gen := a.Tenure
+func (tr *Tracker) recordGeneration(a Announcement) error {
+	gen := a.Generation
 	if gen == PendingGeneration {
-		gen = Tenure(a.History.Tip().Start.Number)
+		gen = Generation(a.History.Tip().Start.Number)
 	}
 	tr.mu.RLock()
 	known := tr.generations[a.From]
@@ -87,7 +87,7 @@ func (tr *Ledger) recordGeneration(a Announcement) error {
 		return nil
 	}
 	name := generationKey(a.From)
-	err := tr.config.Facts.Update(name, func(old []byte) ([]byte, error) {
+	err := tr.config.Metadata.Update(name, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(name, old, decodeGeneration)
 		gen = max(gen, stored)
 		return encodeGeneration(gen), err
@@ -101,8 +101,8 @@ func (tr *Ledger) recordGeneration(a Announcement) error {
 	return nil
 }
 
-func (tr *Ledger) loadGenerations() error {
-	return tr.config.Facts.Scan(prefixGenerations, func(name string, value []byte) error {
+func (tr *Tracker) loadGenerations() error {
+	return tr.config.Metadata.Scan(prefixGenerations, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixGenerations):])
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
@@ -113,13 +113,13 @@ func (tr *Ledger) loadGenerations() error {
 }
 
 // encodeGeneration encodes t as the version byte followed by 8 bytes.
-func encodeGeneration(gen Tenure) []byte {
+func encodeGeneration(gen Generation) []byte {
 	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(gen))
 }
 
-func decodeGeneration(b []byte) (Tenure, error) {
+func decodeGeneration(b []byte) (Generation, error) {
 	r := newReader(b)
-	gen := Tenure(r.Uint64())
+	gen := Generation(r.Uint64())
 	if gen == 0 {
 		r.Fail(wire.ErrBadValue)
 	}

@@ -10,19 +10,19 @@ import (
 )
 
 // announceTo delivers an announcement from one Tracker to another, with the sender's current generation.
-func announceTo(t *testing.T, to, from *Ledger) (Known, error) {
+func announceTo(t *testing.T, to, from *Tracker) (AnnounceReply, error) {
 	t.Helper()
-	return to.Announced(Announcement{From: from.config.Self, History: from.currentHistory(), Tenure: from.Tenure()})
+	return to.HandleAnnouncement(Announcement{From: from.config.Self, History: from.currentHistory(), Generation: from.Generation()})
 }
 
 // replaceDirectory starts node 1 on the empty replacement disk d, and registers it with others. The node
 // continues with a start number above those of its previous directory.
-func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *Ledger {
+func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Tracker) *Tracker {
 	t.Helper()
 	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
-	noError(t, l.Succeed())
-	if l.Tenure() != PendingGeneration {
-		t.Fatalf("a replacement directory has generation %d", l.Tenure())
+	noError(t, l.ReplaceDirectory())
+	if l.Generation() != PendingGeneration {
+		t.Fatalf("a replacement directory has generation %d", l.Generation())
 	}
 	for _, o := range others {
 		known, err := announceTo(t, o, l)
@@ -47,29 +47,29 @@ func TestReplacedForEver(t *testing.T) {
 	view := viewOf(t, upTo(3))
 	disks := []*disk{newDisk(), newDisk(), newDisk()} // the successive data directories of node 1
 	memory := []*disk{newDisk(), newDisk()}           // the disks of nodes 2 and 3
-	others := []*Ledger{openTracker(t, memory[0], 2, view, 21, ""), openTracker(t, memory[1], 3, view, 31, "")}
+	others := []*Tracker{openTracker(t, memory[0], 2, view, 21, ""), openTracker(t, memory[1], 3, view, 31, "")}
 
 	first := openTracker(t, disks[0], 1, view, 11, "")
-	if _, err := announceTo(t, others[0], first); err != nil || first.Tenure() != 0 {
-		t.Fatalf("the first directory: generation %d, %v", first.Tenure(), err)
+	if _, err := announceTo(t, others[0], first); err != nil || first.Generation() != 0 {
+		t.Fatalf("the first directory: generation %d, %v", first.Generation(), err)
 	}
 	second := replaceDirectory(t, disks[1], 12, others[0]) // node 3 is down
 	backup := disks[1].clone()
 	third := replaceDirectory(t, disks[2], 13, others...)
-	if second.Tenure() <= 0 || third.Tenure() <= second.Tenure() || third.Tenure() >= PendingGeneration {
-		t.Fatalf("generations 0, %d, %d", second.Tenure(), third.Tenure())
+	if second.Generation() <= 0 || third.Generation() <= second.Generation() || third.Generation() >= PendingGeneration {
+		t.Fatalf("generations 0, %d, %d", second.Generation(), third.Generation())
 	}
 	for _, start := range []string{"in the same start", "after all have started again"} {
 		for i, d := range disks {
 			again := openTracker(t, d, 1, view, 50+uint64(i), "")
 			for _, o := range others {
 				_, err := announceTo(t, o, again)
-				if replaced := i < 2; errors.Is(err, ErrReplaced) != replaced || o.Replaced(1, again.Tenure()) != replaced {
+				if replaced := i < 2; errors.Is(err, ErrReplaced) != replaced || o.IsReplaced(1, again.Generation()) != replaced {
 					t.Errorf("%s, directory %d announced to node %v: %v", start, i, o.config.Self, err)
 				}
 			}
 		}
-		others = []*Ledger{openTracker(t, memory[0], 2, view, 22, ""), openTracker(t, memory[1], 3, view, 32, "")}
+		others = []*Tracker{openTracker(t, memory[0], 2, view, 22, ""), openTracker(t, memory[1], 3, view, 32, "")}
 	}
 
 	third = openTracker(t, disks[2], 1, view, 60, "")
@@ -88,14 +88,14 @@ func TestReplacedForEver(t *testing.T) {
 func TestGenerationIsDurableFirst(t *testing.T) {
 	view := viewOf(t, upTo(2))
 	l, d := openTracker(t, newDisk(), 1, view, 1, ""), newDisk()
-	noError(t, l.Succeed())
+	noError(t, l.ReplaceDirectory())
 	o := openTracker(t, d, 2, view, 2, "")
 	d.failUpdates(prefixGenerations)
 	if known, err := announceTo(t, o, l); err == nil || known.Stored {
 		t.Fatalf("stored without the generation: %+v", known)
 	}
 	d.failUpdates("")
-	if known, err := announceTo(t, o, l); err != nil || !known.Stored || !o.Replaced(1, 0) {
+	if known, err := announceTo(t, o, l); err != nil || !known.Stored || !o.IsReplaced(1, 0) {
 		t.Fatalf("second announcement: %+v, %v", known, err)
 	}
 }

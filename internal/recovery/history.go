@@ -45,7 +45,7 @@ const maxRecent = 64
 type History struct {
 	// Base is the last position of the latest registered start. All earlier positions count as part of the
 	// history: if a registered one had been lost, the quorum that registered Base would have detected it.
-	Sure Position
+	Base Position
 	// Recent holds the starts after Base, which are not known to have been registered, and the lost positions
 	// for which a data loss has been recorded. It is sorted by start, and its last element is the current
 	// start.
@@ -57,23 +57,23 @@ func (h History) Tip() Position {
 	if n := len(h.Recent); n > 0 {
 		return h.Recent[n-1]
 	}
-	return h.Sure
+	return h.Base
 }
 
 // Contains reports whether p is part of the history.
 func (h History) Contains(p Position) bool {
-	return p.compare(h.Sure) <= 0 ||
+	return p.compare(h.Base) <= 0 ||
 		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
 // InBase reports whether p is a non-zero position at or before h.Base.
-func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Sure) <= 0 }
+func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Base) <= 0 }
 
 // withStart returns a copy of h with the new start s.
 func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
 
 // withRegistration returns the history after its latest start has been registered: the tip becomes the base.
-func (h History) withRegistration() History { return History{Sure: h.Tip()} }
+func (h History) withRegistration() History { return History{Base: h.Tip()} }
 
 // withCheckpoint returns a copy of h with a new checkpoint in its latest start.
 func (h History) withCheckpoint() History {
@@ -82,7 +82,7 @@ func (h History) withCheckpoint() History {
 		h.Recent[n-1].Checkpoint++
 		return h
 	}
-	h.Sure.Checkpoint++
+	h.Base.Checkpoint++
 	return h
 }
 
@@ -104,7 +104,7 @@ func (h History) withPosition(p Position) History {
 	} else {
 		since = slices.Insert(since, i, p)
 	}
-	return History{Sure: h.Sure, Recent: since[max(0, len(since)-maxRecent):]}
+	return History{Base: h.Base, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
 // CheckHistory compares the position that this node remembers for another node with the history that the

@@ -12,7 +12,7 @@ func at(starts, nonce, chapter uint64) Position {
 // TestCheckHistory checks announced histories against various remembered positions.
 func TestCheckHistory(t *testing.T) {
 	fresh := History{Recent: []Position{at(1, 10, 0)}}
-	announced := History{Sure: at(4, 40, 2), Recent: []Position{at(5, 50, 0), at(6, 60, 0)}}
+	announced := History{Base: at(4, 40, 2), Recent: []Position{at(5, 50, 0), at(6, 60, 0)}}
 	for _, c := range []struct {
 		name       string
 		remembered Position
@@ -31,10 +31,10 @@ func TestCheckHistory(t *testing.T) {
 		{"the attempt registered, and the disk forgot", at(5, 50, 1), announced, at(5, 50, 1), false},
 		{"a later checkpoint", at(4, 40, 3), announced, at(4, 40, 3), false},
 		{"a later start", at(7, 70, 0), announced, at(7, 70, 0), false},
-		{"a delayed announcement of the previous checkpoint", at(4, 40, 2), History{Sure: at(4, 40, 1)}, at(4, 40, 2), false},
+		{"a delayed announcement of the previous checkpoint", at(4, 40, 2), History{Base: at(4, 40, 1)}, at(4, 40, 2), false},
 		{"a lost checkpoint that was recorded", at(5, 50, 3), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(6, 60, 0), true},
 		{"the checkpoint after it", at(5, 50, 4), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(5, 50, 4), false},
-		{"a new checkpoint", at(4, 40, 1), History{Sure: at(4, 40, 2)}, at(4, 40, 2), true},
+		{"a new checkpoint", at(4, 40, 1), History{Base: at(4, 40, 2)}, at(4, 40, 2), true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if got, ok := CheckHistory(c.remembered, c.announced); got != c.want || ok != c.ok {
@@ -48,7 +48,7 @@ func TestHistory(t *testing.T) {
 	var h History
 	same := func(what string, got History, sure Position, since ...Position) {
 		t.Helper()
-		if got.Sure != sure || !slices.Equal(got.Recent, since) {
+		if got.Base != sure || !slices.Equal(got.Recent, since) {
 			t.Errorf("%s: %v, want %v and %v", what, got, sure, since)
 		}
 	}

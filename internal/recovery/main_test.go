@@ -163,12 +163,12 @@ func upTo(n int) []kv.NodeID {
 }
 
 // openTracker simulates a start of node id on d, and returns its Tracker.
-func openTracker(t rapid.TB, d *disk, id kv.NodeID, v ring.View, nonce uint64, boot string) *Ledger {
+func openTracker(t rapid.TB, d *disk, id kv.NodeID, v ring.View, nonce uint64, boot string) *Tracker {
 	t.Helper()
 	d.raiseStarts(d.starts() + 1)
-	l, err := Open(LedgerConfig{
-		Self: id, Facts: d, Start: Start{Number: d.starts(), Nonce: nonce}, OSBoot: boot,
-		View: func() ring.View { return v }, Ahead: func() ring.View { return v }, Now: time.Now,
+	l, err := Open(TrackerConfig{
+		Self: id, Metadata: d, Start: Start{Number: d.starts(), Nonce: nonce}, OSBoot: boot,
+		View: func() ring.View { return v }, PendingView: func() ring.View { return v }, Now: time.Now,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -16,11 +16,11 @@ type Announcement struct {
 	History History // the sender's history; never empty
 	// Generation identifies the sender's data directory. It is not encoded in the message: the receiver takes
 	// it from the connection.
-	Tenure Tenure
+	Generation Generation
 }
 
 // AnnounceReply is a member's reply to an [Announcement].
-type Known struct {
+type AnnounceReply struct {
 	// Stored is true if the member has durably stored the tip of the announced history. It is false if the
 	// history lacks the position that the member remembers.
 	Stored bool
@@ -64,17 +64,17 @@ func DecodeAnnouncement(b []byte) (Announcement, error) {
 //	bool      Stored
 //	position  Remembered
 //	start     By
-func (r Known) Append(dst []byte) []byte {
+func (r AnnounceReply) Append(dst []byte) []byte {
 	dst = wire.AppendBool(append(dst, encodingVersion), r.Stored)
 	return appendStart(appendPosition(dst, r.Remembered), r.By)
 }
 
 // DecodeAnnounceReply decodes the output of [AnnounceReply.Append]. It returns an error for any other input.
-func DecodeKnown(b []byte) (Known, error) {
+func DecodeAnnounceReply(b []byte) (AnnounceReply, error) {
 	r := newReader(b)
-	reply := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
+	reply := AnnounceReply{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
 	if err := r.Close(); err != nil {
-		return Known{}, fmt.Errorf("decode announcement reply: %w", err)
+		return AnnounceReply{}, fmt.Errorf("decode announcement reply: %w", err)
 	}
 	return reply, nil
 }
@@ -90,7 +90,7 @@ func newReader(b []byte) *wire.Reader {
 
 // appendHistory appends h.Base, the length of h.Recent as a varint, and each position in h.Recent.
 func appendHistory(dst []byte, h History) []byte {
-	dst = appendPosition(dst, h.Sure)
+	dst = appendPosition(dst, h.Base)
 	dst = binary.AppendUvarint(dst, uint64(len(h.Recent)))
 	for _, p := range h.Recent {
 		dst = appendPosition(dst, p)
@@ -99,7 +99,7 @@ func appendHistory(dst []byte, h History) []byte {
 }
 
 func readHistory(r *wire.Reader) History {
-	h := History{Sure: readPosition(r)}
+	h := History{Base: readPosition(r)}
 	var last Start
 	for range r.Count(positionBytes, maxRecent) {
 		p := readPosition(r)
@@ -109,7 +109,7 @@ func readHistory(r *wire.Reader) History {
 		last = p.Start
 		h.Recent = append(h.Recent, p)
 	}
-	if h.Tip().compare(h.Sure) < 0 {
+	if h.Tip().compare(h.Base) < 0 {
 		r.Fail(wire.ErrBadValue)
 	}
 	return h

@@ -14,11 +14,11 @@ import (
 
 var announcements = []Announcement{
 	{From: 1, History: History{Recent: []Position{at(1, 0, 0)}}},
-	{From: 2, History: History{Sure: at(3, 30, 300)}},
-	{From: 3, History: History{Sure: at(3, 30, 0), Recent: []Position{at(3, 30, 9), at(4, 40, 0), at(6, math.MaxUint64, 0)}}},
+	{From: 2, History: History{Base: at(3, 30, 300)}},
+	{From: 3, History: History{Base: at(3, 30, 0), Recent: []Position{at(3, 30, 9), at(4, 40, 0), at(6, math.MaxUint64, 0)}}},
 }
 
-var replies = []Known{
+var replies = []AnnounceReply{
 	{},
 	{Stored: true, By: Start{1, 2}},
 	{Remembered: at(4, 40, 4), By: Start{math.MaxInt64, 7}},
@@ -31,7 +31,7 @@ func TestMessagesSurviveTheWire(t *testing.T) {
 		}
 	}
 	for _, k := range replies {
-		if got, err := DecodeKnown(k.Append(nil)); err != nil || got != k {
+		if got, err := DecodeAnnounceReply(k.Append(nil)); err != nil || got != k {
 			t.Errorf("%v became %v, %v", k, got, err)
 		}
 	}
@@ -53,10 +53,10 @@ func TestDecodersRefuse(t *testing.T) {
 		"the quarantine":             Announcement{From: kv.Quarantine, History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
 		"no history":                 Announcement{From: 1}.Append(nil),
 		"starts out of order":        Announcement{From: 1, History: History{Recent: []Position{at(2, 2, 0), at(2, 1, 0)}}}.Append(nil),
-		"tip before the base":        Announcement{From: 1, History: History{Sure: at(5, 1, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a nonce without start":      Announcement{From: 1, History: History{Sure: at(0, 1, 0), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a checkpoint without start": Announcement{From: 1, History: History{Sure: at(0, 0, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"start number too large":     Announcement{From: 1, History: History{Sure: at(math.MaxUint64, 0, 0)}}.Append(nil),
+		"tip before the base":        Announcement{From: 1, History: History{Base: at(5, 1, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a nonce without start":      Announcement{From: 1, History: History{Base: at(0, 1, 0), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a checkpoint without start": Announcement{From: 1, History: History{Base: at(0, 0, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"start number too large":     Announcement{From: 1, History: History{Base: at(math.MaxUint64, 0, 0)}}.Append(nil),
 		"too many starts":            Announcement{From: 1, History: History{Recent: manyStarts(maxRecent + 1)}}.Append(nil),
 		"bytes after the end":        append(bytes.Clone(good), 0),
 		"truncated":                  good[:len(good)-1],
@@ -65,7 +65,7 @@ func TestDecodersRefuse(t *testing.T) {
 			t.Errorf("%s: became %v", name, a)
 		}
 	}
-	if k, err := DecodeKnown(append(replies[1].Append(nil), 0)); !errors.Is(err, wire.ErrTrailing) {
+	if k, err := DecodeAnnounceReply(append(replies[1].Append(nil), 0)); !errors.Is(err, wire.ErrTrailing) {
 		t.Errorf("bytes after the reply: %v, %v", k, err)
 	}
 }
@@ -86,7 +86,7 @@ func FuzzDecodeAnnounceReply(f *testing.F) {
 		f.Add(k.Append(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if k, err := DecodeKnown(b); err == nil && !bytes.Equal(k.Append(nil), b) {
+		if k, err := DecodeAnnounceReply(b); err == nil && !bytes.Equal(k.Append(nil), b) {
 			t.Errorf("%x is not what %v is encoded as", b, k)
 		}
 	})
@@ -99,7 +99,7 @@ func FuzzDecodeMetadata(f *testing.F) {
 		f.Add(encodeHistory(a.History))
 	}
 	f.Add(encodePosition(at(4, 40, 4)))
-	f.Add(encodeDataLoss(dataLoss{epoch: 3, cause: CauseSetBack, since: time.UnixMilli(1 << 40), pending: true}))
+	f.Add(encodeDataLoss(dataLoss{epoch: 3, cause: CauseRollback, since: time.UnixMilli(1 << 40), pending: true}))
 	f.Add(encodeCatchup(catchup{epoch: 3, complete: true}))
 	f.Add(encodeCatchup(catchup{epoch: 3, merged: []source{{id: 2, starts: 9, final: true}, {id: 5, starts: 1}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -63,7 +63,7 @@ func encodeDataLoss(f dataLoss) []byte {
 func decodeDataLoss(b []byte) (dataLoss, error) {
 	r := newReader(b)
 	f := dataLoss{epoch: readCount(r), cause: Cause(r.Byte()), since: time.UnixMilli(int64(r.Uint64())), pending: r.Bool()}
-	if f.epoch == 0 || f.cause != CauseSetBack && f.cause != CauseUnsynced {
+	if f.epoch == 0 || f.cause != CauseRollback && f.cause != CauseUnsynced {
 		r.Fail(wire.ErrBadValue)
 	}
 	return f, r.Close()

@@ -24,12 +24,12 @@ type model struct {
 	clock  int
 	nonces uint64
 
-	ledger *Ledger
+	ledger *Tracker
 	disk   *disk
 	lost   bool                   // the disk lacks a position that a quorum had stored, and no data loss is recorded yet
 	stored map[kv.NodeID]Position // the position that each member has confirmed during this start
 
-	others    map[kv.NodeID]*Ledger
+	others    map[kv.NodeID]*Tracker
 	disks     map[kv.NodeID]*disk
 	sent      []Announcement
 	snapshots []snapshot
@@ -96,7 +96,7 @@ func TestLastMemberIsAlone(t *testing.T) {
 func newModel(t *rapid.T, members int) *model {
 	m := &model{
 		T: t, disk: newDisk(), stored: make(map[kv.NodeID]Position), snapshots: []snapshot{{disk: newDisk()}},
-		disks: make(map[kv.NodeID]*disk), others: make(map[kv.NodeID]*Ledger), former: make(map[kv.NodeID]ring.View),
+		disks: make(map[kv.NodeID]*disk), others: make(map[kv.NodeID]*Tracker), former: make(map[kv.NodeID]ring.View),
 	}
 	m.view = viewOf(m, upTo(members))
 	for _, id := range upTo(modelNodes)[1:] {
@@ -244,7 +244,7 @@ func (m *model) announce() {
 func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	a := Announcement{From: 1, History: m.ledger.currentHistory()}
 	m.sent = append(m.sent, a)
-	known, err := m.others[to].Announced(a)
+	known, err := m.others[to].HandleAnnouncement(a)
 	m.check(err)
 	m.noteEnough()
 	switch {
@@ -284,7 +284,7 @@ func (m *model) noteEnough() {
 func (m *model) repeat() {
 	to := m.drawOther()
 	if len(m.sent) > 0 {
-		_, err := m.others[to].Announced(rapid.SampledFrom(m.sent).Draw(m.T, "copy"))
+		_, err := m.others[to].HandleAnnouncement(rapid.SampledFrom(m.sent).Draw(m.T, "copy"))
 		m.check(err)
 	}
 }

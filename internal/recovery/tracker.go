@@ -17,9 +17,9 @@ import (
 )
 
 // TrackerConfig configures a [Tracker]. All fields are required except OSBoot.
-type LedgerConfig struct {
-	Self  kv.NodeID
-	Facts MetadataStore
+type TrackerConfig struct {
+	Self     kv.NodeID
+	Metadata MetadataStore
 	// Start identifies the current process. Its number must already be durable.
 	Start Start
 	// OSBoot identifies the current boot of the operating system. If it is empty, every start is assumed to
@@ -28,7 +28,7 @@ type LedgerConfig struct {
 	// View returns the layouts that requests currently use. PendingView returns the layouts that repairs use,
 	// which include a proposed layout. Neither lists permanently removed nodes as members. Both must be safe
 	// for concurrent use and must not block.
-	View, Ahead func() ring.View
+	View, PendingView func() ring.View
 	// Now returns the wall-clock time. It must be safe for concurrent use.
 	Now func() time.Time
 }
@@ -39,8 +39,8 @@ type LedgerConfig struct {
 // Every read calls [Tracker.Registered], [Tracker.Standing] and [Tracker.Doubted], so these methods never
 // wait for the disk. A change becomes visible only after it is durable. The exception is a data loss, which
 // is visible immediately because that is the safe side.
-type Ledger struct {
-	config LedgerConfig
+type Tracker struct {
+	config TrackerConfig
 
 	registered   atomic.Bool
 	confirmed    atomic.Uint64 // the start number that an operator confirmed
@@ -49,14 +49,14 @@ type Ledger struct {
 	suspectCount atomic.Int64  // len(suspects), readable without the lock
 	unsynced     atomic.Bool   // the marker for unsynced writes is on disk
 	wake         chan struct{}
-	generation   Tenure // the stored generation; changes only before the Tracker is shared
+	generation   Generation // the stored generation; changes only before the Tracker is shared
 
 	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
 	lastLoss    dataLoss
-	catchup     map[uint16]catchup     // per partition, the progress since the latest data loss
-	others      map[kv.NodeID]Position // the latest stored position of each other node
-	generations map[kv.NodeID]Tenure   // the latest known data directory generation of each other node
+	catchup     map[uint16]catchup       // per partition, the progress since the latest data loss
+	others      map[kv.NodeID]Position   // the latest stored position of each other node
+	generations map[kv.NodeID]Generation // the latest known data directory generation of each other node
 	suspects    map[leaf]struct{}
 }
 
@@ -69,10 +69,10 @@ type leaf struct {
 // Open loads the recovery state and stores the node's new start. It records a data loss if the operating
 // system went down while acknowledged writes were unsynced. It fails if the metadata is unreadable, damaged,
 // or cannot be written.
-func Open(c LedgerConfig) (*Ledger, error) {
-	tr := &Ledger{
+func Open(c TrackerConfig) (*Tracker, error) {
+	tr := &Tracker{
 		config: c, wake: make(chan struct{}, 1),
-		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Tenure),
+		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Generation),
 		suspects: make(map[leaf]struct{}),
 	}
 	for _, step := range []func() error{
@@ -85,14 +85,14 @@ func Open(c LedgerConfig) (*Ledger, error) {
 	return tr, nil
 }
 
-func (tr *Ledger) loadDataLoss() (err error) {
-	tr.lastLoss, err = loadValue(tr.config.Facts, keyDataLoss, decodeDataLoss)
+func (tr *Tracker) loadDataLoss() (err error) {
+	tr.lastLoss, err = loadValue(tr.config.Metadata, keyDataLoss, decodeDataLoss)
 	tr.hasLostData.Store(tr.lastLoss.epoch > 0)
 	return err
 }
 
-func (tr *Ledger) loadOthers() error {
-	return tr.config.Facts.Scan(prefixOthers, func(name string, value []byte) error {
+func (tr *Tracker) loadOthers() error {
+	return tr.config.Metadata.Scan(prefixOthers, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixOthers):])
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
@@ -102,8 +102,8 @@ func (tr *Ledger) loadOthers() error {
 	})
 }
 
-func (tr *Ledger) loadCatchup() error {
-	return tr.config.Facts.Scan(prefixMerged, func(name string, value []byte) error {
+func (tr *Tracker) loadCatchup() error {
+	return tr.config.Metadata.Scan(prefixMerged, func(name string, value []byte) error {
 		p, err := partitionOf(prefixMerged, name)
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
@@ -116,7 +116,7 @@ func (tr *Ledger) loadCatchup() error {
 	})
 }
 
-func (tr *Ledger) recordStart() error {
+func (tr *Tracker) recordStart() error {
 	return tr.updateHistory(func(h History) (History, error) {
 		if h.Tip().Start.Number >= tr.config.Start.Number {
 			return h, fmt.Errorf("this is start %d, but the history already has start %d: the store and its metadata are from different disks",
@@ -127,9 +127,9 @@ func (tr *Ledger) recordStart() error {
 }
 
 // updateHistory durably replaces the history with the result of change. It must not be called concurrently.
-func (tr *Ledger) updateHistory(change func(History) (History, error)) error {
+func (tr *Tracker) updateHistory(change func(History) (History, error)) error {
 	var next History
-	err := tr.config.Facts.Update(keyHistory, func(old []byte) ([]byte, error) {
+	err := tr.config.Metadata.Update(keyHistory, func(old []byte) ([]byte, error) {
 		h, err := decodeValue(keyHistory, old, decodeHistory)
 		if err != nil {
 			return nil, err
@@ -149,21 +149,21 @@ func (tr *Ledger) updateHistory(change func(History) (History, error)) error {
 }
 
 // Start returns the node's current start.
-func (tr *Ledger) Start() Start { return tr.currentHistory().Tip().Start }
+func (tr *Tracker) Start() Start { return tr.currentHistory().Tip().Start }
 
 // Registered reports whether enough members have stored the current start: see [HasStartQuorum]. Until then,
 // the node must not accept records or confirm anything.
-func (tr *Ledger) Registered() bool { return tr.registered.Load() }
+func (tr *Tracker) Registered() bool { return tr.registered.Load() }
 
 // Settled reports whether the current start has a quorum in every layout of the pending view with the given
 // digest. Only then may an older layout retire, because the members of the newer layout can now detect a
 // rollback.
-func (tr *Ledger) Settled(digest uint64) bool {
+func (tr *Tracker) Settled(digest uint64) bool {
 	return digest != 0 && tr.Registered() && tr.settled.Load() == digest
 }
 
 // currentHistory returns the node's history.
-func (tr *Ledger) currentHistory() History {
+func (tr *Tracker) currentHistory() History {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.history
@@ -171,7 +171,7 @@ func (tr *Ledger) currentHistory() History {
 
 // setRegistered sets whether the node is registered. The first registration of each start is stored before it
 // becomes visible. That collapses the history to its tip, which keeps it from growing.
-func (tr *Ledger) setRegistered(enough bool) error {
+func (tr *Tracker) setRegistered(enough bool) error {
 	if enough && len(tr.currentHistory().Recent) > 0 {
 		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
 			return err
@@ -182,7 +182,7 @@ func (tr *Ledger) setRegistered(enough bool) error {
 }
 
 // addCheckpoint durably adds a checkpoint to the current start.
-func (tr *Ledger) addCheckpoint() error {
+func (tr *Tracker) addCheckpoint() error {
 	return tr.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
 
@@ -190,14 +190,14 @@ func (tr *Ledger) addCheckpoint() error {
 // once every reachable member has stored this start. The confirmation is not durable, and does not advance
 // [History.Base]. So if the operator was wrong, a member that remembers a lost position still detects the
 // rollback when it returns.
-func (tr *Ledger) ConfirmStart() {
+func (tr *Tracker) ConfirmStart() {
 	tr.confirmed.Store(tr.Start().Number)
-	tr.Review()
+	tr.WakeAnnouncer()
 }
 
 // StartsDigest returns a digest of the latest known start numbers of the nodes in ids, which may include this
 // node. Two nodes that know the same starts get the same digest.
-func (tr *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
+func (tr *Tracker) StartsDigest(ids []kv.NodeID) uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	b := make([]byte, 0, 16*len(ids))
@@ -212,7 +212,7 @@ func (tr *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 }
 
 // startsOf returns the latest known start number of another node.
-func (tr *Ledger) startsOf(id kv.NodeID) uint64 {
+func (tr *Tracker) startsOf(id kv.NodeID) uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.startsOfLocked(id)
@@ -221,16 +221,16 @@ func (tr *Ledger) startsOf(id kv.NodeID) uint64 {
 // HandleAnnouncement checks another node's history, durably stores its latest position, and replies with the
 // position stored before. It works even while this node is unregistered or out of sync, so that a whole
 // cluster can start.
-func (tr *Ledger) Announced(a Announcement) (Known, error) {
+func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	if a.From == tr.config.Self {
-		return Known{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
+		return AnnounceReply{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
 	}
-	if tr.Replaced(a.From, a.Tenure) {
-		return Known{}, fmt.Errorf("node %v: %w", a.From, ErrReplaced)
+	if tr.IsReplaced(a.From, a.Generation) {
+		return AnnounceReply{}, fmt.Errorf("node %v: %w", a.From, ErrReplaced)
 	}
 	var before, after Position
 	var stored bool
-	err := tr.config.Facts.Update(positionKey(a.From), func(old []byte) (_ []byte, err error) {
+	err := tr.config.Metadata.Update(positionKey(a.From), func(old []byte) (_ []byte, err error) {
 		if before, err = decodeValue(positionKey(a.From), old, decodePosition); err != nil {
 			return nil, err
 		}
@@ -240,20 +240,20 @@ func (tr *Ledger) Announced(a Announcement) (Known, error) {
 		return encodePosition(after), nil
 	})
 	if err != nil {
-		return Known{}, fmt.Errorf("store the start of node %v: %w", a.From, err)
+		return AnnounceReply{}, fmt.Errorf("store the start of node %v: %w", a.From, err)
 	}
 	if stored {
 		if err := tr.recordGeneration(a); err != nil {
-			return Known{}, err
+			return AnnounceReply{}, err
 		}
 	}
 	tr.cachePosition(a.From, after) // must come last: it wakes the Announcer, which may write to the store too
-	return Known{Stored: stored, Remembered: before, By: tr.Start()}, nil
+	return AnnounceReply{Stored: stored, Remembered: before, By: tr.Start()}, nil
 }
 
 // cachePosition updates the in-memory copy of a node's stored position. It wakes the Announcer if that node
 // has restarted.
-func (tr *Ledger) cachePosition(id kv.NodeID, p Position) {
+func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 	tr.mu.Lock()
 	old := tr.others[id]
 	if p.compare(old) > 0 {
@@ -261,25 +261,25 @@ func (tr *Ledger) cachePosition(id kv.NodeID, p Position) {
 	}
 	tr.mu.Unlock()
 	if p.Start.Number > old.Start.Number {
-		tr.Review()
+		tr.WakeAnnouncer()
 	}
 }
 
 // WakeAnnouncer makes the [Announcer] reevaluate its state. Call it when a node has restarted or the layouts
 // have changed.
-func (tr *Ledger) Review() { notify.Set(tr.wake) }
+func (tr *Tracker) WakeAnnouncer() { notify.Set(tr.wake) }
 
 // startsOfLocked returns the latest known start number of another node. The caller must hold mu.
-func (tr *Ledger) startsOfLocked(id kv.NodeID) uint64 { return tr.others[id].Start.Number }
+func (tr *Tracker) startsOfLocked(id kv.NodeID) uint64 { return tr.others[id].Start.Number }
 
 // BeforeUnsynced must return nil before the node acknowledges a write that is not synced. The first call
 // after a start writes a marker to disk, by which the next start detects a possible loss. Later calls are
 // cheap.
-func (tr *Ledger) BeforeUnsynced() error {
+func (tr *Tracker) BeforeUnsynced() error {
 	if tr.unsynced.Load() {
 		return nil
 	}
-	err := tr.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) {
+	err := tr.config.Metadata.Update(keyUnsynced, func([]byte) ([]byte, error) {
 		return append([]byte{encodingVersion}, tr.config.OSBoot...), nil
 	})
 	if err != nil {
@@ -292,7 +292,7 @@ func (tr *Ledger) BeforeUnsynced() error {
 // CleanClose records that all acknowledged writes are synced. The node must not acknowledge anything during
 // or after the call. Its metadata write also syncs all earlier commits, so the caller only has to close the
 // store afterwards.
-func (tr *Ledger) CleanClose() error {
+func (tr *Tracker) CleanClose() error {
 	tr.registered.Store(false)
 	tr.unsynced.Store(false)
 	if err := tr.forgetUnsynced(); err != nil {
@@ -301,14 +301,14 @@ func (tr *Ledger) CleanClose() error {
 	return nil
 }
 
-func (tr *Ledger) forgetUnsynced() error {
-	return tr.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
+func (tr *Tracker) forgetUnsynced() error {
+	return tr.config.Metadata.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
 }
 
 // checkUnsynced records a data loss if an earlier start acknowledged unsynced writes and the operating system
 // has rebooted since. The records that survived are valid, so they are not quarantined.
-func (tr *Ledger) checkUnsynced() error {
-	b, err := tr.config.Facts.Get(keyUnsynced)
+func (tr *Tracker) checkUnsynced() error {
+	b, err := tr.config.Metadata.Get(keyUnsynced)
 	switch {
 	case err != nil || b == nil:
 		return err
@@ -319,22 +319,22 @@ func (tr *Ledger) checkUnsynced() error {
 		return nil
 	}
 	// Record the data loss before removing the marker, so that a crash in between cannot hide it.
-	return errors.Join(tr.Fall(CauseUnsynced), tr.forgetUnsynced())
+	return errors.Join(tr.RecordDataLoss(CauseUnsynced), tr.forgetUnsynced())
 }
 
 // SameBoot reports whether the node's previous start was in the current boot of the operating system, and
 // records the current boot for the next start. If the boot is the same, there was no power failure in
 // between. Even unsynced writes have then survived, unless the disk is damaged.
-func (tr *Ledger) SameBoot() (bool, error) {
+func (tr *Tracker) SameBoot() (bool, error) {
 	if tr.config.OSBoot == "" {
 		return false, nil
 	}
 	boot := append([]byte{encodingVersion}, tr.config.OSBoot...)
-	last, err := tr.config.Facts.Get(keyBoot)
+	last, err := tr.config.Metadata.Get(keyBoot)
 	if err != nil || bytes.Equal(last, boot) {
 		return err == nil, err
 	}
-	if err := tr.config.Facts.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
+	if err := tr.config.Metadata.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
 		return false, fmt.Errorf("store the operating system's boot ID: %w", err)
 	}
 	return false, nil

@@ -16,19 +16,19 @@ import (
 func TestAnnouncedIsRemembered(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
-	announced := func(h History, want Known) {
+	announced := func(h History, want AnnounceReply) {
 		t.Helper()
 		want.By = l.Start()
-		if got, err := l.Announced(Announcement{From: 2, History: h}); err != nil || got != want {
+		if got, err := l.HandleAnnouncement(Announcement{From: 2, History: h}); err != nil || got != want {
 			t.Errorf("replied %+v, %v; want %+v", got, err, want)
 		}
 	}
-	announced(History{Recent: []Position{at(1, 21, 0)}}, Known{Stored: true})
-	announced(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 0)})
+	announced(History{Recent: []Position{at(1, 21, 0)}}, AnnounceReply{Stored: true})
+	announced(History{Base: at(1, 21, 3)}, AnnounceReply{Stored: true, Remembered: at(1, 21, 0)})
 	l = openTracker(t, d, 1, v, 12, "")
-	announced(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 3)})
-	announced(History{Recent: []Position{at(1, 22, 0)}}, Known{Remembered: at(1, 21, 3)})
-	announced(History{Recent: []Position{at(1, 21, 3), at(2, 22, 0)}}, Known{Stored: true, Remembered: at(1, 21, 3)})
+	announced(History{Base: at(1, 21, 3)}, AnnounceReply{Stored: true, Remembered: at(1, 21, 3)})
+	announced(History{Recent: []Position{at(1, 22, 0)}}, AnnounceReply{Remembered: at(1, 21, 3)})
+	announced(History{Recent: []Position{at(1, 21, 3), at(2, 22, 0)}}, AnnounceReply{Stored: true, Remembered: at(1, 21, 3)})
 }
 
 // TestStartsDigest checks that two nodes have the same digest only after each has received the other's
@@ -36,9 +36,9 @@ func TestAnnouncedIsRemembered(t *testing.T) {
 func TestStartsDigest(t *testing.T) {
 	v, ids := viewOf(t, upTo(2)), []kv.NodeID{1, 2}
 	one, two := openTracker(t, newDisk(), 1, v, 11, ""), openTracker(t, newDisk(), 2, v, 21, "")
-	tell := func(from kv.NodeID, l, to *Ledger) {
+	tell := func(from kv.NodeID, l, to *Tracker) {
 		t.Helper()
-		if _, err := to.Announced(Announcement{From: from, History: l.currentHistory()}); err != nil {
+		if _, err := to.HandleAnnouncement(Announcement{From: from, History: l.currentHistory()}); err != nil {
 			t.Error(err)
 		}
 	}
@@ -57,14 +57,14 @@ func TestAnnouncedNeedsTheDisk(t *testing.T) {
 	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
 	a := Announcement{From: 2, History: History{Recent: []Position{at(1, 21, 0)}}}
 	d.failUpdates("lives/")
-	if _, err := l.Announced(a); !errors.Is(err, errDisk) {
+	if _, err := l.HandleAnnouncement(a); !errors.Is(err, errDisk) {
 		t.Errorf("replied without storing the position: %v", err)
 	}
 	if l.startsOf(2) != 0 {
 		t.Error("a start that was not stored is visible")
 	}
 	a.From = 1
-	if _, err := l.Announced(a); err == nil {
+	if _, err := l.HandleAnnouncement(a); err == nil {
 		t.Error("an announcement with the node's own ID was accepted")
 	}
 }
@@ -78,28 +78,28 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	others := slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return id == 1 })
 	counts := func(want bool) {
 		t.Helper()
-		if got := l.Standing(5, owners); got != want {
+		if got := l.InSync(5, owners); got != want {
 			t.Errorf("in sync: %v", got)
 		}
-		if missing, _ := l.Sources(5, owners); (len(missing) == 0) != want {
+		if missing, _ := l.PendingSources(5, owners); (len(missing) == 0) != want {
 			t.Errorf("still to be merged: %v", missing)
 		}
 	}
 	counts(true)
-	if err := l.Merged(5, 2, 1, 0); err != nil {
+	if err := l.RecordMerge(5, 2, 1, 0); err != nil {
 		t.Errorf("a merge without a data loss: %v", err)
 	}
 
 	before := time.Now().Add(-time.Millisecond)
-	noError(t, l.Fall(CauseUnsynced))
+	noError(t, l.RecordDataLoss(CauseUnsynced))
 	counts(false)
-	missing, epoch := l.Sources(5, owners)
+	missing, epoch := l.PendingSources(5, owners)
 	if !slices.Equal(missing, others) || epoch != 1 {
 		t.Errorf("to be merged: %v for data loss %d, want %v for 1", missing, epoch, others)
 	}
 	for i, id := range others {
 		counts(false)
-		noError(t, l.Merged(5, id, 1, epoch))
+		noError(t, l.RecordMerge(5, id, 1, epoch))
 		if i == 0 {
 			l = openTracker(t, d, 1, v, 12, "") // the data loss and the first merge must survive this restart
 		}
@@ -107,17 +107,17 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	counts(true)
 	l = openTracker(t, d, 1, v, 13, "")
 	counts(true)
-	if l.Standing(4, v.Active()[0].Owners(4)) {
+	if l.InSync(4, v.Active()[0].Owners(4)) {
 		t.Error("a partition that was not merged is in sync")
 	}
 	s := l.Stats()
-	if s.Fallen != partitions-1 || s.Falls != 1 || s.Cause != CauseUnsynced || s.Since.Before(before) || s.Pending || s.Registered {
+	if s.OutOfSync != partitions-1 || s.DataLosses != 1 || s.Cause != CauseUnsynced || s.Since.Before(before) || s.QuarantinePending || s.Registered {
 		t.Errorf("%+v", s)
 	}
 
-	noError(t, l.Fall(CauseSetBack))
+	noError(t, l.RecordDataLoss(CauseRollback))
 	counts(false)
-	if s := l.Stats(); s.Fallen != partitions || s.Falls != 2 || s.Cause != CauseSetBack {
+	if s := l.Stats(); s.OutOfSync != partitions || s.DataLosses != 2 || s.Cause != CauseRollback {
 		t.Errorf("%+v", s)
 	}
 }
@@ -127,13 +127,13 @@ func TestDataLossAndCatchUp(t *testing.T) {
 func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
-	noError(t, l.Fall(CauseUnsynced))
-	_, epoch := l.Sources(0, upTo(2))
+	noError(t, l.RecordDataLoss(CauseUnsynced))
+	_, epoch := l.PendingSources(0, upTo(2))
 	noError(t, l.recordRollback())
-	if err := l.Merged(0, 2, 1, epoch); !errors.Is(err, ErrStaleMerge) {
+	if err := l.RecordMerge(0, 2, 1, epoch); !errors.Is(err, ErrStaleMerge) {
 		t.Errorf("merge for an earlier data loss: %v, want ErrStaleMerge", err)
 	}
-	if l.Standing(0, upTo(2)) {
+	if l.InSync(0, upTo(2)) {
 		t.Error("the partition is in sync")
 	}
 }
@@ -144,10 +144,10 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 	d := newDisk()
 	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
 	d.failUpdates("fall")
-	if err := l.Fall(CauseUnsynced); !errors.Is(err, errDisk) {
+	if err := l.RecordDataLoss(CauseUnsynced); !errors.Is(err, errDisk) {
 		t.Errorf("recording the data loss: %v, want errDisk", err)
 	}
-	if l.Standing(0, upTo(2)) {
+	if l.InSync(0, upTo(2)) {
 		t.Error("the partition is in sync")
 	}
 }
@@ -162,17 +162,17 @@ func TestSourcesThatStartAgain(t *testing.T) {
 		p++
 	}
 	owners := v.Active()[0].Owners(ring.Partition(p))
-	noError(t, l.Fall(CauseUnsynced))
+	noError(t, l.RecordDataLoss(CauseUnsynced))
 	start := func(id kv.NodeID, starts uint64) {
 		t.Helper()
-		if _, err := l.Announced(Announcement{From: id, History: History{Sure: at(starts, 7, 0)}}); err != nil {
+		if _, err := l.HandleAnnouncement(Announcement{From: id, History: History{Base: at(starts, 7, 0)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	merge := func(id kv.NodeID, starts uint64, want ...kv.NodeID) {
 		t.Helper()
-		noError(t, l.Merged(p, id, starts, 1))
-		got, _ := l.Sources(p, owners)
+		noError(t, l.RecordMerge(p, id, starts, 1))
+		got, _ := l.PendingSources(p, owners)
 		if slices.Sort(got); !slices.Equal(got, want) {
 			t.Errorf("still to be merged: %v, want %v", got, want)
 		}
@@ -184,7 +184,7 @@ func TestSourcesThatStartAgain(t *testing.T) {
 	merge(2, 5)
 	start(2, 6)
 	start(3, 6)
-	if !l.Standing(p, owners) {
+	if !l.InSync(p, owners) {
 		t.Error("the partition went out of sync because its sources restarted")
 	}
 }
@@ -219,7 +219,7 @@ func TestUnsyncedWrites(t *testing.T) {
 			for range 2 { // the second start must not record another data loss
 				l = openTracker(t, d, 1, v, 12, c.then)
 			}
-			if got := l.Stats(); (got.Falls == 1) != c.falls || c.falls && (got.Cause != CauseUnsynced || got.Pending) {
+			if got := l.Stats(); (got.DataLosses == 1) != c.falls || c.falls && (got.Cause != CauseUnsynced || got.QuarantinePending) {
 				t.Errorf("%+v", got)
 			}
 		})
@@ -239,7 +239,7 @@ func TestUnsyncedIsNotedOnce(t *testing.T) {
 		t.Errorf("%d updates", d.writes-writes)
 	}
 	openTracker(t, d, 1, v, 12, "a")
-	if l = openTracker(t, d, 1, v, 13, "b"); l.Stats().Falls != 1 {
+	if l = openTracker(t, d, 1, v, 13, "b"); l.Stats().DataLosses != 1 {
 		t.Error("two kills later the power cut went unnoticed")
 	}
 	d.failUpdates("unsynced")
@@ -250,18 +250,18 @@ func TestUnsyncedIsNotedOnce(t *testing.T) {
 
 func TestSuspectLeaves(t *testing.T) {
 	l := openTracker(t, newDisk(), 1, viewOf(t, upTo(2)), 11, "")
-	l.Doubt(3, 200)
-	l.Doubt(3, 200)
-	l.Doubt(3, 201)
-	if !l.Doubted(3, 200) || !l.Doubted(3, 201) || l.Doubted(4, 200) || l.Stats().Doubted != 2 {
+	l.MarkSuspect(3, 200)
+	l.MarkSuspect(3, 200)
+	l.MarkSuspect(3, 201)
+	if !l.IsSuspect(3, 200) || !l.IsSuspect(3, 201) || l.IsSuspect(4, 200) || l.Stats().SuspectLeaves != 2 {
 		t.Errorf("%+v", l.suspects)
 	}
-	l.Trust(3, 200)
-	if l.Doubted(3, 200) || !l.Doubted(3, 201) {
+	l.ClearSuspect(3, 200)
+	if l.IsSuspect(3, 200) || !l.IsSuspect(3, 201) {
 		t.Errorf("%+v", l.suspects)
 	}
-	l.Trust(3, 201)
-	if l.Doubted(3, 201) || l.suspectCount.Load() != 0 {
+	l.ClearSuspect(3, 201)
+	if l.IsSuspect(3, 201) || l.suspectCount.Load() != 0 {
 		t.Errorf("%+v", l.suspects)
 	}
 }
@@ -271,25 +271,25 @@ func TestSuspectLeaves(t *testing.T) {
 func TestOpenRefuses(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
-	noError(t, l.Fall(CauseUnsynced))
-	noError(t, l.Merged(0, 2, 1, 1))
+	noError(t, l.RecordDataLoss(CauseUnsynced))
+	noError(t, l.RecordMerge(0, 2, 1, 1))
 	noError(t, l.BeforeUnsynced())
-	if _, err := l.Announced(Announcement{From: 2, History: History{Sure: at(1, 7, 0)}}); err != nil {
+	if _, err := l.HandleAnnouncement(Announcement{From: 2, History: History{Base: at(1, 7, 0)}}); err != nil {
 		t.Fatal(err)
 	}
 	view := func() ring.View { return v }
-	config := LedgerConfig{Self: 1, Start: Start{Number: 9, Nonce: 12}, View: view, Ahead: view, Now: time.Now}
+	config := TrackerConfig{Self: 1, Start: Start{Number: 9, Nonce: 12}, View: view, PendingView: view, Now: time.Now}
 	for _, name := range slices.Sorted(maps.Keys(d.values)) {
 		if name == "starts" {
 			continue
 		}
-		config.Facts = d.clone()
-		noError(t, config.Facts.Update(name, func(b []byte) ([]byte, error) { return append([]byte{99}, b[1:]...), nil }))
+		config.Metadata = d.clone()
+		noError(t, config.Metadata.Update(name, func(b []byte) ([]byte, error) { return append([]byte{99}, b[1:]...), nil }))
 		if _, err := Open(config); err == nil || !strings.Contains(err.Error(), name) {
 			t.Errorf("opened with another version of %s: %v", name, err)
 		}
 	}
-	config.Facts, config.Start.Number = d, 1
+	config.Metadata, config.Start.Number = d, 1
 	if _, err := Open(config); err == nil {
 		t.Error("opened with a start number from another disk")
 	}

@@ -19,7 +19,7 @@ import (
 // first replica that is up. The backup must contain every write to the key that was acknowledged earlier,
 // unless it lists the nodes that have the write as unreachable.
 func (w *world) takePartitionBackup(k int) {
-	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.TakesPart() || !m.isInSync() })
+	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.IsAdmitted() || !m.isInSync() })
 	var due []*check.Operation
 	w.history.ForEachWrite(k, func(r *check.Operation) {
 		if r.Outcome == check.OK {
@@ -35,13 +35,13 @@ func (w *world) takePartitionBackup(k int) {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		for i, p := range processes {
-			snapshots, err := p.Backups().Look(ctx, []uint16{partition})
-			if err != nil || slices.ContainsFunc(snapshots[0].Before, func(name string) bool {
+			snapshots, err := p.Backups().Summarize(ctx, []uint16{partition})
+			if err != nil || slices.ContainsFunc(snapshots[0].Preceding, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
 				continue // an error, or an earlier replica is up: the backup command tries another node
 			}
-			unreachable := slices.Concat(snapshots[0].Away, snapshots[0].Before)
+			unreachable := slices.Concat(snapshots[0].Unreachable, snapshots[0].Preceding)
 			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
 			name := fmt.Sprintf("back up k%d at %s", k, up[i].name)
 			w.sched.Post(name, func(uint64) {
@@ -83,11 +83,11 @@ func (w *world) saveRecord(r *check.Operation) {
 	key := w.key(r.Key)
 	partition := uint16(w.view.Newest().Partition(key.Hash()))
 	for _, m := range w.ownersOf(key, 1) {
-		if m.process == nil || !m.process.TakesPart() || !m.isInSync() {
+		if m.process == nil || !m.process.IsAdmitted() || !m.isInSync() {
 			continue
 		}
-		number := m.process.Replica().Sent(partition) // the garbage collection round must be read before the record
-		late := admin.Late{Key: key, Reap: number}
+		number := m.process.Replica().StoredReapNumber(partition) // the garbage collection round must be read before the record
+		late := admin.BackupRecord{Key: key, Reap: number}
 		var err error
 		if late.Record, err = m.process.Store().Get(kv.Slot{Partition: partition, Key: key}); err != nil || late.Record.Absent() {
 			continue
@@ -109,7 +109,7 @@ func (w *world) restoreSaved() {
 	restored := 0
 	for i, late := range w.saved {
 		owners := w.ownersOf(late.Key, int(late.Record.NMax))
-		if w.restoreRecord(owners[i%len(owners)], late).What == admin.LateRestored {
+		if w.restoreRecord(owners[i%len(owners)], late).Status == admin.RestoreMerged {
 			restored++
 		}
 	}
@@ -120,14 +120,14 @@ func (w *world) restoreSaved() {
 }
 
 // restoreRecord restores one record of a backup at the machine m, and returns what the node did with it.
-func (w *world) restoreRecord(m *machine, late admin.Late) admin.Fate {
+func (w *world) restoreRecord(m *machine, late admin.BackupRecord) admin.RestoreOutcome {
 	finished := false
-	var fates []admin.Fate
+	var fates []admin.RestoreOutcome
 	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
-		fates = m.process.Backups().Restore(ctx, []admin.Late{late}, false)
+		fates = m.process.Backups().Restore(ctx, []admin.BackupRecord{late}, false)
 		w.sched.Post(name, func(uint64) { finished = true })
 	})
 	w.sched.Run(func() bool { return finished })
@@ -147,20 +147,20 @@ func (w *world) restoreForeignBackup() {
 	first := w.ownersOf(keys[0], 1)[0]
 	w.announceRestore(false)
 	for i, key := range keys { // tombstones and values alternate
-		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != admin.LateRestored {
+		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.Status != admin.RestoreMerged {
 			w.violatef("recovery", "%v was not restored, although this cluster never deleted it: %+v", key, fate)
 		}
 		w.wait(2 * w.plan.Repairs.ReapEvery)
 	}
 	w.announceRestore(true)
-	reaped := func() bool { return first.process.Replica().Number(uint16(fresh)) > 0 }
+	reaped := func() bool { return first.process.Replica().ReapNumber(uint16(fresh)) > 0 }
 	for started := w.sched.Now(); !reaped() && w.sched.Now()-started < time.Minute; {
 		w.wait(w.plan.Repairs.ReapEvery)
 	}
 	if !reaped() {
 		w.violatef("recovery", "the tombstones of a restored backup are never garbage-collected")
 	}
-	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.What == admin.LateRestored {
+	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.Status == admin.RestoreMerged {
 		w.violatef("recovery", "an older backup has undone the delete of %v", keys[0])
 	}
 }
@@ -168,7 +168,7 @@ func (w *world) restoreForeignBackup() {
 // findUnreapedPartition returns a partition in which no round of tombstone garbage collection has run, or -1.
 func (w *world) findUnreapedPartition() int {
 	for p := range plan.Partitions {
-		if !slices.ContainsFunc(w.members(), func(m *machine) bool { return m.process.Replica().Number(uint16(p)) > 0 }) {
+		if !slices.ContainsFunc(w.members(), func(m *machine) bool { return m.process.Replica().ReapNumber(uint16(p)) > 0 }) {
 			return p
 		}
 	}
@@ -190,7 +190,7 @@ func (w *world) announceRestore(ended bool) {
 	for _, m := range w.members() {
 		done, name := false, fmt.Sprintf("tell %s of a restore, over: %v", m.name, ended)
 		w.requests.Go(func() {
-			err := m.process.Backups().Restoring(ended)
+			err := m.process.Backups().ReportRestore(ended)
 			w.sched.Post(name, func(uint64) {
 				w.checkDiskError(err)
 				done = true
@@ -202,7 +202,7 @@ func (w *world) announceRestore(ended bool) {
 
 // foreignRecord returns a record from another cluster's backup. It holds a value that was written two days
 // ago or, if gone is true, the tombstone that replaced the value.
-func foreignRecord(key kv.Key, gone bool) admin.Late {
+func foreignRecord(key kv.Key, gone bool) admin.BackupRecord {
 	value := []byte("v")
 	actor := func() vclock.Actor { return 1 << 40 }
 	stamp := kv.Instant(time.Now().Add(-48 * time.Hour).UnixMilli())
@@ -213,5 +213,5 @@ func foreignRecord(key kv.Key, gone bool) admin.Late {
 		r, _ = r.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3, Stamp: stamp + 1}, r.Clock, 1, actor, time.Time{})
 	}
 	r.Mine = kv.Mine{}
-	return admin.Late{Key: key, Record: r}
+	return admin.BackupRecord{Key: key, Record: r}
 }

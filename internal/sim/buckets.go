@@ -47,7 +47,7 @@ func (w *world) changeN(f plan.Fault) {
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
-		unreached, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, Keep: true})
+		unreached, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, KeepPolicy: true})
 		w.sched.Post("n changed at "+m.name, func(uint64) { w.sched.Tracef("%s: n=%d, unheard %v, %v", m.name, n, unreached, err) })
 	})
 }
@@ -64,7 +64,9 @@ func (w *world) waitForNewN() {
 }
 
 // hasMixedN reports whether the node knows a bucket whose values are still being migrated to a new n.
-func (m *machine) hasMixedN() bool { return m.process != nil && len(m.process.Buckets().Mixed()) > 0 }
+func (m *machine) hasMixedN() bool {
+	return m.process != nil && len(m.process.Buckets().Migrating()) > 0
+}
 
 // describeBucket returns each member's settings for the default bucket, for a failure report.
 func (w *world) describeBucket() string {

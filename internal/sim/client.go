@@ -48,9 +48,9 @@ type attempt struct {
 
 // result is the reply to one attempt. The kind of the operation determines which field is set.
 type result struct {
-	read      coordinator.Got
-	write     coordinator.PutDone
-	query     coordinator.Looked
+	read      coordinator.GetResult
+	write     coordinator.PutResult
+	query     coordinator.QueryResult
 	procedure string // return value of a procedure
 	err       error
 }
@@ -270,7 +270,7 @@ func (a *attempt) acceptResult(p *process, res result) {
 	a.acceptWrite(p, res.write)
 }
 
-func (a *attempt) acceptRead(p *process, got coordinator.Got) {
+func (a *attempt) acceptRead(p *process, got coordinator.GetResult) {
 	w, r := a.client.w, a.op
 	for _, v := range got.Values {
 		id, err := plan.IDOfValue(v.Data)
@@ -304,7 +304,7 @@ func (w *world) checkExpiry(read, write *check.Operation, s kv.Sibling) {
 	}
 }
 
-func (a *attempt) acceptWrite(p *process, done coordinator.PutDone) {
+func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 	w, r := a.client.w, a.op
 	r.Acked, r.Fallbacks = parseAcks(done.Acked, done.Hinted)
 	if nodes := slices.Compact(slices.Sorted(slices.Values(r.Acked))); len(nodes) < r.W {
@@ -329,7 +329,7 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutDone) {
 }
 
 // leftNoSiblings reports whether the key has no value other than the write's own after the write.
-func leftNoSiblings(r *check.Operation, done coordinator.PutDone) bool {
+func leftNoSiblings(r *check.Operation, done coordinator.PutResult) bool {
 	own := kv.ETag([]kv.Version{{Dot: done.Dot, Value: kv.Sibling{WriteID: done.WriteID}}})
 	return done.Siblings == 0 || r.Kind == plan.Write && done.Siblings == 1 && done.ETag == own
 }

@@ -49,7 +49,7 @@ func TestExpiryWithClockSkew(t *testing.T) {
 			edit := func(op coordinator.Op) {
 				t.Helper()
 				err := w.callCoordinator(anyone(), func(ctx context.Context, c *coordinator.Coordinator) error {
-					_, err := c.Edit(ctx, coordinator.Edit{Key: key, Ops: []coordinator.Op{op}})
+					_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{op}})
 					return err
 				})
 				if err != nil {
@@ -59,9 +59,9 @@ func TestExpiryWithClockSkew(t *testing.T) {
 			look := func(m *machine) (old, fresh bool, ends int64) {
 				t.Helper()
 				err := w.callCoordinator(m, func(ctx context.Context, c *coordinator.Coordinator) error {
-					got, err := c.Look(ctx, queryAll(key))
+					got, err := c.Query(ctx, queryAll(key))
 					if err == nil {
-						old, fresh, ends = got.Items[0].There, got.Items[1].There, got.Ends
+						old, fresh, ends = got.Items[0].Exists, got.Items[1].Exists, got.Expiry
 					}
 					return err
 				})
@@ -126,7 +126,7 @@ func TestValueKeepsItsOwnTTL(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				var first coordinator.PutDone
+				var first coordinator.PutResult
 				must(0, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
 					if _, err = w.machines[0].process.PutBucket(ctx, key.Bucket, bucket.Change{Policy: policy}); err != nil {
 						return err
@@ -134,7 +134,7 @@ func TestValueKeepsItsOwnTTL(t *testing.T) {
 					if first, err = c.Put(ctx, coordinator.Put{Key: key, Value: []byte("one")}); err != nil {
 						return err
 					}
-					_, err = c.Expire(ctx, coordinator.Edit{Key: key}, keyTTL)
+					_, err = c.Expire(ctx, coordinator.Mutation{Key: key}, keyTTL)
 					return err
 				})
 				w.wait(delay)

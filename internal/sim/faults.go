@@ -288,7 +288,7 @@ func (w *world) replaceDisk(m *machine) {
 // reports a violation if that process ever serves as a member.
 func (w *world) startReplaced(m *machine) func() {
 	old := m.replaced
-	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.TakesPart()) {
+	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.IsAdmitted()) {
 		return nil // until the new directory has served, no other node needs to know of it
 	}
 	old.disk.EndFaults()
@@ -299,7 +299,7 @@ func (w *world) startReplaced(m *machine) func() {
 		if finished || old.process == nil {
 			return
 		}
-		if old.process.TakesPart() {
+		if old.process.IsAdmitted() {
 			w.violatef("identity", "the replaced data directory of %s serves as a member", m.name)
 			return
 		}

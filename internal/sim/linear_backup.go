@@ -18,7 +18,7 @@ import (
 // into a new cluster.
 type linearBackup struct {
 	begin, end time.Duration
-	records    []admin.Late
+	records    []admin.BackupRecord
 }
 
 // playBackup takes two backups while clients write: one from the home replica without faults, and one from
@@ -72,7 +72,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 			return err
 		}
 		record, err := backup.NewReader(bytes.NewReader(framed.Raw)).Next()
-		b.records = append(b.records, admin.Late{Key: record.Key, Record: record.Record, Blobs: record.Blobs})
+		b.records = append(b.records, admin.BackupRecord{Key: record.Key, Record: record.Record, Blobs: record.Blobs})
 		return err
 	}
 	err := r.runRequest("backup", func(ctx context.Context) error {
@@ -130,7 +130,7 @@ func (r *linearRun) restoreBackup(b *linearBackup) error {
 	target := r.ownersOf(b.records[0].Key, 1)[0].process.Backups()
 	return r.runRequest("restore", func(ctx context.Context) error {
 		for _, fate := range target.Restore(ctx, b.records, false) {
-			if fate.What == admin.LateFailed {
+			if fate.Status == admin.RestoreFailed {
 				return fate.Err
 			}
 		}

@@ -70,7 +70,7 @@ func (r *linearRun) callDirectly(m *machine, database int, args ...string) (elem
 // checkMonotonicRead checks that a monotonic read either finds the key's value or fails.
 func (r *linearRun) checkMonotonicRead(m *machine, key kv.Key) {
 	c := m.process.Coordinator()
-	var got coordinator.Got
+	var got coordinator.GetResult
 	err := r.runRequest("monotonic read", func(ctx context.Context) (err error) {
 		got, err = c.Get(ctx, coordinator.Get{Key: key, Monotonic: true})
 		return err

@@ -46,12 +46,12 @@ func TestLocksWithWrongClocks(t *testing.T) {
 					}
 				}
 				at, asked := w.machines[rng.IntN(len(w.machines))], w.sched.Now()
-				if !at.process.TakesPart() {
+				if !at.process.IsAdmitted() {
 					continue // a node that is still starting refuses requests
 				}
 				err := w.callCoordinator(at, func(ctx context.Context, c *coordinator.Coordinator) error {
 					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(ttl)}
-					_, err := c.Edit(ctx, coordinator.Edit{Key: w.key(0), Ops: []coordinator.Op{lock}})
+					_, err := c.Mutate(ctx, coordinator.Mutation{Key: w.key(0), Ops: []coordinator.Op{lock}})
 					return err
 				})
 				refusal, _ := errors.AsType[*kv.Error](err)
@@ -120,13 +120,13 @@ func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	}
 	for i, client := range []string{"ann", "bob"} {
 		lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(client), Exclusive: true}
-		edit := coordinator.Edit{Key: key, Ops: []coordinator.Op{lock}, WriteID: kv.NewWriteID(time.Now(), rng.Uint64)}
+		edit := coordinator.Mutation{Key: key, Ops: []coordinator.Op{lock}, WriteID: kv.NewWriteID(time.Now(), rng.Uint64)}
 		for attempt := range 3 - i {
 			running++
 			m, name := w.machines[rng.IntN(len(w.machines))], client+strconv.Itoa(attempt)
 			w.sched.Schedule(w.sched.Now()+time.Duration(rng.Int64N(int64(10*time.Millisecond))), "lock "+name, func() {
 				w.requests.Go(func() {
-					_, err := m.process.Coordinator().Edit(context.Background(), edit)
+					_, err := m.process.Coordinator().Mutate(context.Background(), edit)
 					w.sched.Post("locked "+name, func(uint64) {
 						if running--; err == nil && !slices.Contains(granted, client) {
 							granted = append(granted, client)

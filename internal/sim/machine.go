@@ -120,7 +120,7 @@ func (m *machine) start() error {
 	}
 	options := core.Options{
 		Storage: storage.Options{
-			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.NewCache(m.starts),
+			Free: m.disk.Free, LowWater: lowWater, BeforeRound: pause, AfterDone: pause, Cache: m.disk.NewCache(m.starts),
 		},
 		Defaults: coordinator.Defaults{N: 3, Timeout: 5 * time.Second}, Sync: true,
 		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: virtual.StaggerByPlace,
@@ -174,8 +174,8 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 	if p == nil {
 		return
 	}
-	m.process, m.hasParticipated = nil, m.hasParticipated || p.TakesPart()
-	m.w.reaped += p.Reaping().Reaped
+	m.process, m.hasParticipated = nil, m.hasParticipated || p.IsAdmitted()
+	m.w.reaped += p.ReapStats().Reaped
 	p.endpoint.Kill(reset)
 	m.w.failAttempts(p)
 	m.w.closing.Go(func() {
@@ -193,8 +193,8 @@ func (m *machine) isInSync() bool {
 	if m.process == nil {
 		return false
 	}
-	s := m.process.Standing().Stats()
-	return m.process.TakesPart() && s.Fallen == 0 && s.Doubted == 0 && !s.Pending
+	s := m.process.Tracker().Stats()
+	return m.process.IsAdmitted() && s.OutOfSync == 0 && s.SuspectLeaves == 0 && !s.QuarantinePending
 }
 
 // hasDiskFailure reports whether the process refuses writes because of a disk error.

@@ -23,12 +23,12 @@ import (
 type procedureRunner struct{}
 
 // Run implements [coordinator.Runner].
-func (procedureRunner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
+func (procedureRunner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
 	do := takeNumber
 	if body := bodies[0]; string(body) == string(plan.ChangeList) {
 		do = changeList
 	} else if len(body) > 0 {
-		do = func(ctx context.Context, t *coordinator.Turn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
+		do = func(ctx context.Context, t *coordinator.Txn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
 	}
 	answer, err := do(ctx, t)
 	return [][]byte{answer}, err
@@ -36,21 +36,21 @@ func (procedureRunner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]
 
 // takeNumber is the procedure of [plan.TakeNumber]. It reads a number, and stores and returns the next one.
 // Two concurrent runs would return the same number.
-func takeNumber(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+func takeNumber(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	got, err := t.Open(ctx)
 	if err != nil {
 		return nil, err
 	}
-	own, _ := coordinator.ShownOf("", got.Own, bucket.LWW, 0)
+	own, _ := coordinator.EntryOf("", got.Own, bucket.LWW, 0)
 	last, _ := strconv.Atoi(string(own.Data))
 	number := strconv.AppendInt(nil, int64(last)+1, 10)
-	t.Answers = [][]byte{number}
-	return number, t.Edit(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
-		coordinator.Seen{Ends: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
+	t.Replies = [][]byte{number}
+	return number, t.Mutate(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
+		coordinator.ReadSet{Expiry: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
 }
 
 func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {
-	p := coordinator.Program{Options: a.op.Options(), Key: a.put.Key}
+	p := coordinator.Procedure{Options: a.op.Options(), Key: a.put.Key}
 	if a.op.Kind == plan.CopyField {
 		p.Body = wire.AppendBool(nil, a.op.Large)
 	}
@@ -66,13 +66,13 @@ func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result 
 
 // copyField is the procedure of [plan.CopyField]. It returns the time at which it finished, before its
 // commit, and the value that it read. If listing is true, it reads the field by listing the whole hash.
-func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, error) {
+func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
-	look := coordinator.Look{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
+	look := coordinator.Query{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
 	if listing {
 		look.Items, look.Ranges = nil, []coordinator.Range{{Kind: kv.ItemHash, Limit: plan.HashFields + 1}}
 	}
-	got, err := d.Look(ctx, look)
+	got, err := d.Query(ctx, look)
 	if err != nil {
 		return nil, err
 	}
@@ -81,17 +81,17 @@ func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, 
 	}
 	read := "none"
 	for _, i := range got.Items {
-		if i.There && i.Name == hashField(0).Name {
+		if i.Exists && i.Name == hashField(0).Name {
 			read = string(i.Data)
 		}
 	}
 	to := coordinator.Item{Kind: kv.ItemHash, Name: "copy"}
 	op := coordinator.Op{Verb: coordinator.VerbSet, Item: to, Value: []byte(read)}
-	if _, err = d.Edit(ctx, coordinator.Edit{Key: t.Key, Ops: []coordinator.Op{op}}); err != nil {
+	if _, err = d.Mutate(ctx, coordinator.Mutation{Key: t.Key, Ops: []coordinator.Op{op}}); err != nil {
 		return nil, err
 	}
 	answer := fmt.Appendf(nil, "%d %s", time.Now().UnixNano(), read)
-	t.Answers = [][]byte{answer}
+	t.Replies = [][]byte{answer}
 	return answer, d.Commit(ctx)
 }
 
@@ -149,18 +149,18 @@ func listItem(number uint64) coordinator.Item {
 }
 
 // changeCount returns the number of changes made to a list, which changeList stores in the list's head.
-func changeCount(c *chunklist.Chain) uint64 {
+func changeCount(c *chunklist.List) uint64 {
 	changes, _ := binary.Uvarint(c.Note)
 	return changes
 }
 
-func openList(ctx context.Context, d *txn.Draft, key kv.Key) (*chunklist.Chain, error) {
+func openList(ctx context.Context, d *txn.WriteBuffer, key kv.Key) (*chunklist.List, error) {
 	read := func(numbers []uint64) (records [][]byte, err error) {
-		look := coordinator.Look{Key: key}
+		look := coordinator.Query{Key: key}
 		for _, n := range numbers {
 			look.Items = append(look.Items, listItem(n))
 		}
-		got, err := d.Look(ctx, look)
+		got, err := d.Query(ctx, look)
 		for _, item := range got.Items {
 			records = append(records, item.Data)
 		}
@@ -178,7 +178,7 @@ const tornList = "torn"
 
 // changeList is the procedure of [plan.ChangeList]. It verifies the whole list, applies the next change, and
 // returns the number of that change.
-func changeList(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+func changeList(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	c, err := openList(ctx, d, t.Key)
 	if err != nil {
@@ -204,12 +204,12 @@ func changeList(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 		return nil, err
 	}
 	c.Note = binary.AppendUvarint(nil, number)
-	t.Answers = [][]byte{strconv.AppendUint(nil, number, 10)}
-	return t.Answers[0], storeList(ctx, d, t.Key, c)
+	t.Replies = [][]byte{strconv.AppendUint(nil, number, 10)}
+	return t.Replies[0], storeList(ctx, d, t.Key, c)
 }
 
-func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chunklist.Chain) error {
-	edit := coordinator.Edit{Key: key}
+func storeList(ctx context.Context, d *txn.WriteBuffer, key kv.Key, c *chunklist.List) error {
+	edit := coordinator.Mutation{Key: key}
 	for _, r := range c.Changes() {
 		op := coordinator.Op{Verb: coordinator.VerbSet, Item: listItem(r.Number), Value: r.Data}
 		if r.Data == nil {
@@ -217,7 +217,7 @@ func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chunklist.Chain
 		}
 		edit.Ops = append(edit.Ops, op)
 	}
-	if _, err := d.Edit(ctx, edit); err != nil {
+	if _, err := d.Mutate(ctx, edit); err != nil {
 		return err
 	}
 	return d.Commit(ctx)
@@ -230,7 +230,7 @@ func (w *world) isListKey(key int) bool {
 
 // listHeadAsNumber converts the result of a query for a list's head into a result whose value is the list's
 // number of changes.
-func listHeadAsNumber(got coordinator.Looked) (coordinator.Looked, error) {
+func listHeadAsNumber(got coordinator.QueryResult) (coordinator.QueryResult, error) {
 	c, err := chunklist.Open(got.Items[0].Data, nil)
-	return coordinator.Looked{Own: coordinator.Shown{There: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err
+	return coordinator.QueryResult{Own: coordinator.Entry{Exists: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err
 }

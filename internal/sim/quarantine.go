@@ -74,7 +74,7 @@ func (w *world) restoreQuarantined(q quarantinedRecord, restored map[kv.Key]kv.R
 		return isNotFound(err)
 	}
 	for i, v := range q.record.Live {
-		if done.Became[i] == quarantine.Restored {
+		if done.Results[i] == quarantine.Restored {
 			r := restored[q.key]
 			r.Live = append(r.Live, v)
 			restored[q.key] = r
@@ -106,7 +106,7 @@ func (w *world) resolveQuarantined(
 		w.sched.Post(name, func(uint64) { finished = true })
 	})
 	w.sched.Run(func() bool { return finished })
-	w.sched.Tracef("%s: %v, removed=%v, %v", name, done.Became, done.Removed, err)
+	w.sched.Tracef("%s: %v, removed=%v, %v", name, done.Results, done.Removed, err)
 	if err != nil && !isNotFound(err) {
 		w.violatef("quarantine", "%s failed on a healed cluster: %v", name, err)
 	}

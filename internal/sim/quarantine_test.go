@@ -28,7 +28,7 @@ func TestQuarantineRestoresEverything(t *testing.T) {
 				quarantined = quarantined[:1]
 			}
 			for _, m := range quarantined {
-				if _, err := m.process.Quarantine().PutAway(t.Context()); err != nil {
+				if _, err := m.process.Quarantine().QuarantineAll(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}

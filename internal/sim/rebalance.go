@@ -31,27 +31,27 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	if (f.Kind == plan.RemoveMember || f.Kind == plan.ReplaceMember) && w.isLastRemaining(m) {
 		return nil // no member would be left to take over the data or to accept changes
 	}
-	o := rebalance.Order{Nodes: []string{m.name}}
+	o := rebalance.ChangeRequest{Nodes: []string{m.name}}
 	switch f.Kind {
 	case plan.Join:
 		w.startNewMachine(m)
-		o.Kind = rebalance.OrderJoin
+		o.Kind = rebalance.KindJoin
 	case plan.Leave:
-		o.Kind = rebalance.OrderLeave
+		o.Kind = rebalance.KindLeave
 	case plan.RemoveMember:
-		o.Kind, heal = rebalance.OrderRemove, w.decommission(m, f)
+		o.Kind, heal = rebalance.KindRemove, w.decommission(m, f)
 	case plan.ReplaceMember:
 		heal = w.decommission(m, f)
 		w.startNewMachine(w.machines[f.Other])
-		o.Kind, o.Nodes = rebalance.OrderReplace, append(o.Nodes, w.machines[f.Other].name)
+		o.Kind, o.Nodes = rebalance.KindReplace, append(o.Nodes, w.machines[f.Other].name)
 	case plan.SetWeight:
 		weight := 1 + uint32(f.Seed%3)
-		o.Kind, o.Weight = rebalance.OrderSet, &weight
+		o.Kind, o.Weight = rebalance.KindSet, &weight
 	case plan.CancelChange:
-		o = rebalance.Order{Kind: rebalance.OrderCancel}
+		o = rebalance.ChangeRequest{Kind: rebalance.KindCancel}
 	default: // PauseChange
-		o = rebalance.Order{Kind: rebalance.OrderPause}
-		heal = func() { w.submitChange(rebalance.Order{Kind: rebalance.OrderResume}, f, changeAttempts) }
+		o = rebalance.ChangeRequest{Kind: rebalance.KindPause}
+		heal = func() { w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindResume}, f, changeAttempts) }
 	}
 	w.submitChange(o, f, changeAttempts)
 	return heal
@@ -90,11 +90,11 @@ func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 }
 
 // submitChange submits a layout change at a running member that the fault's seed selects.
-func (w *world) submitChange(o rebalance.Order, f plan.Fault, tries int) {
+func (w *world) submitChange(o rebalance.ChangeRequest, f plan.Fault, tries int) {
 	var candidates []*machine
 	for _, m := range w.machines {
 		if m.process != nil {
-			if view, prospect := m.process.Known(); isMember(view, m.id) && !prospect.IsGone(m.id) { // non-members refuse some changes
+			if view, prospect := m.process.KnownLayouts(); isMember(view, m.id) && !prospect.IsGone(m.id) { // non-members refuse some changes
 				candidates = append(candidates, m)
 			}
 		}
@@ -107,12 +107,12 @@ func (w *world) submitChange(o rebalance.Order, f plan.Fault, tries int) {
 
 // submitChangeAt plans and starts a layout change at the member m. If the change is temporarily refused and
 // tries is greater than 1, it calls retry a second later.
-func (w *world) submitChangeAt(m *machine, o rebalance.Order, f plan.Fault, retry func(), tries int) {
+func (w *world) submitChangeAt(m *machine, o rebalance.ChangeRequest, f plan.Fault, retry func(), tries int) {
 	change, err := o.Plan(w.clusterStateAt(m))
 	name := fmt.Sprintf("%s %s %v by %s", f.Kind, o.Kind, o.Nodes, m.name)
 	if err != nil {
 		w.sched.Tracef("%s: %v", name, err)
-		if r, ok := errors.AsType[*rebalance.RefusedError](err); ok && !r.Mistaken && tries > 1 { // the refusal is temporary
+		if r, ok := errors.AsType[*rebalance.RefusedError](err); ok && !r.Invalid && tries > 1 { // the refusal is temporary
 			w.sched.Schedule(w.sched.Now()+time.Second, "again: "+name, retry)
 		}
 		return
@@ -121,7 +121,7 @@ func (w *world) submitChangeAt(m *machine, o rebalance.Order, f plan.Fault, retr
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
-		err := core.Carry(ctx, change)
+		err := core.ApplyPlan(ctx, change)
 		w.sched.Post(name, func(uint64) { w.sched.Tracef("%s: %v", name, err) })
 	})
 }
@@ -132,16 +132,16 @@ func isMember(v ring.View, id kv.NodeID) bool {
 }
 
 // clusterStateAt returns the state of the cluster that the member m would collect by polling all other nodes.
-func (w *world) clusterStateAt(m *machine) rebalance.Known {
-	k := rebalance.Known{N: 3}
-	k.View, k.Prospect = m.process.Known()
+func (w *world) clusterStateAt(m *machine) rebalance.ClusterState {
+	k := rebalance.ClusterState{N: 3}
+	k.View, k.Prospect = m.process.KnownLayouts()
 	for _, o := range w.machines {
 		if o.starts == 0 {
 			continue
 		}
 		n := rebalance.Node{Member: plan.Members(o.index + 1)[o.index]}
 		if o.process != nil && !w.net.IsKnownCut(m.id, o.id) {
-			status := o.process.Change()
+			status := o.process.RebalanceStatus()
 			status.Free = 1 << 40
 			n.Status = &status
 		}
@@ -157,7 +157,7 @@ func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 		if m.process == nil || m.isRemoved() {
 			continue // a removed node may not know that it was removed
 		}
-		v, p := m.process.Known()
+		v, p := m.process.KnownLayouts()
 		if isMember(v, m.id) && (prospect.Equal(ring.Prospect{}) || v.Newest().Version() > view.Newest().Version()) {
 			view, prospect = v, p
 		}
@@ -177,7 +177,7 @@ func (w *world) isLayoutStable() bool {
 		if m.process == nil {
 			return false
 		}
-		if v, p := m.process.Known(); v.Digest() != view.Digest() || v.Ahead(p).Digest() != view.Digest() {
+		if v, p := m.process.KnownLayouts(); v.Digest() != view.Digest() || v.Ahead(p).Digest() != view.Digest() {
 			return false
 		}
 	}
@@ -211,16 +211,16 @@ func (w *world) unblockChange() {
 	view, prospect := w.newestView()
 	f := plan.Fault{Seed: w.plan.Seed}
 	if prospect.Under(view).Paused() {
-		w.submitChange(rebalance.Order{Kind: rebalance.OrderResume, Minority: true}, f, 1)
+		w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindResume, Minority: true}, f, 1)
 	}
 	for _, m := range w.machines {
 		if m.writtenOff && !prospect.IsGone(m.id) && isMember(view.Ahead(prospect), m.id) {
-			w.submitChange(rebalance.Order{Kind: rebalance.OrderRemove, Nodes: []string{m.name}, Minority: true}, f, 1)
+			w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: []string{m.name}, Minority: true}, f, 1)
 			return // submit only one removal at a time
 		}
 	}
 	if w.hasLeaverWithQuarantine(view.Ahead(prospect)) {
-		w.submitChange(rebalance.Order{Kind: rebalance.OrderCancel, Minority: true}, f, 1)
+		w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindCancel, Minority: true}, f, 1)
 	}
 }
 
@@ -240,7 +240,7 @@ func (w *world) describeChanges() string {
 	var parts []string
 	for _, m := range w.machines {
 		if m.process != nil {
-			parts = append(parts, fmt.Sprintf("%s: %+v", m.name, m.process.Change()))
+			parts = append(parts, fmt.Sprintf("%s: %+v", m.name, m.process.RebalanceStatus()))
 		}
 	}
 	return strings.Join(parts, "; ")
@@ -263,7 +263,7 @@ func (m *machine) isRemoved() bool {
 		if o.process == nil {
 			return false
 		}
-		_, prospect := o.process.Known()
+		_, prospect := o.process.KnownLayouts()
 		return prospect.IsGone(m.id)
 	})
 }
@@ -275,20 +275,20 @@ func (w *world) forceChange(f plan.Fault) {
 	if m.process == nil {
 		return
 	}
-	o := rebalance.Order{Kind: rebalance.OrderCancel, Minority: true}
+	o := rebalance.ChangeRequest{Kind: rebalance.KindCancel, Minority: true}
 	switch draw := f.Seed % 8; {
 	case other.notAdded:
 		w.startNewMachine(other)
-		o.Kind, o.Nodes = rebalance.OrderJoin, []string{other.name}
+		o.Kind, o.Nodes = rebalance.KindJoin, []string{other.name}
 	case draw < 3:
 	case draw < 5 || other == m:
 		weight := uint32(1 + f.Seed>>8%3)
-		o.Kind, o.Nodes, o.Weight = rebalance.OrderSet, []string{other.name}, &weight
+		o.Kind, o.Nodes, o.Weight = rebalance.KindSet, []string{other.name}, &weight
 	case draw < 7:
-		o.Kind, o.Nodes = rebalance.OrderLeave, []string{other.name}
+		o.Kind, o.Nodes = rebalance.KindLeave, []string{other.name}
 	default:
 		w.decommission(other, f) // the machine never restarts
-		o.Kind, o.Nodes = rebalance.OrderRemove, []string{other.name}
+		o.Kind, o.Nodes = rebalance.KindRemove, []string{other.name}
 	}
 	w.submitChangeAt(m, o, f, nil, 1)
 }
@@ -297,7 +297,7 @@ func (w *world) forceChange(f plan.Fault) {
 // other side of a network partition.
 func (w *world) forceRemove(f plan.Fault) {
 	m := w.machines[f.Node]
-	o := rebalance.Order{Kind: rebalance.OrderRemove, Minority: true}
+	o := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Minority: true}
 	for _, victim := range w.machines {
 		if f.Includes(victim.index) {
 			o.Nodes = append(o.Nodes, victim.name)

@@ -55,7 +55,7 @@ func TestGrowth(t *testing.T) {
 				took, ok := w.waitForLayout(members)
 				if !ok {
 					for _, m := range w.machines {
-						t.Logf("%s: %+v", m.name, m.process.Change())
+						t.Logf("%s: %+v", m.name, m.process.RebalanceStatus())
 					}
 					t.Fatalf("seed %d: no layout of %d members after %v", seed, members, took)
 				}

@@ -38,7 +38,7 @@ func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 		clock: w.Clock, scripts: lua.NewCache(), waits: resp.NewWaits(id, w.Clock),
 		listener: &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})},
 	}
-	o.Runner, o.Scripts = resp.NewRunner(p.scripts, &p.waits.Lines, w.Clock, w.Log), p.scripts
+	o.Runner, o.Scripts = resp.NewRunner(p.scripts, &p.waits.WaitQueues, w.Clock, w.Log), p.scripts
 	return p
 }
 
@@ -49,12 +49,12 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 		panic(err) // unreachable: the settings are constants of the simulation
 	}
 	noAuthentication := access.NewGate(access.Config{
-		Table: func() (access.Table, access.Hearing) { return access.Table{}, access.Heard },
+		Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
 		Admin: func(string) bool { return false }, Now: p.clock.Day,
 	})
 	p.server = resp.New(resp.Options{
 		Settings: settings, Gate: noAuthentication, Audit: audit.New(zap.NewNop()), Hub: resp.NewHub(), Waits: p.waits, Clock: p.clock,
-		KV: coordinator.ForClients{Coordinator: core.Coordinator()}, Programs: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
+		KV: coordinator.Sampler{Coordinator: core.Coordinator()}, Procedures: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
 		Properties: coreBuckets{core}, Enter: func() error { return nil }, Leave: func() {}, MaxValue: 1 << 20, Log: zap.NewNop(),
 	})
 	p.serving.Go(func() { _ = p.server.Serve(p.listener) }) // the listener fails only when it is closed

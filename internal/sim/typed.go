@@ -22,12 +22,12 @@ func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 		look.Options = r.Options()
 		return func(c *coordinator.Coordinator) (res result) {
 			if isBatched(r) {
-				one := &coordinator.Request{Look: look}
+				one := &coordinator.Request{Query: look}
 				c.Batch(context.Background(), []*coordinator.Request{one})
-				res.query, res.err = one.Looked, one.Err
+				res.query, res.err = one.QueryResult, one.Err
 				return res
 			}
-			res.query, res.err = c.Look(context.Background(), look)
+			res.query, res.err = c.Query(context.Background(), look)
 			return res
 		}
 	}
@@ -45,16 +45,16 @@ func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 
 		plan.Increment: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true},
 	}[r.Kind]
-	edit := coordinator.Edit{Key: key, Options: r.Options(), WriteID: r.WriteID, Ops: []coordinator.Op{op}}
+	edit := coordinator.Mutation{Key: key, Options: r.Options(), WriteID: r.WriteID, Ops: []coordinator.Op{op}}
 	return func(c *coordinator.Coordinator) (res result) {
 		if isBatched(r) {
-			edit.Premise = coordinator.PremiseAny
-			one := &coordinator.Request{Changes: true, Edit: edit}
+			edit.Precondition = coordinator.PreconditionAny
+			one := &coordinator.Request{IsMutation: true, Mutation: edit}
 			c.Batch(context.Background(), []*coordinator.Request{one})
-			res.write.Acked, res.write.Ops, res.err = one.Edited.Acked, one.Edited.Ops, one.Err
+			res.write.Acked, res.write.Ops, res.err = one.MutationResult.Acked, one.MutationResult.Ops, one.Err
 			return res
 		}
-		done, err := c.Edit(context.Background(), edit)
+		done, err := c.Mutate(context.Background(), edit)
 		res.write.Acked, res.write.Ops, res.err = done.Acked, done.Ops, err
 		return res
 	}
@@ -68,8 +68,8 @@ func hashField(i int) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemHash, Name: "f" + strconv.Itoa(i)}
 }
 
-func queryAll(key kv.Key) coordinator.Look {
-	l := coordinator.Look{Key: key}
+func queryAll(key kv.Key) coordinator.Query {
+	l := coordinator.Query{Key: key}
 	for i := range plan.HashFields {
 		l.Items = append(l.Items, hashField(i))
 	}
@@ -112,7 +112,7 @@ func (w *world) isTypedKey(k int) bool {
 // checkTypedKey queries key k through every member of a healed cluster, and checks the results.
 func (w *world) checkTypedKey(k int) {
 	for _, m := range w.members() {
-		var got coordinator.Looked
+		var got coordinator.QueryResult
 		var err error
 		done := false
 		w.requests.Go(func() {
@@ -121,7 +121,7 @@ func (w *world) checkTypedKey(k int) {
 			if w.isListKey(k) {
 				l.Items = []coordinator.Item{listItem(0)}
 			}
-			if got, err = m.process.Coordinator().Look(context.Background(), l); err == nil && w.isListKey(k) {
+			if got, err = m.process.Coordinator().Query(context.Background(), l); err == nil && w.isListKey(k) {
 				got, err = listHeadAsNumber(got)
 			}
 			w.sched.Post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
@@ -136,9 +136,9 @@ func (w *world) checkTypedKey(k int) {
 }
 
 // checkQueryResult stores the counter and the hash fields that a query returned in r, and checks them.
-func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
+func (w *world) checkQueryResult(r *check.Operation, got coordinator.QueryResult) {
 	h := w.history
-	if got.Own.There {
+	if got.Own.Exists {
 		sum, err := strconv.ParseUint(string(got.Own.Data), 10, 64)
 		if err != nil {
 			w.violatef("set", "query #%d shows the malformed counter %q", r.ID, got.Own.Data)
@@ -152,7 +152,7 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
 	r.Result = nil
 	for i, shown := range got.Items {
 		r.Fields[i] = -1
-		if !shown.There {
+		if !shown.Exists {
 			continue
 		}
 		id, err := plan.IDOfValue(shown.Data)

@@ -366,7 +366,7 @@ func (w *world) allHold(k int, owners []*machine, want kv.Record) bool {
 }
 
 func (w *world) ownRecord(k int, m *machine) kv.Record {
-	own, _, err := m.process.Replica().Holds(w.key(k))
+	own, _, err := m.process.Replica().Inspect(w.key(k))
 	w.checkDiskError(err)
 	return own
 }
@@ -399,7 +399,7 @@ func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 
 // readKey reads key k through the machine m, and returns the writes whose values the read returned.
 func (w *world) readKey(k int, m *machine, n, r int) (shown check.IDSet, err error) {
-	var got coordinator.Got
+	var got coordinator.GetResult
 	done := false
 	w.requests.Go(func() {
 		got, err = m.process.Coordinator().Get(context.Background(), coordinator.Get{
@@ -471,7 +471,7 @@ func (w *world) checkIndex(m *machine) {
 	}
 }
 
-func formatListed(l *storage.Listed) string {
+func formatListed(l *storage.ListEntry) string {
 	var b strings.Builder
 	if !l.Record.Absent() {
 		fmt.Fprintf(&b, "%016x", l.Digest)

@@ -98,8 +98,8 @@ func (v *watcher) applyEvents(events []*watch.Event, c watch.Cursor) {
 			clear(v.values)
 			continue
 		}
-		v.values[e.Key] = e.Got.Values
-		v.w.sched.Tracef("watcher hears of %s: %v", e.Key, e.Got.Values)
+		v.values[e.Key] = e.Result.Values
+		v.w.sched.Tracef("watcher hears of %s: %v", e.Key, e.Result.Values)
 	}
 	v.cursor = c
 	v.w.sched.Tracef("watcher is at %v", c)

@@ -43,12 +43,12 @@ type world struct {
 	reviewing     bool // reviewConnections has been started
 	heals         []*faultEnd
 
-	convergeTime     time.Duration // time that the replicas took to converge after the faults ended
-	changeTime       time.Duration // time that the last layout change took to finish after the faults ended
-	reaped           uint64        // records changed by garbage collection in processes that have since crashed
-	reapedBeforeHeal uint64        // records changed by garbage collection before the faults ended
-	restored         int           // number of values that the operator restored from quarantine
-	saved            []admin.Late  // records that saveRecord has copied, to be restored at the end
+	convergeTime     time.Duration        // time that the replicas took to converge after the faults ended
+	changeTime       time.Duration        // time that the last layout change took to finish after the faults ended
+	reaped           uint64               // records changed by garbage collection in processes that have since crashed
+	reapedBeforeHeal uint64               // records changed by garbage collection before the faults ended
+	restored         int                  // number of values that the operator restored from quarantine
+	saved            []admin.BackupRecord // records that saveRecord has copied, to be restored at the end
 }
 
 // faultEnd ends one fault. Only the first call of do has an effect.
@@ -158,7 +158,7 @@ func (w *world) reapedSoFar() uint64 {
 	sum := w.reaped
 	for _, m := range w.machines {
 		if m.process != nil {
-			sum += m.process.Reaping().Reaped
+			sum += m.process.ReapStats().Reaped
 		}
 	}
 	return sum

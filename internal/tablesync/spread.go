@@ -28,16 +28,16 @@ const (
 	maxTableBytes = 64 << 20
 )
 
-// Word is what one node tells another of its table.
-type Word[T Table[T]] struct {
+// Message is what one node tells another of its table.
+type Message[T Table[T]] struct {
 	Digest uint64 // of the table that the teller holds
 	Table  T      // that table, or nothing where its digest may be enough
 }
 
-// Answer returns what a node that holds a table says to a word, of whose table that is a
+// Reply returns what a node that holds a table says to a word, of whose table that is a
 // part by now.
-func Answer[T Table[T]](held T, w Word[T]) Word[T] {
-	answer := Word[T]{Digest: held.Digest()}
+func Reply[T Table[T]](held T, w Message[T]) Message[T] {
+	answer := Message[T]{Digest: held.Digest()}
 	if answer.Digest != w.Digest {
 		answer.Table = held
 	}
@@ -45,7 +45,7 @@ func Answer[T Table[T]](held T, w Word[T]) Word[T] {
 }
 
 // Append appends the encoding of w.
-func (w Word[T]) Append(dst []byte) []byte {
+func (w Message[T]) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, wordVersion), w.Digest)
 	if w.Table.Digest() == 0 {
 		return wire.AppendBytes(dst, nil)
@@ -55,8 +55,8 @@ func (w Word[T]) Append(dst []byte) []byte {
 
 // Decoder returns what reads words whose tables decode reads. It passes over what a later
 // release adds.
-func Decoder[T Table[T]](decode func([]byte) (T, error)) func([]byte) (Word[T], error) {
-	return func(b []byte) (w Word[T], err error) {
+func Decoder[T Table[T]](decode func([]byte) (T, error)) func([]byte) (Message[T], error) {
+	return func(b []byte) (w Message[T], err error) {
 		rd := wire.NewReader(b)
 		if v := rd.Byte(); rd.Err() == nil && v != wordVersion {
 			rd.Fail(fmt.Errorf("version %d is of a later release", v))

@@ -30,23 +30,23 @@ var decode = Decoder(func(b []byte) (letters, error) {
 func TestWords(t *testing.T) {
 	const held letters = "b"
 	for name, c := range map[string]struct {
-		word  Word[letters]
+		word  Message[letters]
 		whole bool
 	}{
-		"who knows the same":  {Word[letters]{Digest: held.Digest()}, false},
-		"who knows less":      {Word[letters]{}, true},
-		"who tells all of it": {Word[letters]{Digest: held.Digest(), Table: held}, false},
+		"who knows the same":  {Message[letters]{Digest: held.Digest()}, false},
+		"who knows less":      {Message[letters]{}, true},
+		"who tells all of it": {Message[letters]{Digest: held.Digest(), Table: held}, false},
 	} {
 		asked, err := decode(append(c.word.Append(nil), "of a later release"...))
 		if err != nil || asked != c.word {
 			t.Errorf("%s: decoded %+v, %v", name, asked, err)
 		}
-		if got := Answer(held, asked); got.Digest != held.Digest() || (got.Table != "") != c.whole {
+		if got := Reply(held, asked); got.Digest != held.Digest() || (got.Table != "") != c.whole {
 			t.Errorf("%s is told %+v", name, got)
 		}
 	}
 	for name, b := range map[string][]byte{
-		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Answer(held, Word[letters]{}).Append(nil)[:9],
+		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Reply(held, Message[letters]{}).Append(nil)[:9],
 		"a bad table": {1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 'a', 'b'},
 	} {
 		if w, err := decode(b); err == nil {
@@ -57,7 +57,7 @@ func TestWords(t *testing.T) {
 
 // Nodes of other releases read these bytes.
 func TestGolden(t *testing.T) {
-	for want, w := range map[string]Word[letters]{
+	for want, w := range map[string]Message[letters]{
 		"01000000000000006200":   {Digest: 'b'},
 		"0100000000000000620162": {Digest: 'b', Table: "b"},
 	} {

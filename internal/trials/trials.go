@@ -43,9 +43,9 @@ func Of(runs uint64) uint64 {
 	return max(1, runs/share)
 }
 
-// AtOnce lets so many parallel tests run at once, unless -parallel is given. TestMain calls it where tests mostly wait
+// SetParallel lets so many parallel tests run at once, unless -parallel is given. TestMain calls it where tests mostly wait
 // for gossip: the default of one for each processor would leave the processors idle. With TRIALS=few, tests take turns.
-func AtOnce(tests int) {
+func SetParallel(tests int) {
 	if os.Getenv("TRIALS") == "few" {
 		tests = 1
 	}

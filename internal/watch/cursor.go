@@ -12,7 +12,7 @@ import (
 // received nothing.
 type Cursor struct {
 	// Delivered has, for each node, the sequence number up to which the client has received all changes.
-	Heard Positions
+	Delivered Positions
 	// Until and Next are set while some nodes scan their records. Until has those nodes' sequence numbers
 	// from the start of the scan, which move to Delivered when it finishes. Next is the first Merkle leaf
 	// that has not been scanned.
@@ -24,11 +24,11 @@ type Cursor struct {
 }
 
 // IsZero reports whether the cursor has no position on any node.
-func (c Cursor) IsZero() bool { return len(c.Heard)+len(c.Until) == 0 }
+func (c Cursor) IsZero() bool { return len(c.Delivered)+len(c.Until) == 0 }
 
 // Equal reports whether both cursors resume at the same place.
 func (c Cursor) Equal(o Cursor) bool {
-	return c.Next == o.Next && c.Heard.Equal(o.Heard) && c.Until.Equal(o.Until)
+	return c.Next == o.Next && c.Delivered.Equal(o.Delivered) && c.Until.Equal(o.Until)
 }
 
 // Positions maps node IDs (as actors) to sequence numbers (as counters), sorted by node. A Positions value is
@@ -44,7 +44,7 @@ func (l Leaf) partition() uint16 { return uint16(l / merkle.Leaves) }
 func LeafOf(partition uint16, k kv.Key) Leaf { return Leaf(partition)*merkle.Leaves + Leaf(k.Leaf()) }
 
 // Split returns the leaf's partition and its index within that partition.
-func (l Leaf) Place() (partition uint16, leaf uint8) { return l.partition(), uint8(l % merkle.Leaves) }
+func (l Leaf) Split() (partition uint16, leaf uint8) { return l.partition(), uint8(l % merkle.Leaves) }
 
 func positionOf(p Positions, node kv.NodeID) kv.Moment {
 	return kv.Moment(p.Counter(vclock.Actor(node)))
@@ -63,21 +63,21 @@ func withoutNode(p Positions, node kv.NodeID) Positions {
 
 // Token packs the cursor into a causal context token, so that it can be sealed and given to a client.
 func (c Cursor) Token() vclock.Token {
-	return vclock.Token{Floor: c.Heard, Seen: c.Until, Reap: uint64(c.Next)}
+	return vclock.Token{Floor: c.Delivered, Seen: c.Until, Reap: uint64(c.Next)}
 }
 
 // CursorFromToken is the inverse of [Cursor.Token].
-func Resumed(t vclock.Token) Cursor {
+func CursorFromToken(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
 		// Release 0.3 issued cursors that kept the leaf of a failed scan. The next scan must not start there.
-		return Cursor{Heard: t.Floor}
+		return Cursor{Delivered: t.Floor}
 	}
-	return Cursor{Heard: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
+	return Cursor{Delivered: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
 }
 
 // advanceNode returns c with the position of one node advanced to until.
 func (c Cursor) advanceNode(node kv.NodeID, until kv.Moment) Cursor {
-	c.Heard = c.Heard.Merge(singlePosition(node, until))
+	c.Delivered = c.Delivered.Merge(singlePosition(node, until))
 	return c
 }
 
@@ -95,8 +95,8 @@ func (c Cursor) scanningNodes() []kv.NodeID {
 // that need a scan. The error is never nil.
 func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
-	case len(c.Heard) > 0 || c.Next == 0:
-		return Cursor{Heard: c.Heard}, errNoReply
+	case len(c.Delivered) > 0 || c.Next == 0:
+		return Cursor{Delivered: c.Delivered}, errNoReply
 	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return positionOf(c.Until, id) == 0 }):
 		// The first listing has no old positions from which to detect garbage-collected deletes.
 		return c, errMustReset
@@ -105,18 +105,18 @@ func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 }
 
 // finishScan returns the cursor that results from completing c's scan.
-func (c Cursor) finishScan() Cursor { return Cursor{Heard: c.Heard.Merge(c.Until)} }
+func (c Cursor) finishScan() Cursor { return Cursor{Delivered: c.Delivered.Merge(c.Until)} }
 
 // deliveredUpTo returns the sequence number up to which the client has received a node's changes in a
 // partition. some is false if the client has received nothing from that partition.
 func (c Cursor) deliveredUpTo(node kv.NodeID, partition uint16) (since kv.Moment, some bool) {
 	begins, ends := Leaf(partition)*merkle.Leaves, Leaf(partition+1)*merkle.Leaves
-	first := len(c.Heard) == 0
+	first := len(c.Delivered) == 0
 	switch until := positionOf(c.Until, node); {
 	case until != 0 && (c.Next >= ends || first && c.Next > begins):
 		return until, true
 	case first:
 		return 0, false
 	}
-	return positionOf(c.Heard, node), true
+	return positionOf(c.Delivered, node), true
 }

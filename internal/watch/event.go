@@ -18,7 +18,7 @@ type Event struct {
 	Key string
 	// Result has the key's values and causal context. The data of values larger than [kv.InlineLimit] is not
 	// read.
-	Got coordinator.Got
+	Result coordinator.GetResult
 	// Kinds lists the types of the collections stored under the key.
 	Kinds []kv.ItemKind
 	// Reset tells the client to discard its state, because events for all existing keys follow. No other
@@ -38,12 +38,12 @@ func (e *Event) noteExpiry(at int64) {
 }
 
 // Gone reports whether the key has neither a value nor a collection.
-func (e *Event) Gone() bool { return !e.Reset && len(e.Got.Values) == 0 && len(e.Kinds) == 0 }
+func (e *Event) Gone() bool { return !e.Reset && len(e.Result.Values) == 0 && len(e.Kinds) == 0 }
 
 // size estimates the event's memory use in bytes.
 func (e *Event) size() int {
 	n := 256 + len(e.Key)
-	for _, v := range e.Got.Values {
+	for _, v := range e.Result.Values {
 		n += 256 + len(v.Data)
 	}
 	return n
@@ -59,7 +59,7 @@ const (
 
 // readChanges reads the current state of the changed keys, several at a time. It returns one element for each
 // change, which is nil if the change is not visible to clients.
-func (w *Watches) readChanges(ctx context.Context, changes []*change) ([]*Event, error) {
+func (w *Hub) readChanges(ctx context.Context, changes []*change) ([]*Event, error) {
 	events := make([]*Event, len(changes))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentReads)
@@ -77,14 +77,14 @@ func (w *Watches) readChanges(ctx context.Context, changes []*change) ([]*Event,
 }
 
 // readEvents is like readChanges, but leaves out the nil elements.
-func (w *Watches) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
+func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
 	events, err := w.readChanges(ctx, changes)
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
 // readEvent reads a key with a monotonic read that includes every reported version, so an event is never
 // older than one whose read finished earlier. It returns nil if the key does not exist and was not deleted.
-func (w *Watches) readEvent(ctx context.Context, c *change) (*Event, error) {
+func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
 	if i := slices.IndexFunc(c.records, func(n kv.News) bool { return n.Key.Kind == 0 }); i >= 0 {
@@ -93,15 +93,15 @@ func (w *Watches) readEvent(ctx context.Context, c *change) (*Event, error) {
 	items := slices.ContainsFunc(c.records, func(n kv.News) bool { return n.Key.Kind != 0 })
 	removed, err := w.readItems(ctx, c)
 	if err == nil {
-		e.Got, err = w.getRecord(ctx, own)
+		e.Result, err = w.getRecord(ctx, own)
 	}
 	if err != nil {
 		return nil, err
 	}
-	for _, v := range e.Got.Values {
+	for _, v := range e.Result.Values {
 		e.noteExpiry(v.Value.Expires)
 	}
-	if !items && len(e.Got.Values) > 0 {
+	if !items && len(e.Result.Values) > 0 {
 		return e, nil
 	}
 	absence, err := w.queryKey(ctx, own, e)
@@ -121,7 +121,7 @@ func (w *Watches) readEvent(ctx context.Context, c *change) (*Event, error) {
 
 // readItems reads the reported collection items of a change, if there are few, so that a quorum has them
 // before the key is queried. It reports whether any of them has been removed.
-func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err error) {
+func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
 			continue
@@ -141,28 +141,28 @@ func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err e
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
-		if v.Value.Kind == kv.KindTombstone && v.Value.Stamp >= a.Over {
+		if v.Value.Kind == kv.KindTombstone && v.Value.Stamp >= a.Cutoff {
 			return 0
 		}
 		hasValue = hasValue || v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal
 	}
 	for _, n := range a.Items {
-		if n.Last >= a.Over {
+		if n.Last >= a.Cutoff {
 			return 0
 		}
 		hasItems, hidesItems = hasItems || n.Records > 0, hidesItems || n.Shown > 0
 	}
-	if a.Over == 0 || hasItems && !hidesItems && (!hasValue || itemsChanged) {
+	if a.Cutoff == 0 || hasItems && !hidesItems && (!hasValue || itemsChanged) {
 		return 0
 	}
-	return a.Over.Time().UnixMilli()
+	return a.Cutoff.Time().UnixMilli()
 }
 
 // showsDelete reports whether the replicas hold evidence that a missing key was deleted. Without evidence
 // there is no event: a key's home (the replica that orders its writes) also writes bookkeeping records, and
 // the items of a new collection may still be in transit, in which case their arrival causes the event.
 func showsDelete(a *coordinator.Absence) bool {
-	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Over == 0 // an exclusive write that lost a race was rolled back
+	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0 // an exclusive write that lost a race was rolled back
 	return withdrawn ||
 		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
 		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })
@@ -170,7 +170,7 @@ func showsDelete(a *coordinator.Absence) bool {
 
 // readOptions returns the options for reading a record. A record written with a larger n than the bucket's is
 // always read with that n, because quorums over different replica sets may disagree.
-func (w *Watches) readOptions(n kv.News) coordinator.Options {
+func (w *Hub) readOptions(n kv.News) coordinator.Options {
 	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTimeout}
 	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
 		o.N = copies
@@ -178,7 +178,7 @@ func (w *Watches) readOptions(n kv.News) coordinator.Options {
 	return o
 }
 
-func (w *Watches) getRecord(ctx context.Context, n kv.News) (coordinator.Got, error) {
+func (w *Hub) getRecord(ctx context.Context, n kv.News) (coordinator.GetResult, error) {
 	g := coordinator.Get{
 		Key: n.Key, Options: w.readOptions(n), Floor: n.Clock, Monotonic: true, NoValues: true,
 	}
@@ -192,20 +192,20 @@ func (w *Watches) getRecord(ctx context.Context, n kv.News) (coordinator.Got, er
 
 // queryKey adds the data that a plain read of the record misses: counters that were only incremented, and
 // collection types. If the key is missing, the result describes what the replicas hold instead.
-func (w *Watches) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
-	l := coordinator.Look{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
-	looked, err := w.reader.Look(ctx, l)
+func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
+	l := coordinator.Query{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
+	looked, err := w.reader.Query(ctx, l)
 	if err != nil {
 		return nil, err
 	}
-	e.noteExpiry(looked.Ends)
-	if own := looked.Own; own.There && len(e.Got.Values) == 0 {
+	e.noteExpiry(looked.Expiry)
+	if own := looked.Own; own.Exists && len(e.Result.Values) == 0 {
 		v := coordinator.Value{Data: own.Data}
 		v.Value = kv.Sibling{
-			Kind: kv.KindValue, ContentType: own.ContentType, Meta: own.Meta, Stamp: own.Stamp, Expires: looked.Ends,
+			Kind: kv.KindValue, ContentType: own.ContentType, Meta: own.Meta, Stamp: own.Stamp, Expires: looked.Expiry,
 			Length: uint64(len(own.Data)),
 		}
-		e.Got.Values = []coordinator.Value{v}
+		e.Result.Values = []coordinator.Value{v}
 	}
 	e.Kinds = looked.Kinds
 	return l.Absence, nil
@@ -242,7 +242,7 @@ func (c *change) add(n kv.News) {
 
 // AppendChange adds a record to the reply of a scan, which visits the items of a collection consecutively. An
 // event needs only the first few items, so a collection of any size takes bounded space in the reply.
-func AppendNews(news []kv.News, n kv.News) []kv.News {
+func AppendChange(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news
 	}

@@ -39,7 +39,7 @@ func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
 	for i := range members {
 		n := newReport("set", kv.Moment(1+i), uint64(1+i))
 		n.Key = n.Key.Of(kv.ItemSet, strconv.Itoa(i))
-		all, reply = append(all, n), AppendNews(reply, n)
+		all, reply = append(all, n), AppendChange(reply, n)
 	}
 	if len(reply) > maxItemsPerChange+1 {
 		t.Errorf("the reply of a scan has %d records", len(reply))

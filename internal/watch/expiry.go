@@ -30,7 +30,7 @@ const (
 )
 
 // trackExpiries starts a tracker for the bucket, or keeps the running one alive.
-func (w *Watches) trackExpiries(bucket string) {
+func (w *Hub) trackExpiries(bucket string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if _, runs := w.requested[bucket]; !runs && w.base.Err() == nil {
@@ -42,7 +42,7 @@ func (w *Watches) trackExpiries(bucket string) {
 }
 
 // runTracker drives a tracker until no feed has requested its bucket's changes for trackingTime.
-func (w *Watches) runTracker(t *expiryTracker) {
+func (w *Hub) runTracker(t *expiryTracker) {
 	t.yield = func() { w.yieldToSim("expiry", xxhash.Sum64String(t.bucket)) }
 	for w.base.Err() == nil && w.keepTracking(t.bucket) {
 		t.yield()
@@ -53,7 +53,7 @@ func (w *Watches) runTracker(t *expiryTracker) {
 }
 
 // keepTracking reports whether the bucket is still watched, and unregisters its tracker if not.
-func (w *Watches) keepTracking(bucket string) bool {
+func (w *Hub) keepTracking(bucket string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if time.Since(w.requested[bucket]) < trackingTime {
@@ -130,15 +130,15 @@ func (t *expiryTracker) doWork(ctx context.Context) error {
 
 // followChanges updates the queue with the records that have changed, so an extended or removed TTL causes no event.
 func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) error {
-	reply, err := t.store.News(ctx, NewsRequest{Bucket: t.bucket, Since: t.since, Wait: wait})
+	reply, err := t.store.Changes(ctx, ChangesRequest{Bucket: t.bucket, Since: t.since, Wait: wait})
 	t.yield()
 	if err != nil {
 		return err
 	}
-	if t.since = reply.Until; !reply.Whole {
+	if t.since = reply.Until; !reply.Complete {
 		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
-	for _, n := range reply.News {
+	for _, n := range reply.Changes {
 		if n.Key.Kind != 0 {
 			continue
 		}

@@ -53,15 +53,15 @@ func (s *fakeStore) report(name string) {
 	s.changed = make(chan struct{})
 }
 
-func (s *fakeStore) News(ctx context.Context, req NewsRequest) (NewsReply, error) {
+func (s *fakeStore) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, error) {
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
 	for {
 		s.mu.Lock()
 		s.calls++
-		r, changed := NewsReply{Until: start + kv.Moment(len(s.news)), Whole: req.Since == 0 || req.Since >= s.lost}, s.changed
-		if req.Since != 0 && r.Whole {
-			r.News = s.news[req.Since-start:]
+		r, changed := ChangesReply{Until: start + kv.Moment(len(s.news)), Complete: req.Since == 0 || req.Since >= s.lost}, s.changed
+		if req.Since != 0 && r.Complete {
+			r.Changes = s.news[req.Since-start:]
 		}
 		s.mu.Unlock()
 		if r.Until != req.Since {
@@ -216,7 +216,7 @@ func TestNoWorkWhileNobodyWatches(t *testing.T) {
 		if n := callsInAnHour(); n != 0 {
 			t.Errorf("%d calls before the first watcher", n)
 		}
-		if _, err := w.News(t.Context(), NewsRequest{Bucket: "b"}); err != nil {
+		if _, err := w.Changes(t.Context(), ChangesRequest{Bucket: "b"}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(trackingTime + 2*time.Second)

@@ -14,7 +14,7 @@ import (
 // feed polls all nodes for the changes of one bucket, and reads each change once on behalf of all clients on
 // this node. It keeps one log of recent events instead of a queue per client.
 type feed struct {
-	w      *Watches
+	w      *Hub
 	bucket string
 
 	// clients is the number of watchers, and idleSince the time at which it dropped to zero. Both are guarded
@@ -69,7 +69,7 @@ const (
 	maxBackoff          = time.Second
 )
 
-func newFeed(w *Watches, bucket string) *feed {
+func newFeed(w *Hub, bucket string) *feed {
 	return &feed{
 		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigestCache(),
 		inFlight: make(map[tick]struct{}),
@@ -130,7 +130,7 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	f.mu.Unlock()
 	pollCtx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
 	defer cancel()
-	r, err := f.w.nodes.News(pollCtx, id, NewsRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
+	r, err := f.w.nodes.Changes(pollCtx, id, ChangesRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
 	f.w.yieldToSim("hear", uint64(id))
 	if err != nil {
 		return err
@@ -140,10 +140,10 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	case since == 0 && !late:
 		f.restartMember(m, r.Until)
 		return nil
-	case since == 0, !r.Whole:
+	case since == 0, !r.Complete:
 		return f.scanMember(ctx, id, m, since)
 	}
-	changes := groupByKey(r.News, "")
+	changes := groupByKey(r.Changes, "")
 	for ; len(changes) > maxBatchEvents; changes = changes[maxBatchEvents:] { // add checkpoints so that cursors advance within a long reply
 		until := changes[maxBatchEvents-1].at
 		err := f.logChanges(ctx, id, changes[:maxBatchEvents], func() {
@@ -155,7 +155,7 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		}
 	}
 	return f.logChanges(ctx, id, changes, func() {
-		if len(r.News) > 0 {
+		if len(r.Changes) > 0 {
 			f.addCheckpoint(id, m, r.Until)
 		}
 		m.tried, m.reachable, m.polledUpTo = true, true, r.Until
@@ -225,14 +225,14 @@ func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, b
 
 // scanMember has a member scan its records for changes that are too old for its in-memory change log.
 func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
-	s := &scan{Watches: f.w, bucket: f.bucket, c: Cursor{Heard: singlePosition(id, since)}}
+	s := &scan{Hub: f.w, bucket: f.bucket, c: Cursor{Delivered: singlePosition(id, since)}}
 	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
 	s.send = func([]*Event, Cursor) error { return ctx.Err() } // the events are already in the feed's log
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errMustReset) {
-		r, err := f.w.nodes.News(ctx, id, NewsRequest{Bucket: f.bucket})
+		r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket})
 		if err == nil {
 			f.restartMember(m, r.Until)
 		}
@@ -242,7 +242,7 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 		return err
 	}
 	f.update(func() {
-		f.addCheckpoint(id, m, positionOf(c.Heard, id))
+		f.addCheckpoint(id, m, positionOf(c.Delivered, id))
 		m.tried, m.reachable, m.polledUpTo = true, true, m.logEnd
 	})
 	return nil

@@ -30,7 +30,7 @@ const (
 // and the cursor from which to resume after that batch. It also calls send without events once the client has
 // caught up, and periodically as a heartbeat. Follow returns the error of send or ctx, or an error if this
 // node cannot watch the bucket.
-func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, send func(events []*Event, c Cursor) error) error {
+func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []*Event, c Cursor) error) error {
 	f, err := w.acquireFeed(q.Bucket)
 	if err != nil {
 		return err
@@ -63,7 +63,7 @@ func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, send func(event
 type follower struct {
 	logReader
 
-	w       *Watches
+	w       *Hub
 	f       *feed
 	q       Query
 	c       Cursor
@@ -99,7 +99,7 @@ func (r *follower) runOnce(ctx context.Context) {
 // deliverEvents moves the client to the cursor c, and sends it the events. Without events it sends the cursor if the client
 // needs one, or waits.
 func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor, changed <-chan struct{}) {
-	r.c = Cursor{Heard: c.Heard}
+	r.c = Cursor{Delivered: c.Delivered}
 	switch {
 	case len(events) > 0:
 		c.Partial = c.Partial || c.Equal(r.start)
@@ -136,7 +136,7 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 
 // catchUpByScan has members scan their records for changes that are missing from the feed's log.
 func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
-	s := &scan{Watches: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.w.readEvents, send: r.send}
+	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.w.readEvents, send: r.send}
 	var err error
 	r.c, err = s.run(ctx, lacking)
 	switch {
@@ -251,7 +251,7 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
-		if positionOf(c.Heard, e.node) >= e.from {
+		if positionOf(c.Delivered, e.node) >= e.from {
 			*c = c.advanceNode(e.node, e.at)
 		}
 	case f.isDelivered(*c, origin{node: e.node, at: e.at}), !strings.HasPrefix(e.change.key.Name, r.q.Prefix):
@@ -288,7 +288,7 @@ func (r *logReader) scheduleReread(c *change) {
 // isDelivered reports whether the cursor c covers the report o, and o stems from the node's current disk.
 func (f *feed) isDelivered(c Cursor, o origin) bool {
 	m := f.members[o.node]
-	return m != nil && o.at >= m.floor && positionOf(c.Heard, o.node) >= o.at
+	return m != nil && o.at >= m.floor && positionOf(c.Delivered, o.node) >= o.at
 }
 
 // isDeliveredViaOthers reports whether the client has received all of a change through other nodes' reports,
@@ -307,7 +307,7 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 // member.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
-		heard := positionOf(c.Heard, id)
+		heard := positionOf(c.Delivered, id)
 		switch {
 		case !m.reachable:
 		case heard == 0 && now, heard >= until(m) && until(m) == m.logEnd:

@@ -23,19 +23,19 @@ type Nodes interface {
 	Owners(bucket string, partition uint16) []kv.NodeID
 	Partition(key kv.Key) uint16
 
-	News(ctx context.Context, to kv.NodeID, req NewsRequest) (NewsReply, error)
+	Changes(ctx context.Context, to kv.NodeID, req ChangesRequest) (ChangesReply, error)
 	Scan(ctx context.Context, to kv.NodeID, req ScanRequest) (ScanReply, error)
 }
 
 // Reader performs the quorum reads from which events are built.
 type Reader interface {
-	Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error)
-	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
+	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
+	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
 }
 
 // Store gives access to this node's records. Implementations must be safe for concurrent use.
 type Store interface {
-	News(ctx context.Context, req NewsRequest) (NewsReply, error)
+	Changes(ctx context.Context, req ChangesRequest) (ChangesReply, error)
 	Scan(ctx context.Context, req ScanRequest) (ScanReply, error)
 	// Now returns the hybrid clock's time, which decides when keys expire.
 	Now() time.Time
@@ -48,7 +48,7 @@ type Store interface {
 }
 
 // Hub serves all watches on one node. It is safe for concurrent use.
-type Watches struct {
+type Hub struct {
 	nodes  Nodes
 	reader Reader
 	store  Store
@@ -68,8 +68,8 @@ type Watches struct {
 
 // New returns a Hub, which the caller must close. yield is nil except in the simulation, which uses it to
 // order goroutines.
-func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(place uint64)) *Watches {
-	w := &Watches{
+func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(place uint64)) *Hub {
+	w := &Hub{
 		nodes: nodes, reader: reader, store: store, logs: logs, yield: yield,
 		feeds: make(map[string]*feed), requested: make(map[string]time.Time),
 	}
@@ -79,8 +79,8 @@ func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(
 
 // Changes returns this node's changes to the feed of any node. As long as such requests keep coming, expiries
 // in the bucket count as changes.
-func (w *Watches) News(ctx context.Context, req NewsRequest) (NewsReply, error) {
-	reply, err := w.store.News(ctx, req)
+func (w *Hub) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, error) {
+	reply, err := w.store.Changes(ctx, req)
 	if err == nil {
 		w.trackExpiries(req.Bucket)
 	}
@@ -88,20 +88,20 @@ func (w *Watches) News(ctx context.Context, req NewsRequest) (NewsReply, error) 
 }
 
 // Scan serves a scan request from this node's records.
-func (w *Watches) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
+func (w *Hub) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
 	return w.store.Scan(ctx, req)
 }
 
 // yieldToSim lets the simulation order goroutines that one event has woken together, so that a seed
 // determines the history. step and number together identify the calling goroutine.
-func (w *Watches) yieldToSim(step string, number uint64) {
+func (w *Hub) yieldToSim(step string, number uint64) {
 	if w.yield != nil {
 		w.yield(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
 	}
 }
 
 // Close stops all feeds and expiry trackers, and waits for them to finish.
-func (w *Watches) Close() {
+func (w *Hub) Close() {
 	w.mu.Lock()
 	w.cancel()
 	w.mu.Unlock()
@@ -123,7 +123,7 @@ var (
 )
 
 // acquireFeed returns a bucket's feed, starting it if necessary. The caller must call releaseFeed.
-func (w *Watches) acquireFeed(bucket string) (*feed, error) {
+func (w *Hub) acquireFeed(bucket string) (*feed, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.base.Err() != nil {
@@ -142,7 +142,7 @@ func (w *Watches) acquireFeed(bucket string) (*feed, error) {
 	return f, nil
 }
 
-func (w *Watches) releaseFeed(f *feed) {
+func (w *Hub) releaseFeed(f *feed) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if f.clients--; f.clients == 0 {
@@ -151,7 +151,7 @@ func (w *Watches) releaseFeed(f *feed) {
 }
 
 // removeIfIdle unregisters a feed that has had no clients for feedLinger, and reports whether it did.
-func (w *Watches) removeIfIdle(f *feed) bool {
+func (w *Hub) removeIfIdle(f *feed) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if f.clients > 0 || time.Since(f.idleSince) < feedLinger {

@@ -33,7 +33,7 @@ type cluster struct {
 const start kv.Moment = 1
 
 // withHub runs a test in virtual time. The test's watchers stop when its context is canceled.
-func withHub(t *testing.T, test func(context.Context, *cluster, *Watches)) {
+func withHub(t *testing.T, test func(context.Context, *cluster, *Hub)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		t.Helper()
@@ -99,17 +99,17 @@ func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment
 	return slices.Clone(c.news[max(since, start)-start:]), start + kv.Moment(len(c.news)), c.changed
 }
 
-func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (NewsReply, error) {
+func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequest) (ChangesReply, error) {
 	defer time.Sleep(time.Duration(member/2) * time.Millisecond) // the first member reports first, the others together
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
 	for {
 		news, until, changed := c.changesAfter(req.Since)
 		if c.isDown(member) {
-			return NewsReply{}, errUnavailable
+			return ChangesReply{}, errUnavailable
 		}
 		if len(news) > 0 || req.Since == 0 || ctx.Err() != nil {
-			return NewsReply{News: news, Until: until, Whole: true}, nil
+			return ChangesReply{Changes: news, Until: until, Complete: true}, nil
 		}
 		select {
 		case <-changed:
@@ -123,8 +123,8 @@ func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r 
 		return r, errUnavailable
 	}
 	r.Next = merkle.Leaves
-	r.News, r.Until, _ = c.changesAfter(req.Since)
-	r.News = slices.DeleteFunc(r.News, func(n kv.News) bool { return LeafOf(0, n.Key) < req.Next })
+	r.Changes, r.Until, _ = c.changesAfter(req.Since)
+	r.Changes = slices.DeleteFunc(r.Changes, func(n kv.News) bool { return LeafOf(0, n.Key) < req.Next })
 	if c.scanned != nil {
 		err = c.scanned(member, req, &r)
 	}
@@ -132,7 +132,7 @@ func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r 
 }
 
 // Get returns the sequence number of the key's last change as its value.
-func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	c.mu.Lock()
 	c.reads++
 	n, delay := c.last[g.Key.Name], c.delay
@@ -140,11 +140,11 @@ func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.Got, er
 	c.mu.Unlock()
 	time.Sleep(delay)
 	value := coordinator.Value{Data: strconv.AppendUint(nil, uint64(n.At), 10)}
-	return coordinator.Got{Values: []coordinator.Value{value}, Token: vclock.Token{Floor: n.Clock}}, nil
+	return coordinator.GetResult{Values: []coordinator.Value{value}, Token: vclock.Token{Floor: n.Clock}}, nil
 }
 
-func (*cluster) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
-	return coordinator.Looked{}, nil
+func (*cluster) Query(context.Context, coordinator.Query) (coordinator.QueryResult, error) {
+	return coordinator.QueryResult{}, nil
 }
 
 // client is a watcher that remembers the last value it received for each key.
@@ -155,7 +155,7 @@ type client struct {
 	batches int
 }
 
-func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func()) {
+func (v *client) watch(ctx context.Context, w *Hub, from Cursor, before func()) {
 	v.latest = make(map[string]string)
 	v.query.Bucket = "b"
 	_ = w.Follow(ctx, v.query, from, func(events []*Event, _ Cursor) error {
@@ -167,7 +167,7 @@ func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func
 				clear(v.latest)
 				continue
 			}
-			v.latest[e.Key] = string(e.Got.Values[0].Data)
+			v.latest[e.Key] = string(e.Result.Values[0].Data)
 			v.history = append(v.history, v.latest[e.Key])
 		}
 		v.batches++
@@ -186,7 +186,7 @@ func (v *client) checkUpToDate(t *testing.T, c *cluster) {
 }
 
 func TestOneReadForAllWatchers(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		clients := make([]client, 1000)
 		for i := range clients {
 			go clients[i].watch(ctx, w, Cursor{}, nil)
@@ -206,7 +206,7 @@ func TestOneReadForAllWatchers(t *testing.T) {
 }
 
 func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var v client
 		resumed := make(chan struct{})
 		go v.watch(ctx, w, Cursor{}, func() { <-resumed })
@@ -230,7 +230,7 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 // A client that moves over from another node needs its own reads of some keys. It must not miss an item that
 // changes right after such a read.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
@@ -238,7 +238,7 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 		heard := c.last["other"].At
 		c.write("cart")
 		resumed := make(chan struct{})
-		from := Cursor{Heard: singlePosition(1, heard).Merge(singlePosition(2, heard)).Merge(singlePosition(3, heard+1))}
+		from := Cursor{Delivered: singlePosition(1, heard).Merge(singlePosition(2, heard)).Merge(singlePosition(3, heard+1))}
 		go second.watch(ctx, w, from, func() { <-resumed })
 		time.Sleep(time.Second)
 		c.applyChanges(0, []string{"cart"})
@@ -252,14 +252,14 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 // The only member that holds a key fails in the middle of a client's first scan. The client must still
 // receive the key.
 func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write("cart")
 		failed := false
 		c.scanned = func(member kv.NodeID, req ScanRequest, r *ScanReply) error {
 			switch {
 			case member != 3:
-				r.News = nil
-			case !req.Begins && !failed:
+				r.Changes = nil
+			case !req.WantHistory && !failed:
 				failed = true
 				return errUnavailable
 			}
@@ -283,7 +283,7 @@ func numberedKeys(n int) []string {
 // A client that was disconnected in the middle of a batch resumes from before that batch. It may already have
 // seen the latest value, so it must not receive older ones.
 func TestResumedWatcherNeverGoesBack(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, resumed client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
@@ -302,7 +302,7 @@ func TestResumedWatcherNeverGoesBack(t *testing.T) {
 
 // The feed's read of a key is still in flight while a client reads a newer value of that key for itself.
 func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
@@ -327,10 +327,10 @@ func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 
 // A client resumes in the middle of a scan of member 3, which is down. Only that member holds the first keys.
 func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write(numberedKeys(100)...)
 		from := c.cursor()
-		from.Heard, from.Until, from.Next = withoutNode(from.Heard, 3), singlePosition(3, positionOf(from.Heard, 3)), merkle.Leaves/2
+		from.Delivered, from.Until, from.Next = withoutNode(from.Delivered, 3), singlePosition(3, positionOf(from.Delivered, 3)), merkle.Leaves/2
 		c.setDown(3)
 		var v client
 		go v.watch(ctx, w, from, nil)
@@ -346,11 +346,11 @@ func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
 
 // Release 0.3 issued cursors with the leaf of a scan that had failed.
 func TestOldCursorWithALeftoverLeaf(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
-		token := vclock.Token{Floor: c.cursor().Heard, Reap: merkle.Leaves / 2}
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		token := vclock.Token{Floor: c.cursor().Delivered, Reap: merkle.Leaves / 2}
 		c.write(numberedKeys(100)...)
 		var v client
-		go v.watch(ctx, w, Resumed(token), nil)
+		go v.watch(ctx, w, CursorFromToken(token), nil)
 		time.Sleep(time.Second)
 		v.checkUpToDate(t, c)
 	})
@@ -359,10 +359,10 @@ func TestOldCursorWithALeftoverLeaf(t *testing.T) {
 // A client that started with Query.Now falls behind the log while deletes are garbage-collected. After the
 // reset it must receive all keys.
 func TestResetListsAllKeysDespiteNow(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write("old")
 		c.scanned = func(_ kv.NodeID, _ ScanRequest, r *ScanReply) error {
-			r.Memory.Forgot = map[uint16]kv.Moment{0: maxLogEntries}
+			r.History.Forgot = map[uint16]kv.Moment{0: maxLogEntries}
 			return nil
 		}
 		v, released := client{query: Query{Now: true}}, make(chan struct{})
@@ -381,7 +381,7 @@ func TestResetListsAllKeysDespiteNow(t *testing.T) {
 func TestCursorAdvancesWithinABatch(t *testing.T) {
 	errStop := errors.New("stop")
 	for _, source := range []string{"scan", "log"} {
-		withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 			const keys = 1000
 			from := c.cursor()
 			if source == "log" {
@@ -407,7 +407,7 @@ func TestCursorAdvancesWithinABatch(t *testing.T) {
 }
 
 func TestHeartbeatDespiteOtherKeysChanging(t *testing.T) {
-	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		v := client{query: Query{Prefix: "quiet"}}
 		go v.watch(ctx, w, Cursor{}, nil)
 		for range 60 {

@@ -21,18 +21,18 @@ const (
 )
 
 // ChangesRequest asks a node for its changes in a bucket after a sequence number.
-type NewsRequest struct {
+type ChangesRequest struct {
 	Bucket string
 	Since  kv.Moment     // 0 requests only the current sequence number
 	Wait   time.Duration // how long to wait if there is no change yet
 }
 
 // ChangesReply lists a node's changes up to the sequence number Until.
-type NewsReply struct {
-	News  []kv.News
-	Until kv.Moment
-	Floor kv.Moment // the node's disk has no history before this sequence number
-	Whole bool      // if false, changes are missing and the node must scan its records
+type ChangesReply struct {
+	Changes  []kv.News
+	Until    kv.Moment
+	Floor    kv.Moment // the node's disk has no history before this sequence number
+	Complete bool      // if false, changes are missing and the node must scan its records
 }
 
 // ScanRequest asks a node to scan its records for changes after Since, starting at the Merkle leaf Next.
@@ -40,43 +40,43 @@ type ScanRequest struct {
 	Bucket, Prefix string
 	Since          kv.Moment
 	Next           Leaf
-	Begins         bool // asks the node to include its RemovalHistory
+	WantHistory    bool // asks the node to include its RemovalHistory
 	// Keys, if not empty, are looked up instead of scanning.
 	Keys []kv.Key
 }
 
 // ScanReply lists the changed records in the scanned Merkle leaves, which end before Next.
 type ScanReply struct {
-	News   []kv.News
-	Next   Leaf
-	Until  kv.Moment      // the node's sequence number before it scanned
-	Memory RemovalHistory // set only if the request had WantHistory
+	Changes []kv.News
+	Next    Leaf
+	Until   kv.Moment      // the node's sequence number before it scanned
+	History RemovalHistory // set only if the request had WantHistory
 }
 
 // Append appends the encoding of r.
-func (r NewsRequest) Append(dst []byte) []byte {
+func (r ChangesRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(wire.AppendString(dst, r.Bucket), uint64(r.Since))
 	return binary.AppendUvarint(dst, uint64(r.Wait.Milliseconds()))
 }
 
 // DecodeChangesRequest decodes the output of [ChangesRequest.Append].
-func DecodeNewsRequest(b []byte) (NewsRequest, error) {
+func DecodeChangesRequest(b []byte) (ChangesRequest, error) {
 	rd := wire.NewReader(b)
-	r := NewsRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
+	r := ChangesRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Wait = time.Duration(rd.Count(0, int(maxWait.Milliseconds()))) * time.Millisecond
 	return r, closeMessage(rd, "changes request")
 }
 
 // Append appends the encoding of r.
-func (r NewsReply) Append(dst []byte) []byte {
+func (r ChangesReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Until)), uint64(r.Floor))
-	return appendChangeList(wire.AppendBool(dst, r.Whole), r.News)
+	return appendChangeList(wire.AppendBool(dst, r.Complete), r.Changes)
 }
 
 // DecodeChangesReply decodes the output of [ChangesReply.Append].
-func DecodeNewsReply(b []byte) (NewsReply, error) {
+func DecodeChangesReply(b []byte) (ChangesReply, error) {
 	rd := wire.NewReader(b)
-	r := NewsReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Whole: rd.Bool(), News: readChangeList(rd)}
+	r := ChangesReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Complete: rd.Bool(), Changes: readChangeList(rd)}
 	return r, closeMessage(rd, "changes reply")
 }
 
@@ -84,7 +84,7 @@ func DecodeNewsReply(b []byte) (NewsReply, error) {
 func (r ScanRequest) Append(dst []byte) []byte {
 	dst = wire.AppendString(wire.AppendString(dst, r.Bucket), r.Prefix)
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Since)), uint64(r.Next))
-	dst = binary.AppendUvarint(wire.AppendBool(dst, r.Begins), uint64(len(r.Keys)))
+	dst = binary.AppendUvarint(wire.AppendBool(dst, r.WantHistory), uint64(len(r.Keys)))
 	for _, k := range r.Keys {
 		dst = kv.AppendKey(dst, k)
 	}
@@ -95,7 +95,7 @@ func (r ScanRequest) Append(dst []byte) []byte {
 func DecodeScanRequest(b []byte) (ScanRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScanRequest{Bucket: rd.String(kv.MaxBucketBytes), Prefix: rd.String(kv.MaxKeyBytes), Since: kv.Moment(rd.Uvarint())}
-	r.Next, r.Begins = Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), rd.Bool()
+	r.Next, r.WantHistory = Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), rd.Bool()
 	for range rd.Count(minChangeLen-10, maxChanges) {
 		r.Keys = append(r.Keys, kv.ReadKey(rd))
 	}
@@ -105,24 +105,24 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 // Append appends the encoding of r.
 func (r ScanReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Next)), uint64(r.Until))
-	dst = binary.AppendUvarint(dst, uint64(r.Memory.Floor))
-	dst = binary.AppendUvarint(dst, uint64(len(r.Memory.Forgot)))
-	for _, p := range slices.Sorted(maps.Keys(r.Memory.Forgot)) {
-		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.Memory.Forgot[p]))
+	dst = binary.AppendUvarint(dst, uint64(r.History.Floor))
+	dst = binary.AppendUvarint(dst, uint64(len(r.History.Forgot)))
+	for _, p := range slices.Sorted(maps.Keys(r.History.Forgot)) {
+		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.History.Forgot[p]))
 	}
-	return appendChangeList(dst, r.News)
+	return appendChangeList(dst, r.Changes)
 }
 
 // DecodeScanReply decodes the output of [ScanReply.Append].
 func DecodeScanReply(b []byte) (ScanReply, error) {
 	rd := wire.NewReader(b)
 	r := ScanReply{Next: Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), Until: kv.Moment(rd.Uvarint())}
-	r.Memory = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Forgot: make(map[uint16]kv.Moment)}
+	r.History = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Forgot: make(map[uint16]kv.Moment)}
 	for range rd.Count(3, maxPartitions) {
 		p := rd.Uint16()
-		r.Memory.Forgot[p] = kv.Moment(rd.Uvarint())
+		r.History.Forgot[p] = kv.Moment(rd.Uvarint())
 	}
-	r.News = readChangeList(rd)
+	r.Changes = readChangeList(rd)
 	return r, closeMessage(rd, "scan reply")
 }
 

@@ -10,20 +10,20 @@ import (
 )
 
 func TestCursorRoundTrip(t *testing.T) {
-	c := Cursor{Heard: singlePosition(1, 5).Merge(singlePosition(2, 7)), Until: singlePosition(2, 9), Next: 300}
+	c := Cursor{Delivered: singlePosition(1, 5).Merge(singlePosition(2, 7)), Until: singlePosition(2, 9), Next: 300}
 	ring := vclock.NewKeyring([]byte("secret"), nil, time.Now)
 	token, err := ring.Open(ring.Seal(c.Token(), "watch/b", "a"), "watch/b", "a")
-	if got := Resumed(token); err != nil || !got.Heard.Equal(c.Heard) || !got.Until.Equal(c.Until) || got.Next != c.Next {
+	if got := CursorFromToken(token); err != nil || !got.Delivered.Equal(c.Delivered) || !got.Until.Equal(c.Until) || got.Next != c.Next {
 		t.Errorf("%v came back as %v, %v", c, got, err)
 	}
 }
 
 func TestMessages(t *testing.T) {
 	n := []kv.News{newReport("ann", 1, 10), newReport("bob", 1<<60, 20)}
-	reply := ScanReply{News: n, Next: 70_000, Until: 5, Memory: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}
+	reply := ScanReply{Changes: n, Next: 70_000, Until: 5, History: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}
 	b := reply.Append(nil)
 	got, err := DecodeScanReply(b)
-	if err != nil || string(got.Append(nil)) != string(b) || got.News[1].At != 1<<60 {
+	if err != nil || string(got.Append(nil)) != string(b) || got.Changes[1].At != 1<<60 {
 		t.Errorf("%+v came back as %+v, %v", reply, got, err)
 	}
 	for i := range b {
@@ -37,9 +37,9 @@ func TestMessages(t *testing.T) {
 func FuzzMessages(f *testing.F) {
 	some := []kv.News{newReport("ann", 1, 10), newReport("bob", 1<<60, 20)}
 	wiretest.Fuzz(f,
-		wiretest.Message(DecodeNewsRequest, NewsRequest{Bucket: "b", Since: 300, Wait: time.Second}),
-		wiretest.Message(DecodeNewsReply, NewsReply{News: some, Until: 5, Floor: 1, Whole: true}),
+		wiretest.Message(DecodeChangesRequest, ChangesRequest{Bucket: "b", Since: 300, Wait: time.Second}),
+		wiretest.Message(DecodeChangesReply, ChangesReply{Changes: some, Until: 5, Floor: 1, Complete: true}),
 		wiretest.Message(DecodeScanRequest, ScanRequest{Bucket: "b", Prefix: "a", Since: 3, Next: 70_000, Keys: []kv.Key{some[0].Key}}),
-		wiretest.Message(DecodeScanReply, ScanReply{News: some, Next: 9, Memory: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}),
+		wiretest.Message(DecodeScanReply, ScanReply{Changes: some, Next: 9, History: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}),
 	)
 }

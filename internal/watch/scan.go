@@ -31,7 +31,7 @@ type sendFunc func(events []*Event, c Cursor) error
 
 // scan has nodes search their records for changes that a client or a feed has missed.
 type scan struct {
-	*Watches
+	*Hub
 
 	bucket, prefix string
 	c              Cursor
@@ -65,10 +65,10 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 // resume. A node that does not reply keeps its old position.
 func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
-	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, Begins: true})
+	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, WantHistory: true})
 	histories, until := make(map[kv.NodeID]RemovalHistory), Positions(nil)
 	for _, id := range slices.Sorted(maps.Keys(replies)) {
-		histories[id] = replies[id].Memory
+		histories[id] = replies[id].History
 		if m := positionOf(s.c.Until, id); m != 0 {
 			until = until.Merge(singlePosition(id, m))
 		} else {
@@ -105,7 +105,7 @@ func (s *scan) scanNext(ctx context.Context) error {
 			s.c.Until = withoutNode(s.c.Until, id)
 			continue
 		}
-		next[id], news = r.Next, append(news, r.News...)
+		next[id], news = r.Next, append(news, r.Changes...)
 	}
 	upto := minLeaf(next)
 	if upto <= s.c.Next {
@@ -153,7 +153,7 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 		wg.Go(func() {
 			s.yieldToSim("scan", uint64(id))
 			own := req
-			own.Since = positionOf(s.c.Heard, id)
+			own.Since = positionOf(s.c.Delivered, id)
 			reply, err := s.nodes.Scan(ctx, id, own)
 			if err == nil {
 				mu.Lock()

@@ -93,7 +93,7 @@ func mergeRows(rows *[]Row, more []Row) {
 // Counts evaluates the survey for every r, at its own n and at each smaller n.
 func (s *Survey) Counts() *Counts {
 	c := &Counts{W: s.W}
-	for n := 1; n <= len(s.Answers); n++ {
+	for n := 1; n <= len(s.Replies); n++ {
 		replies := s.repliesAmong(n)
 		var took time.Duration
 		for r := 1; r <= n; r++ {
@@ -108,7 +108,7 @@ func (s *Survey) Counts() *Counts {
 			c.addMisses(n, r, findMissedWrites(replies, r, s.At))
 		}
 	}
-	ensureRow(&c.Reads, len(s.Answers), s.R).Chosen++
+	ensureRow(&c.Reads, len(s.Replies), s.R).Chosen++
 	return c
 }
 

@@ -40,12 +40,12 @@ type Option struct {
 	// Missed is the fraction of reads that would miss an acknowledged write, for a client next to the node.
 	// MissedRemote is the same for a client at [RemoteRTT]. An option for reads assumes the observed w, and
 	// an option for writes the observed r. Both are nil if no read was sampled.
-	Missed     *Share  `json:"missed,omitempty"`
-	MissedAway *Share  `json:"missed_10ms_away,omitempty"`
-	Oldest     float64 `json:"oldest_seconds,omitempty"` // the age of the oldest missed write
-	P50        float64 `json:"p50_seconds,omitempty"`
-	P99        float64 `json:"p99_seconds,omitempty"`
-	Failed     Share   `json:"failed"`
+	Missed       *Share  `json:"missed,omitempty"`
+	MissedRemote *Share  `json:"missed_10ms_away,omitempty"`
+	Oldest       float64 `json:"oldest_seconds,omitempty"` // the age of the oldest missed write
+	P50          float64 `json:"p50_seconds,omitempty"`
+	P99          float64 `json:"p99_seconds,omitempty"`
+	Failed       Share   `json:"failed"`
 }
 
 // Share is an estimated ratio from 0 to 1. Low and High are one-sided 95% confidence bounds.
@@ -81,7 +81,7 @@ func Estimate(all Buckets) Report {
 
 func (c *Counts) estimateTraffic(bucket string) Traffic {
 	reads, writes := countSamples(c.Reads), countSamples(c.Writes)
-	return Traffic{Bucket: bucket, Reads: reads * Every, Writes: writes * Every, Surveyed: reads, Timed: writes}
+	return Traffic{Bucket: bucket, Reads: reads * SampleInterval, Writes: writes * SampleInterval, Surveyed: reads, Timed: writes}
 }
 
 // Busiest returns the traffic of up to [TopBuckets] buckets, busiest first.
@@ -111,7 +111,7 @@ func buildOptions(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, c
 			m.add(missedWith(c, r.N, r.Count), 1)
 		}
 		if m.surveys > 0 {
-			all[i].Missed, all[i].MissedAway = new(shareOf(m.near, m.surveys)), new(shareOf(m.remote, m.surveys))
+			all[i].Missed, all[i].MissedRemote = new(shareOf(m.near, m.surveys)), new(shareOf(m.remote, m.surveys))
 			all[i].Oldest = m.oldest.Seconds()
 		}
 		if r.Chosen > rows[now].Chosen {

@@ -10,7 +10,7 @@ import (
 )
 
 // SampleInterval is the number of requests per sample.
-const Every = 100
+const SampleInterval = 100
 
 // Sampler picks one of every [SampleInterval] requests. It is safe for concurrent use.
 type Sampler struct {
@@ -22,11 +22,11 @@ type Sampler struct {
 //
 // The sample's position varies from one interval to the next. With a fixed position, a client that alternates
 // between two buckets would have only one of them sampled.
-func (s *Sampler) Due() bool {
+func (s *Sampler) ShouldSample() bool {
 	n := s.seen.Add(1) - 1
-	x := (n/Every + 1) * 0x9e3779b97f4a7c15
+	x := (n/SampleInterval + 1) * 0x9e3779b97f4a7c15
 	x = (x ^ x>>31) * 0xbf58476d1ce4e5b9
-	return n%Every == (x>>32)%Every
+	return n%SampleInterval == (x>>32)%SampleInterval
 }
 
 // Survey holds the replies of all replicas of a key to one read, which was sent to them concurrently.
@@ -35,14 +35,14 @@ type Survey struct {
 	R  int       // number of replies that the real read waited for
 	W  int       // the bucket's default write quorum
 	// Replies are in the order in which a read contacts the replicas.
-	Answers []Answer
+	Replies []Reply
 }
 
 // Reply is one replica's response in a survey.
-type Answer struct {
-	Place  int // the replica's position in the preference list, from 0
-	Failed bool
-	Took   time.Duration
+type Reply struct {
+	Position int // the replica's position in the preference list, from 0
+	Failed   bool
+	Took     time.Duration
 	// Records are the records that the read requested. The same index refers to the same key in all
 	// successful replies.
 	Records []kv.Record
@@ -67,8 +67,8 @@ type Ack struct {
 }
 
 // repliesAmong returns the successful replies of the first n replicas.
-func (s *Survey) repliesAmong(n int) []Answer {
-	return slices.DeleteFunc(slices.Clone(s.Answers), func(a Answer) bool { return a.Failed || a.Place >= n })
+func (s *Survey) repliesAmong(n int) []Reply {
+	return slices.DeleteFunc(slices.Clone(s.Replies), func(a Reply) bool { return a.Failed || a.Position >= n })
 }
 
 // ackTimesAmong returns the acknowledgement times of the first n replicas, fastest first.
@@ -89,7 +89,7 @@ type missedWrite struct {
 }
 
 // findMissedWrites returns the writes that are in a later reply but not in the first r replies.
-func findMissedWrites(replies []Answer, r int, at time.Time) (all []missedWrite) {
+func findMissedWrites(replies []Reply, r int, at time.Time) (all []missedWrite) {
 	for i := range replies[0].Records {
 		var read kv.Record
 		for _, a := range replies[:r] {

@@ -31,7 +31,7 @@ func freshRecord(age time.Duration) kv.Record { return overwrite(old, kv.KindVal
 func newSurvey(w int, records ...kv.Record) *Survey {
 	s := &Survey{At: noon, R: 1, W: w}
 	for i, r := range records {
-		s.Answers = append(s.Answers, Answer{Place: i, Took: time.Duration(i+1) * ms, Records: []kv.Record{r}})
+		s.Replies = append(s.Replies, Reply{Position: i, Took: time.Duration(i+1) * ms, Records: []kv.Record{r}})
 	}
 	return s
 }
@@ -82,7 +82,7 @@ func TestOneSurveyCoversEachR(t *testing.T) {
 			t.Errorf("r=%d: now is %v", r, o.Now)
 		}
 	}
-	s.Answers[0].Failed = true // the read falls back to the next replica
+	s.Replies[0].Failed = true // the read falls back to the next replica
 	got = estimateFrom(s)
 	for r, want := range map[int]float64{1: 0, 2: 0, 3: 1} {
 		assertNear(t, fmt.Sprintf("failed with r=%d", r), findOption(t, got.ByR, 3, r).Failed.Ratio, want, 0)
@@ -117,7 +117,7 @@ func TestMissIsWeighedByAge(t *testing.T) {
 	for age, want := range map[time.Duration][2]float64{2 * ms: {0, 0}, 10 * ms: {0.25, 0}, 26 * ms: {0.5, 0.25}, time.Second: {1, 1}} {
 		o := findOption(t, estimateFrom(slices.Concat(writes, []sample{newSurvey(1, old, freshRecord(age), old)})...).ByR, 3, 1)
 		assertNear(t, fmt.Sprint(age), o.Missed.Ratio, want[0], 0.02)
-		assertNear(t, fmt.Sprint(age, ", remote client"), o.MissedAway.Ratio, want[1], 0.02)
+		assertNear(t, fmt.Sprint(age, ", remote client"), o.MissedRemote.Ratio, want[1], 0.02)
 	}
 }
 
@@ -150,7 +150,7 @@ func TestNoneOfNMeansUnderThreeInN(t *testing.T) {
 
 func TestSmallerNUsesFirstReplicas(t *testing.T) {
 	s := newSurvey(1, old, old, freshRecord(time.Second))
-	s.Answers[0].Place, s.Answers[2].Place = 2, 0 // this node is the third replica, and the first replica is slow
+	s.Replies[0].Position, s.Replies[2].Position = 2, 0 // this node is the third replica, and the first replica is slow
 	got := estimateFrom(s, newWrite(1, 8*ms, 4*ms, ms))
 	assertNear(t, "missed with n=2", findOption(t, got.ByR, 2, 1).Missed.Ratio, 1, 0)
 	assertNear(t, "missed with n=1", findOption(t, got.ByR, 1, 1).Missed.Ratio, 0, 0)
@@ -196,7 +196,7 @@ func TestPeriods(t *testing.T) {
 		after  time.Duration
 		want   uint64
 	}{{LastHour, 0, 51}, {Today, 0, 12*60 + 1}, {LastHour, 30 * time.Minute, 21}, {LastHour, time.Hour, 0}, {Today, 12 * time.Hour, 0}} {
-		if got := Estimate(l.Buckets(c.period, noon.Add(c.after))); got.Surveyed != c.want || got.Reads != c.want*Every {
+		if got := Estimate(l.Buckets(c.period, noon.Add(c.after))); got.Surveyed != c.want || got.Reads != c.want*SampleInterval {
 			t.Errorf("%+v: got %+v", c, got.Traffic)
 		}
 	}
@@ -237,8 +237,8 @@ func TestBusiestBucketsStayAmongManyIdleOnes(t *testing.T) {
 func TestSamplerIsNotPeriodic(t *testing.T) {
 	var s Sampler
 	var due [4]int
-	for i := range 1000 * Every {
-		if s.Due() {
+	for i := range 1000 * SampleInterval {
+		if s.ShouldSample() {
 			due[i%len(due)]++
 		}
 	}

@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// Crew does what it is asked to. The stack of a new goroutine would have to grow first, which
+// Pool does what it is asked to. The stack of a new goroutine would have to grow first, which
 // costs as much as a fifth of a read. Create it with [New], and close it.
-type Crew struct {
+type Pool struct {
 	work    chan func()
 	members sync.WaitGroup
 	closing sync.Once
@@ -18,10 +18,10 @@ type Crew struct {
 const stays = time.Second
 
 // New returns a crew without goroutines.
-func New() *Crew { return &Crew{work: make(chan func())} }
+func New() *Pool { return &Pool{work: make(chan func())} }
 
 // Do has somebody do f.
-func (c *Crew) Do(f func()) {
+func (c *Pool) Do(f func()) {
 	select {
 	case c.work <- f:
 	default:
@@ -29,7 +29,7 @@ func (c *Crew) Do(f func()) {
 	}
 }
 
-func (c *Crew) serve(f func()) {
+func (c *Pool) serve(f func()) {
 	idle := time.NewTimer(stays)
 	defer idle.Stop()
 	for f != nil {
@@ -44,7 +44,7 @@ func (c *Crew) serve(f func()) {
 }
 
 // Close waits until all have gone. Nobody may ask for anything any more.
-func (c *Crew) Close() {
+func (c *Pool) Close() {
 	c.closing.Do(func() { close(c.work) })
 	c.members.Wait()
 }

@@ -67,27 +67,27 @@ func (a *fakeAccess) createToken(g access.Grant) (string, access.Token, error) {
 	return text, token, nil
 }
 
-func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.Token, schema.Hearing, error) {
+func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.Token, schema.Propagation, error) {
 	if a.refused != nil {
-		return "", access.Token{}, schema.Hearing{}, a.refused
+		return "", access.Token{}, schema.Propagation{}, a.refused
 	}
 	text, token, err := a.createToken(g)
-	return text, token, schema.Hearing{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
+	return text, token, schema.Propagation{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
-func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Hearing, error) {
+func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Propagation, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	next, err := a.table.Revoke(name, time.Now())
 	a.table = next
-	return schema.Hearing{Known: []string{"n1"}}, err
+	return schema.Propagation{Known: []string{"n1"}}, err
 }
 
-func (a *fakeAccess) Set(_ context.Context, closed bool) (schema.Hearing, error) {
+func (a *fakeAccess) Set(_ context.Context, closed bool) (schema.Propagation, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.table = a.table.Set(closed, 1, time.Now())
-	return schema.Hearing{Known: []string{"n1"}}, nil
+	return schema.Propagation{Known: []string{"n1"}}, nil
 }
 
 // requireTokens turns authentication on.
@@ -102,8 +102,8 @@ func withAccess(a *fakeAccess) func(*Options) {
 		a.reset()
 		o.Access = a
 		o.Gate = access.NewGate(access.Config{
-			Table: func() (access.Table, access.Hearing) {
-				return a.Table(), map[bool]access.Hearing{false: access.Heard}[a.unsynced]
+			Table: func() (access.Table, access.SyncState) {
+				return a.Table(), map[bool]access.SyncState{false: access.Synced}[a.unsynced]
 			},
 			Admin: func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
 			Now:   time.Now,

@@ -36,16 +36,16 @@ type (
 // Options configure a [Server]. TLS, Web, Limits, SchedulerLag and the fields that state a default are
 // optional.
 type Options struct {
-	KV        data.KV
-	Watch     data.Watcher
-	Clock     *kv.Clock // converts expiry times to and from the wall clock
-	Inspector admin.Inspector
-	Repairs   admin.Repairs
-	Orders    admin.Orders
-	Backups   admin.Backups
-	Buckets   admin.Buckets
-	Access    admin.Access
-	Overview  admin.Overview
+	KV         data.KV
+	Watch      data.Watcher
+	Clock      *kv.Clock // converts expiry times to and from the wall clock
+	Inspector  admin.Inspector
+	Repairs    admin.Repairs
+	Rebalancer admin.Rebalancer
+	Backups    admin.Backups
+	Buckets    admin.Buckets
+	Access     admin.Access
+	Overview   admin.Overview
 	// Copy copies one key to another bucket, for /copy/. By default, that route cannot be used.
 	Copy admin.Copier
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
@@ -72,7 +72,7 @@ type Options struct {
 	Timeout time.Duration
 	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server admits
 	// fewer concurrent requests. The function is called often.
-	Late func() time.Duration
+	SchedulerLag func() time.Duration
 }
 
 func (o Options) validate() error {
@@ -85,7 +85,7 @@ func (o Options) validate() error {
 		{o.Clock == nil, "Clock"},
 		{o.Inspector == nil, "Inspector"},
 		{o.Repairs == nil, "Repairs"},
-		{o.Orders == nil, "Orders"},
+		{o.Rebalancer == nil, "Orders"},
 		{o.Backups == nil, "Backups"},
 		{o.Buckets == nil, "Buckets"},
 		{o.Overview == nil, "Overview"},
@@ -116,7 +116,7 @@ func New(o Options) (*Server, error) {
 	}
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
-		Timeout: o.Timeout, SchedulerLag: o.Late,
+		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag,
 	})
 	if err != nil {
 		return nil, err
@@ -125,7 +125,7 @@ func New(o Options) (*Server, error) {
 		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 	}
 	adminService := &admin.Service{
-		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Orders, Backups: o.Backups, Buckets: o.Buckets,
+		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
 		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}
@@ -143,7 +143,9 @@ func (s *Server) ServeAdmin(ln net.Listener) error { return s.server.Serve(ln, h
 
 // ServeForwarded is like [Server.ServeAdmin] for connections on which other nodes forward the requests of
 // operators.
-func (s *Server) ServePassed(ln net.Listener) error { return s.server.Serve(ln, httpd.AdminPort, true) }
+func (s *Server) ServeForwarded(ln net.Listener) error {
+	return s.server.Serve(ln, httpd.AdminPort, true)
+}
 
 // Close stops listening and waits for the requests in flight. If ctx ends first, it cancels them, closes their connections
 // and returns the cause of ctx. It may be called more than once.

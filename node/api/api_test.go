@@ -84,8 +84,8 @@ func withMeta(meta ...kv.Meta) func(*kv.Sibling) {
 }
 
 // readResult returns the result of a coordinator read that found the given values.
-func readResult(values ...coordinator.Value) coordinator.Got {
-	g := coordinator.Got{Values: values, Token: newToken(7, 9)}
+func readResult(values ...coordinator.Value) coordinator.GetResult {
+	g := coordinator.GetResult{Values: values, Token: newToken(7, 9)}
 	versions := make([]kv.Version, 0, len(values))
 	for _, v := range values {
 		versions = append(versions, v.Version)
@@ -100,17 +100,17 @@ func readResult(values ...coordinator.Value) coordinator.Got {
 type fakeKV struct {
 	memoryItems
 
-	get func(context.Context, coordinator.Get) (coordinator.Got, error)
-	put func(context.Context, coordinator.Put) (coordinator.PutDone, error)
+	get func(context.Context, coordinator.Get) (coordinator.GetResult, error)
+	put func(context.Context, coordinator.Put) (coordinator.PutResult, error)
 
-	list func(context.Context, coordinator.List) (coordinator.Listed, error)
+	list func(context.Context, coordinator.List) (coordinator.ListResult, error)
 
 	mu   sync.Mutex
 	gets []coordinator.Get
 	puts []coordinator.Put
 }
 
-func (k *fakeKV) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (k *fakeKV) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	k.mu.Lock()
 	k.gets = append(k.gets, g)
 	k.mu.Unlock()
@@ -120,19 +120,19 @@ func (k *fakeKV) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, e
 	return k.get(ctx, g)
 }
 
-func (k *fakeKV) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (k *fakeKV) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	if k.list == nil {
-		return coordinator.Listed{Keys: []coordinator.ListedKey{{Name: "k"}}}, nil
+		return coordinator.ListResult{Keys: []coordinator.ListedKey{{Name: "k"}}}, nil
 	}
 	return k.list(ctx, l)
 }
 
-func (k *fakeKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (k *fakeKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 	k.mu.Lock()
 	k.puts = append(k.puts, p)
 	k.mu.Unlock()
 	if k.put == nil {
-		return coordinator.PutDone{Token: newToken(7, 10), ETag: 5, Siblings: 1, Acked: []string{"n1", "n2"}}, nil
+		return coordinator.PutResult{Token: newToken(7, 10), ETag: 5, Siblings: 1, Acked: []string{"n1", "n2"}}, nil
 	}
 	return k.put(ctx, p)
 }
@@ -172,7 +172,7 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	keyring := testKeyring()
 	o := Options{
 		KV: store, Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
-		Orders: &fakeRebalancer{}, Backups: &fakeBackups{},
+		Rebalancer: &fakeRebalancer{}, Backups: &fakeBackups{},
 		Overview: &fakeOverview{},
 		Copy:     func(_ context.Context, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
 		Buckets:  &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
@@ -343,7 +343,7 @@ func noKeyring() *vclock.Keyring { return nil }
 type fakeInspector struct {
 	noLayout bool
 	checks   []schema.Check
-	held     []admin.Held
+	held     []admin.StoredRecord
 	explain  coordinator.Explanation
 	err      error
 }
@@ -354,9 +354,9 @@ func (i *fakeInspector) Cluster() schema.Cluster {
 		Nodes: []schema.Node{
 			{
 				Name: "n1", ID: 0xa1, Zone: "z1", ClientAddr: "127.0.0.1:8701", AdminAddr: "127.0.0.1:8801", PeerAddr: "127.0.0.1:8901",
-				Alive: true, Member: true, Start: 1, Partitions: 2,
+				Alive: true, Member: true, Incarnation: 1, Partitions: 2,
 			},
-			{Name: "n2", ID: 0xa2, Member: true, Start: 4, Partitions: 1},
+			{Name: "n2", ID: 0xa2, Member: true, Incarnation: 4, Partitions: 1},
 		},
 		Layout: &schema.Layout{Version: 1, Hash: "beef", Partitions: [][]string{{"n1", "n2"}, {"n2", "n1"}}},
 	}
@@ -372,11 +372,11 @@ func (*fakeInspector) Secrets() schema.Secrets {
 	return schema.Secrets{Node: "n1", Secrets: []schema.Secret{{ID: "3f2a9c01", Used: true}}}
 }
 
-func (i *fakeInspector) Replica(context.Context, kv.Key, bool) ([]admin.Held, error) {
+func (i *fakeInspector) Replica(context.Context, kv.Key, bool) ([]admin.StoredRecord, error) {
 	return i.held, i.err
 }
 
-func (i *fakeInspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(admin.Held) error) error {
+func (i *fakeInspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(admin.StoredRecord) error) error {
 	for _, h := range i.held {
 		if (h.Target != "") != hints {
 			continue
@@ -394,7 +394,7 @@ func (i *fakeInspector) Explain(context.Context, kv.Key, int) (coordinator.Expla
 
 // fakeRepairs implements [admin.Repairs] and records its calls.
 type fakeRepairs struct {
-	scopes      []admin.Selection
+	scopes      []admin.RepairScope
 	quarantined []quarantine.Entry
 	resolved    []string // the action, key and hash of each Restore and Discard
 	err         error
@@ -407,13 +407,13 @@ func (r *fakeRepairs) ConfirmStart() error { return r.err }
 func (r *fakeRepairs) Repairs() schema.RepairState {
 	age := 12.5
 	return schema.RepairState{
-		Node: "n1", Standing: schema.StandingState{Registered: true, Fallen: 3, Partitions: 64, Cause: "emptied", Pulled: 7},
+		Node: "n1", Sync: schema.SyncState{Registered: true, CatchingUp: 3, Partitions: 64, Cause: "emptied", Pulled: 7},
 		Hints: []schema.HintState{{Node: "n2", Count: 2, Bytes: 80, Oldest: 1.5}}, Found: 9, Healed: 8, OldestClean: &age,
-		Run: &schema.RepairRun{Done: 1, Total: 2, Keys: 3, Heal: 3, Bytes: 900},
+		Run: &schema.RepairRun{Done: 1, Total: 2, Keys: 3, Healed: 3, Bytes: 900},
 	}
 }
 
-func (r *fakeRepairs) Repair(s admin.Selection) error {
+func (r *fakeRepairs) Repair(s admin.RepairScope) error {
 	r.scopes = append(r.scopes, s)
 	return r.err
 }
@@ -429,7 +429,7 @@ func (r *fakeRepairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([
 }
 
 func (r *fakeRepairs) Restore(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
-	return r.resolveRecord("restore", key, hash, quarantine.Restored, quarantine.Deletion, quarantine.There)
+	return r.resolveRecord("restore", key, hash, quarantine.Restored, quarantine.Deletion, quarantine.AlreadyPresent)
 }
 
 func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
@@ -438,22 +438,22 @@ func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quara
 
 // resolveRecord records a Restore or Discard, and returns the given results for the siblings of the key's
 // record.
-func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.Fate) (quarantine.Outcome, error) {
+func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.SiblingResult) (quarantine.Outcome, error) {
 	r.resolved = append(r.resolved, fmt.Sprintf("%s %q %s", what, key.Name, hash))
 	out := quarantine.Outcome{Removed: true}
 	if i := slices.IndexFunc(r.quarantined, func(e quarantine.Entry) bool { return e.Key == key }); i >= 0 {
 		out.Record = r.quarantined[i].Record
 	}
-	out.Became = became[:len(out.Record.Live)]
+	out.Results = became[:len(out.Record.Live)]
 	return out, r.err
 }
 
 // fakeBackups implements [admin.Backups] for a node without data.
-type fakeBackups struct{ made []schema.BackupMade }
+type fakeBackups struct{ made []schema.BackupInfo }
 
-func (*fakeBackups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
+func (*fakeBackups) Summarize(context.Context, []uint16) ([]backup.Summary, error) { return nil, nil }
 
-func (*fakeBackups) Snapshot(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
+func (*fakeBackups) Snapshot(context.Context, []uint16) ([]backup.Summary, error) { return nil, nil }
 
 func (*fakeBackups) Release(uint64) {}
 
@@ -461,22 +461,22 @@ func (*fakeBackups) Deletes() map[string]uint64 { return nil }
 
 func (*fakeBackups) Read(context.Context, backup.Want, func([]byte) error) error { return nil }
 
-func (*fakeBackups) Restoring(bool) error { return nil }
+func (*fakeBackups) ReportRestore(bool) error { return nil }
 
-func (b *fakeBackups) Made(made schema.BackupMade) error {
+func (b *fakeBackups) RecordBackup(made schema.BackupInfo) error {
 	b.made = append(b.made, made)
 	return nil
 }
 
-func (*fakeBackups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
-	return make([]admin.Fate, len(records))
+func (*fakeBackups) Restore(_ context.Context, records []admin.BackupRecord, _ bool) []admin.RestoreOutcome {
+	return make([]admin.RestoreOutcome, len(records))
 }
 
 // Limits of the API in bytes. The tests repeat them, because clients depend on them.
 const (
-	metaLimit      = 8 << 10                             // metadata of one value
-	headLimit      = 96 << 10                            // request line and headers
-	headBuffer     = 4 << 10                             // initial read buffer of a connection
-	uncountedBytes = 8 << 10                             // part of each body that does not count against the memory budget
-	mutationLimit  = 6*coordinator.MaxEditBytes + 64<<10 // JSON body of a request on a data type
+	metaLimit      = 8 << 10                                 // metadata of one value
+	headLimit      = 96 << 10                                // request line and headers
+	headBuffer     = 4 << 10                                 // initial read buffer of a connection
+	uncountedBytes = 8 << 10                                 // part of each body that does not count against the memory budget
+	mutationLimit  = 6*coordinator.MaxMutationBytes + 64<<10 // JSON body of a request on a data type
 )

@@ -19,22 +19,22 @@ import (
 type restoreRecorder struct {
 	fakeBackups
 
-	records []admin.Late
+	records []admin.BackupRecord
 	over    []bool
 }
 
-func (b *restoreRecorder) Restoring(over bool) error {
+func (b *restoreRecorder) ReportRestore(over bool) error {
 	b.over = append(b.over, over)
 	return nil
 }
 
-func (b *restoreRecorder) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
+func (b *restoreRecorder) Restore(_ context.Context, records []admin.BackupRecord, _ bool) []admin.RestoreOutcome {
 	b.records = records
 	if len(records) == 0 {
 		return nil
 	}
-	return []admin.Fate{
-		{What: admin.LateRestored}, {What: admin.LateThere}, {What: admin.LateDeleted}, {Err: errors.New("no room")},
+	return []admin.RestoreOutcome{
+		{Status: admin.RestoreMerged}, {Status: admin.RestorePresent}, {Status: admin.RestoreDeleted}, {Err: errors.New("no room")},
 	}
 }
 
@@ -85,7 +85,7 @@ func TestRecordBackup(t *testing.T) {
 	if a := do(t, n.admin, "PUT", "/backup/made", madeBody); a.status != 200 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	if want := []schema.BackupMade{{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}}; !slices.Equal(b.made, want) {
+	if want := []schema.BackupInfo{{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Complete: true}}; !slices.Equal(b.made, want) {
 		t.Errorf("recorded backups: %+v", b.made)
 	}
 }

@@ -20,14 +20,14 @@ import (
 // Each request of a batch gets the status that it would have on its own, and the results keep the order of
 // the requests.
 func TestBatch(t *testing.T) {
-	store := &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	store := &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 		switch g.Key.Name {
 		case "none":
-			return coordinator.Got{Deleted: true, Token: newToken(7, 10)}, nil
+			return coordinator.GetResult{Deleted: true, Token: newToken(7, 10)}, nil
 		case "many":
 			return readResult(newValue(1, "milk"), newValue(2, "tea\xff")), nil
 		case "down":
-			return coordinator.Got{}, &kv.Error{Code: kv.CodeQuorumUnreached, Message: "too few"}
+			return coordinator.GetResult{}, &kv.Error{Code: kv.CodeQuorumUnreached, Message: "too few"}
 		}
 		return readResult(newValue(1, "milk")), nil
 	}}
@@ -83,8 +83,8 @@ func TestBatch(t *testing.T) {
 // A write in a batch reports the same sibling count as a single request: 0 if the key has only the value just
 // written.
 func TestBatchCountsSiblings(t *testing.T) {
-	store := &fakeKV{put: func(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
-		return coordinator.PutDone{Siblings: int(p.Key.Name[0] - '0')}, nil
+	store := &fakeKV{put: func(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
+		return coordinator.PutResult{Siblings: int(p.Key.Name[0] - '0')}, nil
 	}}
 	n := startServer(t, store)
 	for _, write := range []struct{ method, field, want string }{
@@ -134,11 +134,11 @@ func TestBatchReadsAreBounded(t *testing.T) {
 	const size, budget = 1 << 20, 16 << 20
 	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {
 		large := readResult(newValue(1, data))
-		n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
-			if g.Room == nil {
+		n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+			if g.Memory == nil {
 				return large, nil
 			}
-			return large, g.Room.Reserve(size)
+			return large, g.Memory.Reserve(size)
 		}}, withLimits(httpd.Limits{HeldBytes: budget}))
 		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
 		var out struct {

@@ -19,15 +19,15 @@ import (
 type constantKV struct {
 	memoryItems
 
-	got coordinator.Got
+	got coordinator.GetResult
 }
 
-func (r *constantKV) Get(context.Context, coordinator.Get) (coordinator.Got, error) {
+func (r *constantKV) Get(context.Context, coordinator.Get) (coordinator.GetResult, error) {
 	return r.got, nil
 }
 
-func (r *constantKV) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
-	return coordinator.PutDone{Token: newToken(7, 9), Siblings: 1, Acked: []string{"n1", "n2"}}, nil
+func (r *constantKV) Put(context.Context, coordinator.Put) (coordinator.PutResult, error) {
+	return coordinator.PutResult{Token: newToken(7, 9), Siblings: 1, Acked: []string{"n1", "n2"}}, nil
 }
 
 // BenchmarkServer measures requests over loopback on many concurrent connections. The client allocates

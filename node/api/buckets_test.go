@@ -30,7 +30,7 @@ func (b *fakeBuckets) Put(_ context.Context, name string, c bucket.Change) ([]st
 			return nil, err
 		}
 	}
-	c.Default = 3
+	c.DefaultN = 3
 	b.table, err = b.table.Put(name, c, 2, epoch)
 	b.table = b.table.Merge(other)
 	return b.unheard, err

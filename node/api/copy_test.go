@@ -15,8 +15,8 @@ import (
 // A copy needs a token that may read the source bucket and write the target bucket.
 func TestCopying(t *testing.T) {
 	table := new(fakeAccess)
-	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
-		return coordinator.Listed{Keys: []coordinator.ListedKey{{Name: "a"}, {Name: "b"}}, Next: "b"}, nil
+	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.ListResult, error) {
+		return coordinator.ListResult{Keys: []coordinator.ListedKey{{Name: "a"}, {Name: "b"}}, Next: "b"}, nil
 	}}
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {

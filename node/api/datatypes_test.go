@@ -42,30 +42,30 @@ func (m *memoryItems) recordRequest(req any) (func(), error) {
 }
 
 func (m *memoryItems) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
-	got, err := m.Look(ctx, coordinator.Look{Options: o, Key: key, Ranges: []coordinator.Range{{Kind: kind, Limit: coordinator.MaxRange}}})
+	got, err := m.Query(ctx, coordinator.Query{Options: o, Key: key, Ranges: []coordinator.Range{{Kind: kind, Limit: coordinator.MaxRange}}})
 	if err != nil {
 		return 0, err
 	}
 	return uint64(len(got.Pages[0].Items)), nil
 }
 
-func (m *memoryItems) List(context.Context, coordinator.List) (coordinator.Listed, error) {
-	return coordinator.Listed{}, m.err
+func (m *memoryItems) List(context.Context, coordinator.List) (coordinator.ListResult, error) {
+	return coordinator.ListResult{}, m.err
 }
 
-func (m *memoryItems) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+func (m *memoryItems) Mutate(_ context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	leave, err := m.recordRequest(e)
 	defer leave()
 	if err != nil {
-		return coordinator.Edited{}, err
+		return coordinator.MutationResult{}, err
 	}
-	done := coordinator.Edited{Acked: []string{"n1", "n2"}, Token: newToken(7, 10), WriteID: e.WriteID}
+	done := coordinator.MutationResult{Acked: []string{"n1", "n2"}, Token: newToken(7, 10), WriteID: e.WriteID}
 	for _, op := range e.Ops {
 		at := op.Item.Of(e.Key)
 		old, was := m.items[at]
 		switch {
 		case op.Exclusive && was:
-			return coordinator.Edited{}, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "taken"}
+			return coordinator.MutationResult{}, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "taken"}
 		case op.Verb == coordinator.VerbRemove:
 			delete(m.items, at)
 			done.Ops = append(done.Ops, coordinator.OpDone{Was: was})
@@ -77,7 +77,7 @@ func (m *memoryItems) Edit(_ context.Context, e coordinator.Edit) (coordinator.E
 		}
 		n, err := kv.ParseNumber(old)
 		if was && err != nil {
-			return coordinator.Edited{}, &kv.Error{Code: kv.CodeNotNumber, Outcome: kv.NotApplied, Message: err.Error()}
+			return coordinator.MutationResult{}, &kv.Error{Code: kv.CodeNotNumber, Outcome: kv.NotApplied, Message: err.Error()}
 		}
 		n = n.Plus(op.Amount)
 		m.items[at] = n.String()
@@ -86,7 +86,7 @@ func (m *memoryItems) Edit(_ context.Context, e coordinator.Edit) (coordinator.E
 	return done, nil
 }
 
-func (m *memoryItems) Clear(_ context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+func (m *memoryItems) Clear(_ context.Context, e coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	leave, err := m.recordRequest(e)
 	defer leave()
 	before := len(m.items)
@@ -94,7 +94,7 @@ func (m *memoryItems) Clear(_ context.Context, e coordinator.Edit, kinds ...kv.I
 	return before - len(m.items), err
 }
 
-func (m *memoryItems) Expire(_ context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
+func (m *memoryItems) Expire(_ context.Context, e coordinator.Mutation, after time.Duration) (ends int64, err error) {
 	leave, err := m.recordRequest(e)
 	defer leave()
 	if m.expiry = 0; after != 0 {
@@ -103,20 +103,20 @@ func (m *memoryItems) Expire(_ context.Context, e coordinator.Edit, after time.D
 	return m.expiry, err
 }
 
-func (m *memoryItems) Look(_ context.Context, l coordinator.Look) (coordinator.Looked, error) {
-	l.Room = nil
+func (m *memoryItems) Query(_ context.Context, l coordinator.Query) (coordinator.QueryResult, error) {
+	l.Memory = nil
 	leave, err := m.recordRequest(l)
 	defer leave()
-	show := func(item coordinator.Item) coordinator.Shown {
+	show := func(item coordinator.Item) coordinator.Entry {
 		data, there := m.items[item.Of(l.Key)]
-		return coordinator.Shown{Name: item.Name, There: there, Data: []byte(data)}
+		return coordinator.Entry{Name: item.Name, Exists: there, Data: []byte(data)}
 	}
-	got := coordinator.Looked{Own: show(coordinator.Item{}), Ends: m.expiry}
+	got := coordinator.QueryResult{Own: show(coordinator.Item{}), Expiry: m.expiry}
 	for _, item := range l.Items {
 		got.Items = append(got.Items, show(item))
 	}
 	for _, r := range l.Ranges {
-		var page coordinator.Shelf
+		var page coordinator.EntryPage
 		for _, k := range slices.SortedFunc(maps.Keys(m.items), kv.Key.Compare) {
 			if k.Own() != l.Key || k.Kind != r.Kind || k.Item < r.From {
 				continue
@@ -132,10 +132,10 @@ func (m *memoryItems) Look(_ context.Context, l coordinator.Look) (coordinator.L
 	return got, err
 }
 
-func (m *memoryItems) ByScore(_ context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+func (m *memoryItems) ByScore(_ context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error) {
 	leave, err := m.recordRequest(q)
 	defer leave()
-	return []coordinator.Scored{{Name: "ann", Score: kv.Number{Fraction: 12.5}}, {Name: "b\xff", Score: kv.Number{Whole: 13}}}, true, err
+	return []coordinator.ScoredMember{{Name: "ann", Score: kv.Number{Fraction: 12.5}}, {Name: "b\xff", Score: kv.Number{Whole: 13}}}, true, err
 }
 
 // step is a request with its expected response.
@@ -289,13 +289,13 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 	n.do("PUT", "/kv/b/k", "v", first)
 	n.do("GET", "/set/b/k?r=2&after=a&limit=7", "")
 	want := []any{
-		coordinator.Edit{Key: key, Options: options, WriteID: id, First: true, Ops: []coordinator.Op{
+		coordinator.Mutation{Key: key, Options: options, WriteID: id, First: true, Ops: []coordinator.Op{
 			{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: "x"}},
 		}},
-		coordinator.Edit{Key: key, WriteID: id, First: true, Ops: []coordinator.Op{{
+		coordinator.Mutation{Key: key, WriteID: id, First: true, Ops: []coordinator.Op{{
 			Verb: coordinator.VerbSet, Value: []byte("v"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true,
 		}}},
-		coordinator.Look{
+		coordinator.Query{
 			Key: key, Options: coordinator.Options{R: quorum.Exactly(2)},
 			Ranges: []coordinator.Range{{Kind: kv.ItemSet, From: "a\x00", Limit: 7}},
 		},
@@ -303,7 +303,7 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 	if !reflect.DeepEqual(store.requests, want) {
 		t.Errorf("got %+v\nwant %+v", store.requests, want)
 	}
-	if len(store.puts) != 1 || !store.puts[0].First {
+	if len(store.puts) != 1 || !store.puts[0].FirstAttempt {
 		t.Errorf("want one put that is marked as a first attempt, got %+v", store.puts)
 	}
 }

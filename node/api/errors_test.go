@@ -31,8 +31,12 @@ func (a response) decodeError(t *testing.T) kv.Error {
 
 func failingKV(err error) *fakeKV {
 	return &fakeKV{
-		get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return coordinator.Got{}, err },
-		put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return coordinator.PutDone{}, err },
+		get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) {
+			return coordinator.GetResult{}, err
+		},
+		put: func(context.Context, coordinator.Put) (coordinator.PutResult, error) {
+			return coordinator.PutResult{}, err
+		},
 	}
 }
 
@@ -108,7 +112,7 @@ func TestInternalErrorsAreLogged(t *testing.T) {
 
 // A panic in a handler fails only its own request and connection.
 func TestPanicIsContained(t *testing.T) {
-	n := startServer(t, &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { panic("oh") }})
+	n := startServer(t, &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) { panic("oh") }})
 	w := n.dial()
 	w.send(formatRequest("GET", "/kv/b/k"))
 	if a := w.readResponse("GET"); a.status != 500 || a.decodeError(t).Code != kv.CodeInternal {

@@ -69,24 +69,24 @@ func (v *validatingKV) checkRequest(key kv.Key, o coordinator.Options) {
 	}
 }
 
-func (v *validatingKV) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (v *validatingKV) Get(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	v.checkRequest(g.Key, g.Options)
 	return readResult(newValue(1, "milk"), newValue(2, "bread")), nil
 }
 
-func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	if l.Limit < 0 || l.Limit > coordinator.MaxList {
 		v.t.Errorf("the invalid limit %d reached the store", l.Limit)
 	}
-	return coordinator.Listed{}, nil
+	return coordinator.ListResult{}, nil
 }
 
-func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 	v.checkRequest(p.Key, p.Options)
 	if len(p.Value) > 4<<20 {
 		v.t.Errorf("a value of %d bytes reached the store", len(p.Value))
 	}
-	return coordinator.PutDone{Token: newToken(1, 1), Siblings: 1}, nil
+	return coordinator.PutResult{Token: newToken(1, 1), Siblings: 1}, nil
 }
 
 // FuzzConnection sends arbitrary bytes to the server. All responses must be valid HTTP, none may be an

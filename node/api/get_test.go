@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func fixedReadKV(g coordinator.Got) *fakeKV {
-	return &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return g, nil }}
+func fixedReadKV(g coordinator.GetResult) *fakeKV {
+	return &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) { return g, nil }}
 }
 
 func TestGetTranslates(t *testing.T) {
@@ -46,7 +46,7 @@ func TestGetTranslates(t *testing.T) {
 				t.Fatalf("%d %s", a.status, a.body)
 			}
 			for i := range store.gets {
-				store.gets[i].Room = nil
+				store.gets[i].Memory = nil
 			}
 			if len(store.gets) != 1 || !reflect.DeepEqual(store.gets[0], c.want) {
 				t.Errorf("got %+v\nwant %+v", store.gets, c.want)
@@ -61,8 +61,8 @@ func TestGetResponses(t *testing.T) {
 	sealed := testKeyring().Seal(milk.Token, "b", "k")
 	expiring := readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 }))
 	encoded := readResult(newValue(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"})))
-	empty := coordinator.Got{}
-	deleted := coordinator.Got{Deleted: true, Token: newToken(7, 9)}
+	empty := coordinator.GetResult{}
+	deleted := coordinator.GetResult{Deleted: true, Token: newToken(7, 9)}
 	// The value in large is stored outside its record, so a HEAD does not fetch its bytes.
 	large := readResult(newValue(1, "12345"))
 	large.Values[0].Data = nil
@@ -70,7 +70,7 @@ func TestGetResponses(t *testing.T) {
 
 	for _, c := range []struct {
 		name, method string
-		got          coordinator.Got
+		got          coordinator.GetResult
 		header       []string
 		status       int
 		body         string
@@ -91,7 +91,7 @@ func TestGetResponses(t *testing.T) {
 		{"empty value", "GET", readResult(newValue(1, "")), nil, 200, "", map[string]string{
 			"Content-Length": "0", "Content-Type": "application/octet-stream",
 		}},
-		{"value and tombstone", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
+		{"value and tombstone", "GET", func() coordinator.GetResult { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
 			"Content-Length": "5000", "Content-Type": "application/octet-stream", schema.HeaderContext: sealed,
 		}},
@@ -206,9 +206,9 @@ func TestListTranslates(t *testing.T) {
 		},
 	} {
 		var got coordinator.List
-		n := startServer(t, &fakeKV{list: func(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+		n := startServer(t, &fakeKV{list: func(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
 			got = l
-			return coordinator.Listed{}, nil
+			return coordinator.ListResult{}, nil
 		}})
 		if a := n.do("GET", tt.target, ""); a.status != 200 || strings.TrimSpace(a.body) != `{"keys":[]}` {
 			t.Errorf("%d %s", a.status, a.body)
@@ -220,11 +220,11 @@ func TestListTranslates(t *testing.T) {
 }
 
 func TestListResponse(t *testing.T) {
-	page := coordinator.Listed{Next: "\xff"}
+	page := coordinator.ListResult{Next: "\xff"}
 	for _, name := range []string{"a", "é/b", "\xff"} {
 		page.Keys = append(page.Keys, coordinator.ListedKey{Name: name})
 	}
-	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) { return page, nil }})
+	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.ListResult, error) { return page, nil }})
 	want := `{"keys":["a","é/b",{"base64":"/w=="}],"next":{"base64":"/w=="}}`
 	if a := n.do("GET", "/kv/b", ""); a.status != 200 || strings.TrimSpace(a.body) != want {
 		t.Errorf("%d %s", a.status, a.body)
@@ -236,8 +236,8 @@ func TestListResponse(t *testing.T) {
 
 func TestListRefuses(t *testing.T) {
 	making := &kv.Error{Code: kv.CodeNotReady, Message: "the index is being made", RetryAfter: 5 * time.Second}
-	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
-		return coordinator.Listed{}, making
+	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.ListResult, error) {
+		return coordinator.ListResult{}, making
 	}})
 	for target, want := range map[string]int{
 		"/kv/b": 503, "/kv/b?limit=0": 400, "/kv/b?limit=1001": 400, "/kv/b?w=2": 400, "/kv/b?siblings=yes": 400, "/kv/": 400, "/kv/a%2fb": 400,

@@ -40,12 +40,12 @@ func fullRecord(t *testing.T) kv.Record {
 	}
 }
 
-func storedRecords(t *testing.T) []admin.Held {
+func storedRecords(t *testing.T) []admin.StoredRecord {
 	t.Helper()
 	key := kv.Key{Bucket: "b", Name: hostileName}
 	hint := fullRecord(t)
 	hint.Live = hint.Live[:1]
-	return []admin.Held{
+	return []admin.StoredRecord{
 		{Key: key, Partition: 17, Record: fullRecord(t), Values: [][]byte{nil, nil, []byte("12345")}},
 		{Key: key, Partition: 17, Target: "n3", Record: hint},
 	}
@@ -162,11 +162,11 @@ func TestPartitionFails(t *testing.T) {
 func TestExplain(t *testing.T) {
 	full := fullRecord(t)
 	part := kv.Record{Set: vclock.Set[kv.Sibling]{Clock: full.Clock[:1], Live: full.Live[:1]}, NMax: 3}
-	explanation := coordinator.Explanation{Partition: 17, N: 3, Holdings: []coordinator.Holding{
-		{Node: 0xa1, Name: "n1", Owner: true, Alive: true, Standing: true, Record: full},
-		{Node: 0xa2, Name: "n2", Owner: true, Alive: true, Record: part, Behind: true},
+	explanation := coordinator.Explanation{Partition: 17, N: 3, Replicas: []coordinator.ReplicaState{
+		{Node: 0xa1, Name: "n1", Owner: true, Alive: true, InSync: true, Record: full},
+		{Node: 0xa2, Name: "n2", Owner: true, Alive: true, Record: part, Stale: true},
 		{Node: 0xa3, Name: "n3", Owner: true, Err: errors.New("connection refused")},
-		{Node: 0xa4, Name: "n4", Alive: true, Standing: true},
+		{Node: 0xa4, Name: "n4", Alive: true, InSync: true},
 	}}
 	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{explain: explanation}))
 	a := n.adminGet("/explain/b/" + kv.EscapeName(hostileName) + "?n=4")

@@ -114,7 +114,7 @@ func (n *testServer) openConnections(count int, sent string) (leave func()) {
 // other clients.
 func TestManySlowClients(t *testing.T) {
 	const count = 300
-	store := &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) {
+	store := &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) {
 		return readResult(newValue(1, "milk")), nil
 	}}
 	for _, c := range []struct {
@@ -165,10 +165,10 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int64(m.StackInuse)
 	}
-	n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 		useStack(200)
 		if g.Key.Name == "refused" {
-			return coordinator.Got{}, httpd.Overloaded("busy")
+			return coordinator.GetResult{}, httpd.Overloaded("busy")
 		}
 		return readResult(newValue(1, "milk")), nil
 	}})

@@ -22,17 +22,19 @@ import (
 
 // fakeOverview implements [admin.Overview] with fixed results.
 type fakeOverview struct {
-	replies     map[string]admin.Told
-	siblingKeys []schema.Several
+	replies     map[string]admin.NodeReply
+	siblingKeys []schema.KeyWithSiblings
 	history     schema.History
 	ledger      whatif.Ledger
 }
 
-func (o *fakeOverview) Ask(context.Context, string) map[string]admin.Told { return o.replies }
+func (o *fakeOverview) QueryNodes(context.Context, string) map[string]admin.NodeReply {
+	return o.replies
+}
 
 func (o *fakeOverview) History(int64) schema.History { return o.history }
 
-func (*fakeOverview) Examine(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
+func (*fakeOverview) Diagnose(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return fmt.Sprintf("%d replied, %d did not", len(repairs), len(silent))
 }
 
@@ -40,7 +42,7 @@ func (*fakeOverview) CheckStop(known schema.Cluster, _ map[string]schema.RepairS
 	return schema.StopVerdict{Node: known.Node, OK: true}
 }
 
-func (o *fakeOverview) Several() []schema.Several { return slices.Clone(o.siblingKeys) }
+func (o *fakeOverview) Several() []schema.KeyWithSiblings { return slices.Clone(o.siblingKeys) }
 
 func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 
@@ -83,22 +85,22 @@ func TestDevControl(t *testing.T) {
 
 func TestNodes(t *testing.T) {
 	for name, c := range map[string]struct {
-		reply  admin.Told
+		reply  admin.NodeReply
 		copies string
 		want   string
 	}{
 		"the other node replies": {
-			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
+			admin.NodeReply{Body: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
 			`"copies":[0,1,1,0]`, `"findings":"2 replied, 0 did not"`,
 		},
-		"no reply": {admin.Told{Silent: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
+		"no reply": {admin.NodeReply{Failure: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
 		"a different node replies": {
-			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a3"}`)},
+			admin.NodeReply{Body: json.RawMessage(`{"id":"00000000000000a3"}`)},
 			`"copies":[0,2,0,0]`, `"silent":"a different node responds at its address"`,
 		},
-		"an earlier release": {admin.Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
+		"an earlier release": {admin.NodeReply{Body: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
 	} {
-		n := startServer(t, new(fakeKV), func(o *Options) { o.Overview = &fakeOverview{replies: map[string]admin.Told{"n2": c.reply}} })
+		n := startServer(t, new(fakeKV), func(o *Options) { o.Overview = &fakeOverview{replies: map[string]admin.NodeReply{"n2": c.reply}} })
 		if a := do(t, n.admin, "GET", "/nodes", ""); !strings.Contains(a.body, c.copies) || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %s", name, a.body)
 		}
@@ -107,18 +109,18 @@ func TestNodes(t *testing.T) {
 
 // /siblings lists each key once, and only from the buckets that the token may read.
 func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
-	key := func(bucket, name string, after time.Duration) schema.Several {
-		return schema.Several{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
+	key := func(bucket, name string, after time.Duration) schema.KeyWithSiblings {
+		return schema.KeyWithSiblings{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
 	}
-	more, err := json.Marshal(map[string][]schema.Several{"siblings": {key("b", "k1", 3), key("c", "k3", 2)}})
+	more, err := json.Marshal(map[string][]schema.KeyWithSiblings{"siblings": {key("b", "k1", 3), key("c", "k3", 2)}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	table := new(fakeAccess)
 	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) {
 		o.Overview = &fakeOverview{
-			siblingKeys: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)},
-			replies:     map[string]admin.Told{"n2": {Answer: more}},
+			siblingKeys: []schema.KeyWithSiblings{key("b", "k1", 1), key("b", "k2", 4)},
+			replies:     map[string]admin.NodeReply{"n2": {Body: more}},
 		}
 	})
 	text, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"b"}})
@@ -128,12 +130,12 @@ func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
 	table.requireTokens()
 	a := do(t, n.admin, "GET", "/siblings", "", "Authorization: Bearer "+text)
 	var got struct {
-		Siblings []schema.Several `json:"siblings"`
+		Siblings []schema.KeyWithSiblings `json:"siblings"`
 	}
 	if err := json.Unmarshal([]byte(a.body), &got); err != nil {
 		t.Fatal(err)
 	}
-	if want := []schema.Several{key("b", "k2", 4), key("b", "k1", 3)}; !slices.Equal(got.Siblings, want) {
+	if want := []schema.KeyWithSiblings{key("b", "k2", 4), key("b", "k1", 3)}; !slices.Equal(got.Siblings, want) {
 		t.Errorf("got %v, want %v", got.Siblings, want)
 	}
 }
@@ -172,9 +174,9 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	own, table := overviewWithSamples("b"), new(fakeAccess)
-	own.replies = map[string]admin.Told{
-		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: httpd.NoRouteMessage + ": keys are under /kv/"},
-		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
+	own.replies = map[string]admin.NodeReply{
+		"n2": {Body: theirs}, "n3": {Failure: "does not answer"}, "n4": {Failure: httpd.NoRouteMessage + ": keys are under /kv/"},
+		"n5": {Body: json.RawMessage(`[]`)}, "n6": {Body: json.RawMessage(`{"b":null}`)},
 	}
 	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Overview = own })
 	get := func(target string, headers ...string) (got schema.WhatIf) {

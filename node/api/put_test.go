@@ -119,13 +119,13 @@ func TestPutTranslates(t *testing.T) {
 func TestPutResponses(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		done   coordinator.PutDone
+		done   coordinator.PutResult
 		header []string
 		want   map[string]string
 	}{
 		{
 			name: "sole value",
-			done: coordinator.PutDone{Token: newToken(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
+			done: coordinator.PutResult{Token: newToken(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
 			want: map[string]string{
 				schema.HeaderContext: testKeyring().Seal(newToken(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
 				schema.HeaderAcked: "n1, n3", schema.HeaderSiblings: "", schema.HeaderWriteID: "", schema.HeaderHinted: "",
@@ -134,18 +134,18 @@ func TestPutResponses(t *testing.T) {
 		},
 		{
 			name:   "siblings, fallback node and write id",
-			done:   coordinator.PutDone{Token: newToken(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
+			done:   coordinator.PutResult{Token: newToken(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
 			header: []string{schema.HeaderWriteID + ": " + testID},
 			want:   map[string]string{schema.HeaderSiblings: "3", "Etag": "", schema.HeaderHinted: "n4 for n2", schema.HeaderWriteID: testID},
 		},
 		{
 			name: "nothing left",
-			done: coordinator.PutDone{Token: newToken(1, 2), Siblings: 0},
+			done: coordinator.PutResult{Token: newToken(1, 2), Siblings: 0},
 			want: map[string]string{"Etag": "", schema.HeaderSiblings: "", schema.HeaderAcked: ""},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := startServer(t, &fakeKV{put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return c.done, nil }})
+			n := startServer(t, &fakeKV{put: func(context.Context, coordinator.Put) (coordinator.PutResult, error) { return c.done, nil }})
 			a := n.do("PUT", "/kv/b/k", "x", c.header...)
 			if a.status != 204 {
 				t.Fatalf("%d %s", a.status, a.body)

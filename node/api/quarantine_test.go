@@ -20,11 +20,11 @@ func quarantineEntries(t *testing.T) []quarantine.Entry {
 		return kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
 	}
 	return []quarantine.Entry{
-		{Slot: at(2, hostile), Since: epoch, Why: quarantine.MaybeDeleted, Record: fullRecord(t)},
-		{Slot: at(7, kv.Key{Bucket: "b", Name: "k"}), Why: quarantine.Waits},
-		{Slot: at(7, hostile), Since: epoch, Why: quarantine.NotOwner},
-		{Slot: at(7, hostile.Of(kv.ItemHash, hostileName)), Why: quarantine.MaybeDeleted, Record: fullRecord(t)},
-		{Slot: at(7, hostile.Of(kv.ItemHash, "name")), Why: quarantine.Waits},
+		{Slot: at(2, hostile), Since: epoch, Reason: quarantine.MaybeDeleted, Record: fullRecord(t)},
+		{Slot: at(7, kv.Key{Bucket: "b", Name: "k"}), Reason: quarantine.AwaitingMerge},
+		{Slot: at(7, hostile), Since: epoch, Reason: quarantine.NotOwner},
+		{Slot: at(7, hostile.Of(kv.ItemHash, hostileName)), Reason: quarantine.MaybeDeleted, Record: fullRecord(t)},
+		{Slot: at(7, hostile.Of(kv.ItemHash, "name")), Reason: quarantine.AwaitingMerge},
 	}
 }
 

@@ -12,26 +12,26 @@ import (
 
 // fakeRebalancer records the last change request, and returns the error in refused.
 type fakeRebalancer struct {
-	request      rebalance.Order
+	request      rebalance.ChangeRequest
 	appliedBasis string // the basis that was passed to Apply
 	refused      error
 }
 
-func (o *fakeRebalancer) Plan(_ context.Context, req rebalance.Order) (rebalance.Plan, error) {
+func (o *fakeRebalancer) Plan(_ context.Context, req rebalance.ChangeRequest) (rebalance.Plan, error) {
 	o.request = req
-	return rebalance.Plan{Order: req, Title: "layout 2"}, o.refused
+	return rebalance.Plan{ChangeRequest: req, Title: "layout 2"}, o.refused
 }
 
-func (o *fakeRebalancer) Obey(ctx context.Context, req rebalance.Order, basis string) (rebalance.Plan, error) {
+func (o *fakeRebalancer) Apply(ctx context.Context, req rebalance.ChangeRequest, basis string) (rebalance.Plan, error) {
 	o.appliedBasis = basis
 	return o.Plan(ctx, req)
 }
 
 func TestChangeRequests(t *testing.T) {
 	fake := new(fakeRebalancer)
-	n := startServer(t, new(fakeKV), func(o *Options) { o.Orders = fake })
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Rebalancer = fake })
 	weight, zone := uint32(2), ""
-	want := rebalance.Order{Kind: rebalance.OrderSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
+	want := rebalance.ChangeRequest{Kind: rebalance.KindSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
 	const target = "/change?order=set&nodes=n1,n2&weight=2&zone=&minority=true&basis=c0ffee"
 	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || fake.appliedBasis != "" {
 		t.Errorf("%+v", a)
@@ -48,8 +48,8 @@ func TestChangeRequests(t *testing.T) {
 		code    string
 	}{
 		{&rebalance.RefusedError{Reasons: []string{"no"}}, 409, "refused"},
-		{&rebalance.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
-		{admin.ErrReplanned, 409, "replanned"},
+		{&rebalance.RefusedError{Reasons: []string{"no"}, Invalid: true}, 400, "bad_request"},
+		{admin.ErrPlanChanged, 409, "replanned"},
 	} {
 		fake.refused = c.refused
 		if a := do(t, n.admin, "POST", "/change?order=join&nodes=n4", ""); a.status != c.status || !strings.Contains(a.body, c.code) {

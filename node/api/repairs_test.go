@@ -40,7 +40,7 @@ func TestStartRepair(t *testing.T) {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	if len(fake.scopes) != 2 || fake.scopes[0].Bucket != "carts" || *fake.scopes[0].Partition != 7 || fake.scopes[0].Node != "n2" ||
-		fake.scopes[1] != (admin.Selection{}) {
+		fake.scopes[1] != (admin.RepairScope{}) {
 		t.Errorf("got %+v", fake.scopes)
 	}
 	fake.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}

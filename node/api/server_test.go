@@ -26,8 +26,8 @@ import (
 func TestOptionsRefused(t *testing.T) {
 	good := Options{
 		KV: new(fakeKV), Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
-		Orders:  &fakeRebalancer{},
-		Backups: &fakeBackups{}, Buckets: &fakeBuckets{}, Keyring: noKeyring, Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
+		Rebalancer: &fakeRebalancer{},
+		Backups:    &fakeBackups{}, Buckets: &fakeBuckets{}, Keyring: noKeyring, Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
 		Timeout: time.Minute, Audit: audit.New(zap.NewNop()), Overview: &fakeOverview{},
 	}
 	withAccess(new(fakeAccess))(&good)
@@ -92,12 +92,12 @@ func (b *blockingKV) wait(ctx context.Context, timeout time.Duration) error {
 	}
 }
 
-func (b *blockingKV) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (b *blockingKV) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	return readResult(newValue(1, "milk")), b.wait(ctx, g.Timeout)
 }
 
-func (b *blockingKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
-	return coordinator.PutDone{Siblings: 1}, b.wait(ctx, p.Timeout)
+func (b *blockingKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error) {
+	return coordinator.PutResult{Siblings: 1}, b.wait(ctx, p.Timeout)
 }
 
 func TestCloseDrains(t *testing.T) {
@@ -236,11 +236,11 @@ func TestTimeoutWithoutUnit(t *testing.T) {
 func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	unreached := &kv.Error{Code: kv.CodeQuorumUnreached, Message: "1 of 2", Outcome: kv.NotApplied}
 	n := startServer(t, &fakeKV{
-		put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) {
-			return coordinator.PutDone{}, unreached
+		put: func(context.Context, coordinator.Put) (coordinator.PutResult, error) {
+			return coordinator.PutResult{}, unreached
 		},
-		list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
-			return coordinator.Listed{}, unreached
+		list: func(context.Context, coordinator.List) (coordinator.ListResult, error) {
+			return coordinator.ListResult{}, unreached
 		},
 	})
 	const hint = "1 of 2; the timeout was 3 ms: write timeout=3s for seconds"

@@ -21,7 +21,7 @@ import (
 
 // threeSiblings returns a read result with three siblings: one with all attributes, one that is empty, and
 // one that is binary.
-func threeSiblings(t *testing.T) coordinator.Got {
+func threeSiblings(t *testing.T) coordinator.GetResult {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	return readResult(

@@ -91,21 +91,21 @@ type lastWriteKV struct {
 	values map[kv.Key]string
 }
 
-func (l *lastWriteKV) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (l *lastWriteKV) Get(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v, ok := l.values[g.Key]
 	if !ok {
-		return coordinator.Got{}, nil
+		return coordinator.GetResult{}, nil
 	}
 	return readResult(newValue(1, v)), nil
 }
 
-func (l *lastWriteKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (l *lastWriteKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.values[p.Key] = string(p.Value)
-	return coordinator.PutDone{Token: vclock.Token{}, Siblings: 1}, nil
+	return coordinator.PutResult{Token: vclock.Token{}, Siblings: 1}, nil
 }
 
 // TestHostileKeysOverTheWire writes hostile keys through a socket, each with a distinct value, and reads them

@@ -22,7 +22,7 @@ import (
 )
 
 // clusterSecret is the secret from which the CA of the test certificate is derived.
-var clusterSecret = secret.Set{bytes.Repeat([]byte{7}, secret.Least)}
+var clusterSecret = secret.Set{bytes.Repeat([]byte{7}, secret.MinBytes)}
 
 func withTLS(o *Options) {
 	o.TLS = tlsport.New(&tls.Config{Certificates: []tls.Certificate{localhost}, NextProtos: []string{"http/1.1"}})
@@ -87,7 +87,7 @@ func TestHTTPAndHTTPSOnOnePort(t *testing.T) {
 
 func TestTLSHandshakeRefused(t *testing.T) {
 	with, without := startServer(t, &fakeKV{}, withTLS), startServer(t, &fakeKV{})
-	foreign := secret.Set{bytes.Repeat([]byte{8}, secret.Least)}
+	foreign := secret.Set{bytes.Repeat([]byte{8}, secret.MinBytes)}
 	old := &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "localhost"}
 	old.MaxVersion = tls.VersionTLS11
 	for name, c := range map[string]struct {

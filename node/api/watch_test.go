@@ -23,8 +23,8 @@ func (fixedEvents) CanWatch(context.Context) error { return nil }
 
 func (w fixedEvents) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	for i, e := range w {
-		at := watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: uint64(i) + 1}}}
-		if from.Heard.Dominates(at.Heard) || !strings.HasPrefix(e.Key, q.Prefix) {
+		at := watch.Cursor{Delivered: watch.Positions{{Actor: 1, Counter: uint64(i) + 1}}}
+		if from.Delivered.Dominates(at.Delivered) || !strings.HasPrefix(e.Key, q.Prefix) {
 			continue
 		}
 		if err := take([]*watch.Event{e}, at); err != nil {
@@ -40,7 +40,7 @@ func (w fixedEvents) Watch(ctx context.Context, q watch.Query, from watch.Cursor
 
 func valueEvent(key, data string) *watch.Event {
 	value := coordinator.Value{Version: kv.Version{Dot: vclock.Dot{Actor: 1, Counter: 1}, Value: kv.ValueOf([]byte(data))}, Data: []byte(data)}
-	return &watch.Event{Key: key, Got: coordinator.Got{Values: []coordinator.Value{value}}}
+	return &watch.Event{Key: key, Result: coordinator.GetResult{Values: []coordinator.Value{value}}}
 }
 
 var someEvents = fixedEvents{valueEvent("ann", "milk"), {Key: "bob"}, {Key: "abe", Kinds: []kv.ItemKind{kv.ItemSet}}}
@@ -118,7 +118,7 @@ type idleBucket struct{ err error }
 func (i idleBucket) CanWatch(context.Context) error { return i.err }
 
 func (idleBucket) Watch(_ context.Context, _ watch.Query, _ watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
-	if err := take(nil, watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: 1}}}); err != nil {
+	if err := take(nil, watch.Cursor{Delivered: watch.Positions{{Actor: 1, Counter: 1}}}); err != nil {
 		return err
 	}
 	return &kv.Error{Code: kv.CodeNotReady, Message: "the node failed while the client waited"}
@@ -169,7 +169,7 @@ func TestProxiesDoNotBufferTheStream(t *testing.T) {
 type resetBucket struct{ idleBucket }
 
 func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
-	now := watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: 1}}}
+	now := watch.Cursor{Delivered: watch.Positions{{Actor: 1, Counter: 1}}}
 	switch {
 	case !from.IsZero():
 		return take([]*watch.Event{{Reset: true}}, watch.Cursor{})

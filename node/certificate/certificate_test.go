@@ -19,11 +19,11 @@ import (
 	"github.com/starling-kv/starling/node/certificate"
 )
 
-func secretOf(b byte) []byte { return bytes.Repeat([]byte{b}, secret.Least) }
+func secretOf(b byte) []byte { return bytes.Repeat([]byte{b}, secret.MinBytes) }
 
 // newIssuer returns an Issuer whose clock and secrets the test can change.
-func newIssuer(now *time.Time, secrets *secret.Set) *certificate.Own {
-	return &certificate.Own{
+func newIssuer(now *time.Time, secrets *secret.Set) *certificate.Issuer {
+	return &certificate.Issuer{
 		Secrets: func() secret.Set { return *secrets },
 		Names:   func() certificate.Names { return certificate.NamesOf("n1", "n1.example.org", "192.0.2.1") },
 		Now:     func() time.Time { return *now },
@@ -92,7 +92,7 @@ func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 }
 
 // writeKeyPair writes an issuer's certificate and key to PEM files, and returns the certificate.
-func writeKeyPair(t *testing.T, from *certificate.Own, certFile, keyFile string) *x509.Certificate {
+func writeKeyPair(t *testing.T, from *certificate.Issuer, certFile, keyFile string) *x509.Certificate {
 	t.Helper()
 	c, err := from.Get(nil)
 	if err != nil {

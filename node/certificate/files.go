@@ -100,7 +100,7 @@ func (f *Files) State() (status string, good bool) {
 	if f.now().After(end) {
 		status = "expired on " + end.UTC().Format(time.RFC3339)
 	}
-	if waited := f.content.Silent(); waited > hungAfter {
+	if waited := f.content.PendingFor(); waited > hungAfter {
 		c.err = fmt.Errorf("reading %s or %s has been hanging for %v", f.certificate, f.key, waited.Truncate(time.Second))
 	}
 	if c.err != nil {

@@ -34,7 +34,7 @@ const (
 
 // Issuer issues the node's certificate from the CA that is derived from the cluster secret. It is safe for
 // concurrent use.
-type Own struct {
+type Issuer struct {
 	// Secrets returns the current cluster secrets. The CA of the first one signs the certificate.
 	Secrets func() secret.Set
 	// Names returns the node's name and the hosts at which clients reach it.
@@ -49,7 +49,7 @@ type Own struct {
 
 // Get returns the current certificate, and issues a new one if it is due for renewal or the secret has
 // changed. It has the signature of [tls.Config.GetCertificate].
-func (o *Own) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+func (o *Issuer) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	now, signer := o.Now(), o.Secrets()[0]
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -64,7 +64,7 @@ func (o *Own) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	return cert, nil
 }
 
-func (o *Own) issueCertificate(signer []byte, now time.Time) (*tls.Certificate, error) {
+func (o *Issuer) issueCertificate(signer []byte, now time.Time) (*tls.Certificate, error) {
 	ca, err := secret.NewAuthority(signer)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func (o *Own) issueCertificate(signer []byte, now time.Time) (*tls.Certificate, 
 }
 
 // State describes the certificate in use. good is always true, because the certificate renews itself.
-func (o *Own) State() (status string, good bool) {
+func (o *Issuer) State() (status string, good bool) {
 	return "signed by the cluster's CA " + secret.Fingerprint(o.Secrets()[0]), true
 }
 

@@ -17,7 +17,7 @@ import (
 type accessAdmin struct{ tableSyncer[access.Table] }
 
 func newAccessAdmin(c *Core) accessAdmin {
-	return accessAdmin{tableSyncer[access.Table]{Core: c, name: "access tokens", table: c.accessTable, send: c.client.TellAccess}}
+	return accessAdmin{tableSyncer[access.Table]{Core: c, name: "access tokens", table: c.accessTable, send: c.client.SyncAccess}}
 }
 
 // AccessTable returns the node's current table of access tokens.
@@ -34,7 +34,7 @@ const (
 )
 
 // Create generates a new access token, and returns its secret text and its table entry.
-func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error) {
+func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error) {
 	var random [access.RandomBytes]byte
 	for i := 0; i < len(random); i += 4 {
 		binary.LittleEndian.PutUint32(random[i:], uint32(t.world.Random()))
@@ -50,18 +50,18 @@ func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, t
 }
 
 // Revoke invalidates the named access token on all nodes.
-func (t accessAdmin) Revoke(ctx context.Context, name string) (schema.Hearing, error) {
+func (t accessAdmin) Revoke(ctx context.Context, name string) (schema.Propagation, error) {
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Revoke(name, t.world.Now()) })
 }
 
 // Set turns authentication on (closed is true) or off for the whole cluster.
-func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Hearing, error) {
+func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Propagation, error) {
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })
 }
 
 // updateTable applies fn to the access table. It first syncs with the other nodes, so that the update is
 // ordered after theirs. It returns once all live nodes have the update, or after accessSyncTimeout.
-func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Hearing, err error) {
+func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Propagation, err error) {
 	_, err = t.syncBeforeUpdate(ctx)
 	if err == nil {
 		err = t.table.Change(fn)
@@ -75,7 +75,7 @@ func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (acc
 	for ; h.liveNodeFailed && ctx.Err() == nil; h = t.syncAll(ctx) {
 		_ = deadline.Sleep(ctx, accessSyncRetryDelay)
 	}
-	out = schema.Hearing{Known: append([]string{t.NodeName(t.id)}, h.synced...), Unheard: h.failed}
+	out = schema.Propagation{Known: append([]string{t.NodeName(t.id)}, h.synced...), Unheard: h.failed}
 	slices.Sort(out.Known)
 	return out, nil
 }

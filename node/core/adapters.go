@@ -53,27 +53,27 @@ func (p repairAdapter) PullValue(ctx context.Context, from kv.NodeID, key kv.Key
 	return p.client.PullValue(ctx, from, key, v)
 }
 
-// Sources returns the replicas from which this node still has to merge the partition to be in sync.
-func (p repairAdapter) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
-	return p.ledger.Sources(partition, owners)
+// PendingSources returns the replicas from which this node still has to merge the partition to be in sync.
+func (p repairAdapter) PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
+	return p.ledger.PendingSources(partition, owners)
 }
 
-// Merged records that the partition has been merged from a source replica, which may allow records to leave
+// RecordMerge records that the partition has been merged from a source replica, which may allow records to leave
 // quarantine.
-func (p repairAdapter) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
-	if err := p.ledger.Merged(partition, source, starts, epoch); err != nil {
+func (p repairAdapter) RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error {
+	if err := p.ledger.RecordMerge(partition, source, starts, epoch); err != nil {
 		return err
 	}
 	p.repairs.quarantine.Wake()
 	return nil
 }
 
-// Heed raises this node's home epochs to those of the source, so that it rejects outdated home nodes as the
+// CopyHomeEpochs raises this node's home epochs to those of the source, so that it rejects outdated home nodes as the
 // source does. Heed is the last step of every complete merge, so it also calls onMerged.
-func (p repairAdapter) Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error {
-	heeded, err := p.client.Homes(ctx, source, partitions)
+func (p repairAdapter) CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error {
+	heeded, err := p.client.HomeEpochs(ctx, source, partitions)
 	for i := 0; i < len(heeded) && err == nil; i++ {
-		err = p.replica.RaiseHome(ctx, heeded[i].Partition, heeded[i].Number)
+		err = p.replica.RaiseHomeEpoch(ctx, heeded[i].Partition, heeded[i].Number)
 	}
 	if err != nil || p.repairs.onMerged == nil {
 		return err
@@ -81,8 +81,8 @@ func (p repairAdapter) Heed(ctx context.Context, source kv.NodeID, partitions []
 	return p.repairs.onMerged(ctx, source, partitions)
 }
 
-// Number returns the partition's reap number, which counts its garbage collection rounds.
-func (p repairAdapter) Number(partition uint16) uint64 { return p.replica.Number(partition) }
+// ReapNumber returns the partition's reap number, which counts its garbage collection rounds.
+func (p repairAdapter) ReapNumber(partition uint16) uint64 { return p.replica.ReapNumber(partition) }
 
 // Root returns one hash of the roots of all the partition's Merkle trees.
 func (p repairAdapter) Root(partition uint16) uint64 {
@@ -94,11 +94,11 @@ func (p repairAdapter) Root(partition uint16) uint64 {
 }
 
 // View returns the pending view, so that garbage collection includes joining nodes.
-func (p repairAdapter) View() ring.View { return p.pendingLayouts.Ahead() }
+func (p repairAdapter) View() ring.View { return p.pendingLayouts.PendingView() }
 
-// Standing reports whether the node is admitted and in sync in the partition.
-func (p repairAdapter) Standing(partition uint16) bool {
-	return p.admission.Registered() && p.ledger.Standing(partition, p.Owners(partition, kv.MaxN))
+// InSync reports whether the node is admitted and in sync in the partition.
+func (p repairAdapter) InSync(partition uint16) bool {
+	return p.admission.Registered() && p.ledger.InSync(partition, p.Owners(partition, kv.MaxN))
 }
 
 // Restoring reports whether a backup is being restored, which suspends garbage collection.
@@ -121,37 +121,39 @@ func (p repairAdapter) Owners(partition uint16, n int) []kv.NodeID {
 
 // hintPlacement tells hinted handoff which nodes are the replicas of a partition. It leaves out removed
 // nodes, even while a layout still lists them. It implements [hints.Ownership].
-type hintPlacement struct{ *membership.Prospects }
+type hintPlacement struct{ *membership.PendingLayouts }
 
 // Owners returns the first n replicas of a partition, without removed nodes.
 func (p hintPlacement) Owners(partition uint16, n int) []kv.NodeID {
-	return p.Present().Owners(ring.Partition(partition), n)
+	return p.ActiveView().Owners(ring.Partition(partition), n)
 }
 
 // Digest returns the digest of the view that Owners uses.
-func (p hintPlacement) Digest() uint64 { return p.Present().Digest() }
+func (p hintPlacement) Digest() uint64 { return p.ActiveView().Digest() }
 
 // suspectLeaves tracks the Merkle tree leaves that may be damaged. The ledger keeps them in memory, and the
 // store persists those whose damage could not be found again after a restart. It implements
 // [antientropy.SuspectLeaves].
 type suspectLeaves struct{ *Core }
 
-// Doubt marks a Merkle tree leaf as possibly damaged.
-func (d suspectLeaves) Doubt(partition uint16, leaf uint8) { d.ledger.Doubt(partition, leaf) }
-
-// Doubted reports whether a Merkle tree leaf is marked as possibly damaged.
-func (d suspectLeaves) Doubted(partition uint16, leaf uint8) bool {
-	return d.ledger.Doubted(partition, leaf)
+// MarkSuspect marks a Merkle tree leaf as possibly damaged.
+func (d suspectLeaves) MarkSuspect(partition uint16, leaf uint8) {
+	d.ledger.MarkSuspect(partition, leaf)
 }
 
-// Trust clears the mark of a repaired leaf. The store orders any later damage after this call, so that new
+// IsSuspect reports whether a Merkle tree leaf is marked as possibly damaged.
+func (d suspectLeaves) IsSuspect(partition uint16, leaf uint8) bool {
+	return d.ledger.IsSuspect(partition, leaf)
+}
+
+// ClearSuspect clears the mark of a repaired leaf. The store orders any later damage after this call, so that new
 // damage is not cleared by mistake.
-func (d suspectLeaves) Trust(partition uint16, leaf uint8) {
-	if err := d.store.Trust(partition, leaf); err != nil {
+func (d suspectLeaves) ClearSuspect(partition uint16, leaf uint8) {
+	if err := d.store.TrustLeaf(partition, leaf); err != nil {
 		d.world.Log.Debug("could not record that a leaf was repaired; it will be repaired again after a restart",
 			zap.Uint16("partition", partition), zap.Error(err))
 	}
-	d.ledger.Trust(partition, leaf)
+	d.ledger.ClearSuspect(partition, leaf)
 }
 
 // reapPeers sends the requests of a tombstone garbage collection round to the members. Requests to this node
@@ -173,7 +175,7 @@ func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) 
 	// Raise the member's epoch first. An outdated home node that holds none of the records could otherwise
 	// start a new log from stale data once the records are removed.
 	if number := p.epochOf(req.Partition); number != 0 {
-		if err := p.RaiseHome(ctx, to, req.Partition, number); err != nil {
+		if err := p.RaiseHomeEpoch(ctx, to, req.Partition, number); err != nil {
 			return reap.Reply{}, err
 		}
 	}
@@ -191,9 +193,9 @@ func (p reapPeers) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (r
 // newFeeder returns the feeder, which announces fresh writes to the nodes that are copying partitions from
 // this node. It may be called before the core is fully open.
 func newFeeder(c *Core) *antientropy.Feeder {
-	view := func() ring.View { return c.pendingLayouts.Compared() }
+	view := func() ring.View { return c.pendingLayouts.AntiEntropyView() }
 	return antientropy.NewFeeder(view, func(ctx context.Context, to kv.NodeID, keys []kv.Key) error {
-		_, _, _, err := c.client.Nudge(ctx, to, c.id, keys, false)
+		_, _, _, err := c.client.RequestRepair(ctx, to, c.id, keys, false)
 		return err
 	})
 }
@@ -210,6 +212,6 @@ type recordSource struct {
 func (s recordSource) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 	encoded []kv.Parcel, more, damaged bool, err error,
 ) {
-	s.feeder.Copies(to, partition)
+	s.feeder.AddFollower(to, partition)
 	return s.Replica.LeafParcels(fence, to, partition, leaves, after)
 }

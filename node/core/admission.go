@@ -24,9 +24,9 @@ import (
 // A reap number counts the rounds of tombstone garbage collection in a partition. A node with an emptied disk
 // has forgotten its reap numbers, and would accept delayed messages that bring deleted data back.
 //
-// admission implements [replica.Standing].
+// admission implements [replica.SyncTracker].
 type admission struct {
-	*recovery.Ledger
+	*recovery.Tracker
 
 	core         *Core
 	open         atomic.Bool
@@ -41,23 +41,23 @@ type admission struct {
 	reapNumbers map[uint16]uint64 // highest reap number received from any member, by partition
 }
 
-var _ replica.Standing = (*admission)(nil)
+var _ replica.SyncTracker = (*admission)(nil)
 
 func newAdmission(c *Core) *admission {
-	return &admission{Ledger: c.ledger, core: c, wakeup: make(chan struct{}, 1), reapNumbers: make(map[uint16]uint64)}
+	return &admission{Tracker: c.ledger, core: c, wakeup: make(chan struct{}, 1), reapNumbers: make(map[uint16]uint64)}
 }
 
 // Ready reports whether the node accepts requests.
-func (a *admission) Ready() bool { return a.open.Load() && a.Ledger.Registered() }
+func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
 // Registered reports whether the node accepts requests and, if it is joining, has the reap numbers of all
 // members.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
-// Doubt marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
-func (a *admission) Doubt(partition uint16, leaf uint8) {
-	a.Ledger.Doubt(partition, leaf)
-	a.core.repairs.exchanger.Suspect(partition, leaf)
+// MarkSuspect marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
+func (a *admission) MarkSuspect(partition uint16, leaf uint8) {
+	a.Tracker.MarkSuspect(partition, leaf)
+	a.core.repairs.exchanger.ScheduleCheck(partition, leaf)
 }
 
 // close stops the node from accepting records until the members have confirmed its start again.
@@ -71,13 +71,13 @@ func (a *admission) wake() { notify.Set(a.wakeup) }
 // announceStart reports this start of the node to a member. The member's confirmation counts only after this
 // node has fetched the member's layouts, bucket table, access table, clocks and reap numbers, because a
 // rolled-back disk lacks most of them. The layouts also determine how many confirmations are needed.
-func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.Known, error) {
+func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)
 	if err != nil || !known.Stored || a.open.Load() {
 		return known, err
 	}
-	if _, err := a.core.Consult(ctx, to); err != nil {
+	if _, err := a.core.Sync(ctx, to); err != nil {
 		return known, err
 	}
 	if err := a.syncTables(ctx, to); err != nil {
@@ -103,7 +103,7 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 // fetchReapNumbers requests a member's reap numbers, and keeps the highest number of each partition in
 // memory.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
-	numbers, err := a.core.client.Numbers(ctx, member)
+	numbers, err := a.core.client.ReapNumbers(ctx, member)
 	if err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func (a *admission) needsReapNumbers() bool {
 	if a.isMember.Load() {
 		return false
 	}
-	ahead := a.core.pendingLayouts.Ahead()
+	ahead := a.core.pendingLayouts.PendingView()
 	if _, is := a.core.views.Current().Member(a.core.id); is {
 		a.isMember.Store(true)
 		return false
@@ -141,9 +141,9 @@ func (a *admission) needsReapNumbers() bool {
 func (a *admission) syncReapNumbers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
 	defer cancel()
-	proposed := a.core.pendingLayouts.Ahead().Proposed()
-	for _, m := range a.core.pendingLayouts.Present().Members() {
-		if _, err := a.core.Consult(ctx, m.ID); err != nil {
+	proposed := a.core.pendingLayouts.PendingView().Proposed()
+	for _, m := range a.core.pendingLayouts.ActiveView().Members() {
+		if _, err := a.core.Sync(ctx, m.ID); err != nil {
 			return err
 		}
 		if err := a.fetchReapNumbers(ctx, m.ID); err != nil {
@@ -173,7 +173,7 @@ func (a *admission) Run(ctx context.Context) {
 		switch {
 		case !a.open.Load():
 			poll = time.After(admissionPollInterval)
-			if !a.Ledger.Registered() {
+			if !a.Tracker.Registered() {
 				break
 			}
 			err := a.storeReapNumbers(ctx)
@@ -205,10 +205,10 @@ func (a *admission) storeReapNumbers(ctx context.Context) error {
 	numbers := maps.Clone(a.reapNumbers)
 	a.mu.Unlock()
 	for _, p := range slices.Sorted(maps.Keys(numbers)) {
-		if numbers[p] <= a.core.replica.Number(p) {
+		if numbers[p] <= a.core.replica.ReapNumber(p) {
 			continue
 		}
-		if err := a.core.replica.Recover(ctx, p, numbers[p]); err != nil {
+		if err := a.core.replica.RecoverReapNumber(ctx, p, numbers[p]); err != nil {
 			return err
 		}
 	}
@@ -222,12 +222,12 @@ func (c *Core) checkLostWrites() error {
 	if err != nil {
 		return err
 	}
-	return c.store.Recover(func(end engine.End) error {
-		if end == engine.EndWhole || end == engine.EndGap && !sameBoot {
+	return c.store.Recover(func(end engine.LogState) error {
+		if end == engine.LogIntact || end == engine.LogGap && !sameBoot {
 			return nil
 		}
 		c.world.Log.Error("the disk has lost recent writes: reads do not count this node until it has caught up from the other replicas",
 			zap.Bool("same_boot", sameBoot))
-		return c.ledger.Fall(recovery.CauseUnsynced)
+		return c.ledger.RecordDataLoss(recovery.CauseUnsynced)
 	})
 }

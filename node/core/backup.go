@@ -35,24 +35,24 @@ func (b backupService) ownsAll(partitions []uint16) bool {
 	})
 }
 
-// Look merges the partitions from their other replicas, and returns the Merkle tree and the reap number
+// Summarize merges the partitions from their other replicas, and returns the Merkle tree and the reap number
 // (garbage collection round) of each.
-func (b backupService) Look(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
+func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
 	if !b.ownsAll(partitions) {
 		return nil, errNotOwned
 	}
-	missed, err := b.repairs.exchanger.Gather(ctx, partitions)
+	missed, err := b.repairs.exchanger.MergeFromAll(ctx, partitions)
 	if errors.Is(err, antientropy.ErrUnregistered) {
 		err = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: err.Error()}
 	}
 	if err != nil {
 		return nil, err
 	}
-	out := make([]backup.Look, len(partitions))
+	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
-		out[i] = backup.Look{Partition: int(p), Reap: b.replica.Sent(p)}
+		out[i] = backup.Summary{Partition: int(p), Reap: b.replica.StoredReapNumber(p)}
 		out[i].Tree = b.store.Tree(p, 0) // the tree must be read after the reap number
-		out[i].Away, out[i].Before = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
+		out[i].Unreachable, out[i].Preceding = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
 }
@@ -91,10 +91,10 @@ func (b backupService) Deletes() map[string]uint64 {
 
 // countDeletions returns how often a bucket has been deleted.
 func countDeletions(e bucket.Entry) uint64 {
-	if e.Life == 0 || e.Deleted {
-		return e.Life
+	if e.Generation == 0 || e.Deleted {
+		return e.Generation
 	}
-	return e.Life - 1
+	return e.Generation - 1
 }
 
 // Read calls fn with each encoded record in the requested Merkle tree leaves. It pauses between records while
@@ -173,7 +173,7 @@ func (b backupService) slotOf(key kv.Key) kv.Slot {
 // between.
 func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
 	for {
-		if r, err = b.store.OnDisk(b.slotOf(key)); err != nil {
+		if r, err = b.store.GetUncached(b.slotOf(key)); err != nil {
 			return r, nil, err
 		}
 		if values, err = b.readValues(ctx, key, r); !errors.Is(err, errOverwritten) || ctx.Err() != nil {
@@ -189,7 +189,7 @@ func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) 
 	for i, v := range r.Live {
 		data, err := b.replica.ValueOf(key, 0, v)
 		if err != nil {
-			if now, read := b.store.OnDisk(b.slotOf(key)); read == nil && !now.Holds(v.Dot) {
+			if now, read := b.store.GetUncached(b.slotOf(key)); read == nil && !now.Holds(v.Dot) {
 				return nil, errOverwritten
 			}
 		}
@@ -209,9 +209,9 @@ func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) 
 	return out, nil
 }
 
-// Made records that a backup was completed. A time in the future, from a clock that is ahead, is replaced by
+// RecordBackup records that a backup was completed. A time in the future, from a clock that is ahead, is replaced by
 // the current time, because later backups would otherwise appear older.
-func (b backupService) Made(made schema.BackupMade) error {
+func (b backupService) RecordBackup(made schema.BackupInfo) error {
 	if now := b.world.Now(); made.Time.After(now) {
 		made.Time = now.UTC()
 	}
@@ -224,14 +224,14 @@ func (b backupService) Made(made schema.BackupMade) error {
 			return old, nil
 		}
 		if last != nil {
-			made.Before = &last.Time
+			made.Previous = &last.Time
 		}
 		return json.Marshal(made)
 	})
 }
 
 // LastBackup returns the most recent backup that was reported to this node, or nil if there is none.
-func (c *Core) LastBackup() (*schema.BackupMade, error) {
+func (c *Core) LastBackup() (*schema.BackupInfo, error) {
 	stored, err := c.store.GetMeta(metadataBackup)
 	if err != nil {
 		return nil, err
@@ -239,11 +239,11 @@ func (c *Core) LastBackup() (*schema.BackupMade, error) {
 	return decodeLastBackup(stored)
 }
 
-func decodeLastBackup(stored []byte) (*schema.BackupMade, error) {
+func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
 	if len(stored) == 0 {
 		return nil, nil //nolint:nilnil // no backup has been reported
 	}
-	made := new(schema.BackupMade)
+	made := new(schema.BackupInfo)
 	if err := json.Unmarshal(stored, made); err != nil {
 		return nil, fmt.Errorf("decode the stored time of the last backup: %w", err)
 	}

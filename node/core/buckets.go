@@ -14,7 +14,7 @@ import (
 type bucketAdmin struct{ tableSyncer[bucket.Table] }
 
 func newBucketAdmin(c *Core) bucketAdmin {
-	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "bucket properties", table: c.bucketTable, send: c.client.TellBuckets}}
+	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "bucket properties", table: c.bucketTable, send: c.client.SyncBuckets}}
 }
 
 // lookUpBucket returns the properties of a bucket. It fails with a retryable error while a new node has not
@@ -48,12 +48,12 @@ type homedBuckets struct{ *Core }
 // Homed reports whether the bucket's keys have home nodes.
 func (b homedBuckets) Homed(name string) bool {
 	e, _ := b.bucketTable.Current().Get(name)
-	return e.Homed
+	return e.HasHomes
 }
 
 // NoteHomed records in the bucket table that the bucket's keys have home nodes.
 func (b homedBuckets) NoteHomed(name string) error {
-	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Home(name), nil })
+	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.EnableHomes(name), nil })
 }
 
 // Buckets returns the node's current table of buckets and their properties.
@@ -67,8 +67,8 @@ func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change)
 
 // Put creates a bucket or changes its properties, after checking that all members support them.
 func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unreached []string, err error) {
-	c.Default = b.opts.Defaults.N
-	if e, _ := b.bucketTable.Current().Get(name); c.Home || e.Homed {
+	c.DefaultN = b.opts.Defaults.N
+	if e, _ := b.bucketTable.Current().Get(name); c.Home || e.HasHomes {
 		if err := b.opts.Defaults.CheckHome(c.Properties); err != nil {
 			return nil, err
 		}
@@ -105,7 +105,7 @@ func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 	if len(e.Uses) < 2 {
 		return nil
 	}
-	for _, m := range b.pendingLayouts.Ahead().Members() {
+	for _, m := range b.pendingLayouts.PendingView().Members() {
 		if !slices.Contains(e.Migrated, m.ID) {
 			names = append(names, m.Name)
 		}

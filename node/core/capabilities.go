@@ -37,10 +37,10 @@ const previousSchema = kv.SchemaTimes
 // schemaCapability returns the capability to store records in the given storage format.
 func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 	return capability{
-		feature: feature, enabled: func() bool { return c.store.Takes(schema) }, enable: func() error { return c.store.Take(schema) },
+		feature: feature, enabled: func() bool { return c.store.HasSchema(schema) }, enable: func() error { return c.store.RaiseSchema(schema) },
 		presumed: schema <= previousSchema,
 		query: func(ctx context.Context, member kv.NodeID) (supported, enabled bool, err error) {
-			return c.client.Takes(ctx, member, schema)
+			return c.client.QuerySchema(ctx, member, schema)
 		},
 	}
 }
@@ -59,7 +59,7 @@ func (c *Core) allowItems(ctx context.Context) error {
 func (c *Core) allowLists(ctx context.Context) error {
 	a := c.schemaCapability(kv.SchemaLists, "lists and streams")
 	// One release introduced both formats, so there is no need to query the members.
-	if !a.enabled() && c.store.Takes(kv.SchemaHomes) {
+	if !a.enabled() && c.store.HasSchema(kv.SchemaHomes) {
 		return a.markEnabled()
 	}
 	return c.requireCapability(ctx, a)
@@ -69,7 +69,7 @@ func (c *Core) allowLists(ctx context.Context) error {
 // rejects the change as too large, just as release 0.3 does, so that callers still split the commands that
 // can be split.
 func (c *Core) allowLarge(ctx context.Context) error {
-	if c.store.Takes(kv.SchemaLarge) {
+	if c.store.HasSchema(kv.SchemaLarge) {
 		return nil
 	}
 	feature := fmt.Sprintf("members and field names above %d KiB, and changes of more than %d records,",
@@ -84,7 +84,7 @@ func (c *Core) allowLarge(ctx context.Context) error {
 // HasOldMember reports whether a connected member says that it runs the previous release.
 func (c *Core) HasOldMember(ctx context.Context) bool {
 	a := c.schemaCapability(kv.SchemaLarge, "")
-	return !a.enabled() && slices.ContainsFunc(c.pendingLayouts.Ahead().Members(), func(m ring.Member) bool {
+	return !a.enabled() && slices.ContainsFunc(c.pendingLayouts.PendingView().Members(), func(m ring.Member) bool {
 		if m.ID == c.id || !c.client.Connected(m.ID) {
 			return false
 		}
@@ -102,7 +102,7 @@ func (c *Core) requireCapability(ctx context.Context, a capability) error {
 	if a.enabled() {
 		return nil
 	}
-	members := slices.Clone(c.pendingLayouts.Ahead().Members())
+	members := slices.Clone(c.pendingLayouts.PendingView().Members())
 	// Query connected members first: one of them may already have enabled the feature, which settles the
 	// question.
 	slices.SortStableFunc(members, func(a, b ring.Member) int {
@@ -175,7 +175,7 @@ func (u *upgradedMembers) contains(id kv.NodeID) bool {
 // queryRelease reports whether a member runs a later release than 0.3, and whether that member knows that all
 // members do. If the member is unreachable, its last reply is used.
 func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, all bool, err error) {
-	upgraded, all, err = c.client.Takes(ctx, member, kv.SchemaLarge)
+	upgraded, all, err = c.client.QuerySchema(ctx, member, kv.SchemaLarge)
 	switch {
 	case err != nil && c.upgraded.contains(member):
 		return true, false, nil
@@ -189,7 +189,7 @@ func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, al
 
 // knowsAllUpgraded reports whether the data on this node's disk proves that no member runs release 0.3.
 func (c *Core) knowsAllUpgraded() bool {
-	return c.store.Takes(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
+	return c.store.HasSchema(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
 }
 
 // allowSlots returns nil if all members can store a bucket whose name ends in [kv.GroupSlot], and

@@ -28,7 +28,7 @@ func (s cleanupAdapter) Count(partition uint16, below uint8) uint64 {
 func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	err := s.repairAdapter.Scan(partition, after, fn)
 	for _, leaf := range storage.DamagedLeaves(err) {
-		s.repairs.exchanger.Suspect(partition, leaf)
+		s.repairs.exchanger.ScheduleCheck(partition, leaf)
 	}
 	return err
 }
@@ -46,7 +46,7 @@ func (s cleanupAdapter) Connected(id kv.NodeID) bool { return s.client.Connected
 func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, records []cleanup.Record) ([]bool, error) {
 	parts, positions := groupByLeaf(records)
 	reply, err := s.client.Keys(ctx, to, antientropy.KeysRequest{
-		Fence: antientropy.Fence{View: view, HashVersion: merkle.HashVersion}, Held: true, Parts: parts,
+		Fence: antientropy.Fence{View: view, HashVersion: merkle.HashVersion}, ProbeOnly: true, Parts: parts,
 	})
 	if err == nil {
 		err = reply.Refusal.Err()
@@ -93,7 +93,7 @@ func groupByLeaf(records []cleanup.Record) (parts []antientropy.Listing, positio
 // Take asks another node to fetch the keys from this node, and reports for each key whether that node now
 // holds it.
 func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error) {
-	held, _, _, err := s.client.Nudge(ctx, to, s.id, keys, false)
+	held, _, _, err := s.client.RequestRepair(ctx, to, s.id, keys, false)
 	return held, err
 }
 
@@ -108,13 +108,13 @@ func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) (
 // records before the node may leave.
 func (c *Core) countHeldForOthers() uint64 {
 	count := c.repairs.quarantine.Len()
-	for _, o := range c.repairs.replayer.Stats().Owed {
-		count += uint64(o.Kept.Count)
+	for _, o := range c.repairs.replayer.Stats().Backlogs {
+		count += uint64(o.Fallback.Count)
 	}
-	if !cleanup.Leaves(c.pendingLayouts.Ahead(), c.id) {
+	if !cleanup.IsLeaving(c.pendingLayouts.PendingView(), c.id) {
 		return count
 	}
-	if count += c.repairs.cleaner.Surplus(); count > 0 {
+	if count += c.repairs.cleaner.Unowned(); count > 0 {
 		return count
 	}
 	errFound := errors.New("found a record")

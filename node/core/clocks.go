@@ -74,7 +74,7 @@ func (c *clockSync) systemOffset() (ahead time.Duration) {
 
 // localClocks returns this node's clock readings, as the reply to another node's request.
 func (c *clockSync) localClocks() peer.Clocks {
-	return peer.Clocks{Machine: c.core.world.Now(), Hybrid: c.core.world.Clock.Now(), Run: c.core.world.Clock.Runs()}
+	return peer.Clocks{Wall: c.core.world.Now(), Hybrid: c.core.world.Clock.Now(), Synchronized: c.core.world.Clock.Runs()}
 }
 
 // readPeerClocks requests the clock readings of another node and stores them.
@@ -90,10 +90,10 @@ func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.readings[node] = kv.Reading{
-		Machine: got.Machine.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Run,
+		Machine: got.Wall.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Synchronized,
 	}
 	// Until the other node has synchronized, its hybrid clock only repeats its system clock.
-	if got.Run {
+	if got.Synchronized {
 		c.core.world.Clock.Hear(got.Hybrid)
 	}
 	return nil
@@ -104,7 +104,7 @@ func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 func (c *clockSync) adjustClock() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	members := c.core.pendingLayouts.Ahead().Members()
+	members := c.core.pendingLayouts.PendingView().Members()
 	var others []kv.Reading
 	for id, r := range c.readings {
 		if slices.ContainsFunc(members, func(m ring.Member) bool { return m.ID == id }) {
@@ -168,7 +168,7 @@ func (c *clockSync) Run(ctx context.Context) {
 		if previous = offset; c.core.world.Clock.Runs() {
 			due = time.Now().Add(clockSyncInterval)
 		}
-		members := c.core.pendingLayouts.Ahead().Members()
+		members := c.core.pendingLayouts.PendingView().Members()
 		for _, m := range members {
 			if m.ID == c.core.id || !c.core.discovery.Alive(m.ID) {
 				continue

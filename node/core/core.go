@@ -108,22 +108,22 @@ type Core struct {
 	clockSync      clockSync
 	store          *storage.Store
 	views          *membership.Views
-	pendingLayouts *membership.Prospects
-	bucketTable    *membership.Shared[bucket.Table]
-	accessTable    *membership.Shared[access.Table]
+	pendingLayouts *membership.PendingLayouts
+	bucketTable    *membership.SharedTable[bucket.Table]
+	accessTable    *membership.SharedTable[access.Table]
 	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
-	ledger         *recovery.Ledger
+	ledger         *recovery.Tracker
 	admission      *admission
 	replica        *replica.Replica
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport
 	client         *peer.Client
 	peers          *peer.Server
-	courier        *rebalance.Courier
+	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
 	siblings       siblingTracker
 	upgraded       upgradedMembers
-	watches        *watch.Watches
+	watches        *watch.Hub
 	pendingLogs    watch.PendingLogs
 	repairs        repairs
 	backupPacer    pacer
@@ -143,7 +143,7 @@ type Core struct {
 // [Options.FormerID].
 func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.Random, o.Storage.Now = forkRandom(w.Random), w.Now
-	o.Storage.Failed = func(err error) {
+	o.Storage.OnFailure = func(err error) {
 		w.Log.Error("the disk has failed: this node no longer accepts writes", zap.Error(err), doctor.DiskFailed.Field())
 	}
 	if o.Scripts == nil {
@@ -154,10 +154,10 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	}
 	c := &Core{id: id, world: w, opts: o}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
-	o.Storage.Suspect = c.markSuspect
+	o.Storage.OnSuspect = c.markSuspect
 	c.feeder = newFeeder(c)
-	o.Storage.Changed = func(partition uint16, key kv.Key, r kv.Record) {
-		c.feeder.Changed(partition, key)
+	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
+		c.feeder.NoteChange(partition, key)
 		c.siblings.noteRecord(key, r, w.Now)
 		c.pendingLogs.NoteStored(key, r)
 		if o.Waits != nil {
@@ -188,12 +188,12 @@ func (c *Core) openViews() (err error) {
 		return err
 	}
 	c.lastView = c.views.Durable()
-	c.pendingLayouts, err = membership.OpenProspects(metadataEntry{c.metadata(), metadataPendingLayout}, c.views)
-	if err == nil && c.pendingLayouts.Gone(c.id) {
+	c.pendingLayouts, err = membership.OpenPendingLayouts(metadataEntry{c.metadata(), metadataPendingLayout}, c.views)
+	if err == nil && c.pendingLayouts.IsGone(c.id) {
 		err = errGone
 	}
 	if err == nil {
-		c.views.Refuse(func(in ring.View) bool { return c.pendingLayouts.Foreign(in, c.id) })
+		c.views.SetForeignCheck(func(in ring.View) bool { return c.pendingLayouts.IsForeign(in, c.id) })
 	}
 	// This callback must be registered first, so that the others see the departures.
 	c.views.OnChange(func(ring.View) { c.recordDepartures() })
@@ -204,13 +204,13 @@ func (c *Core) openViews() (err error) {
 func (c *Core) openTables() (err error) {
 	c.tablesUnknown.Store(c.views.Current().Newest() == nil)
 	all := func(t bucket.Table) bucket.Table { return t }
-	c.bucketTable, err = membership.OpenShared("the bucket properties", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
+	c.bucketTable, err = membership.OpenSharedTable("the bucket properties", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
 	if err != nil {
 		return err
 	}
 	dropExpired := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
-	c.accessTable, err = membership.OpenShared("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
-	if err != nil || !c.opts.RequireAuth || c.accessTable.Current().Order() != (access.Order{}) {
+	c.accessTable, err = membership.OpenSharedTable("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
+	if err != nil || !c.opts.RequireAuth || c.accessTable.Current().Mode() != (access.Mode{}) {
 		return err
 	}
 	return c.accessTable.Change(func(t access.Table) (access.Table, error) { return t.SetByDefault(), nil })
@@ -219,39 +219,39 @@ func (c *Core) openTables() (err error) {
 // openLedger records this start of the node. If the disk was replaced or has lost writes, it marks the node
 // as out of sync.
 func (c *Core) openLedger() (err error) {
-	c.ledger, err = recovery.Open(recovery.LedgerConfig{
-		Self: c.id, Facts: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
-		OSBoot: c.world.OSBoot, View: c.pendingLayouts.Present, Ahead: c.pendingLayouts.Ahead, Now: c.world.Now,
+	c.ledger, err = recovery.Open(recovery.TrackerConfig{
+		Self: c.id, Metadata: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
+		OSBoot: c.world.OSBoot, View: c.pendingLayouts.ActiveView, PendingView: c.pendingLayouts.PendingView, Now: c.world.Now,
 	})
 	if err == nil && c.opts.Emptied {
-		err = c.ledger.Succeed()
+		err = c.ledger.ReplaceDirectory()
 	}
 	if err == nil && c.opts.FormerID != 0 {
-		err = c.ledger.Renew()
+		err = c.ledger.AdoptDirectory()
 	}
 	if err != nil {
 		return err
 	}
-	return errors.Join(c.checkLostWrites(), c.store.Damaged(c.ledger.Doubt))
+	return errors.Join(c.checkLostWrites(), c.store.ScanDamagedLeaves(c.ledger.MarkSuspect))
 }
 
 // markSuspect schedules a check of a Merkle tree leaf. If the disk has definitely lost records of the leaf,
 // the leaf is also distrusted until it is repaired.
 func (c *Core) markSuspect(partition uint16, leaf uint8, lost bool) {
 	if lost {
-		c.ledger.Doubt(partition, leaf)
+		c.ledger.MarkSuspect(partition, leaf)
 	}
-	c.repairs.exchanger.Suspect(partition, leaf)
+	c.repairs.exchanger.ScheduleCheck(partition, leaf)
 }
 
 func (c *Core) openReplica() (err error) {
 	c.admission = newAdmission(c)
 	c.replica, err = replica.New(replica.Config{
-		Self: c.id, Store: c.store, View: c.views.Current, Ahead: c.pendingLayouts.Ahead, Sync: c.opts.Sync, Standing: c.admission,
-		Suspect: func(partition uint16, leaf uint8) { c.repairs.exchanger.Suspect(partition, leaf) },
-		Homed:   homedBuckets{c},
-		Clock:   c.world.Clock,
-		Log:     c.world.Log.Named("replica"),
+		Self: c.id, Store: c.store, View: c.views.Current, PendingView: c.pendingLayouts.PendingView, Sync: c.opts.Sync, Tracker: c.admission,
+		ScheduleCheck: func(partition uint16, leaf uint8) { c.repairs.exchanger.ScheduleCheck(partition, leaf) },
+		HomeBuckets:   homedBuckets{c},
+		Clock:         c.world.Clock,
+		Log:           c.world.Log.Named("replica"),
 	})
 	return err
 }
@@ -263,29 +263,29 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	if c.transport, err = dial(&early); err != nil {
 		return err
 	}
-	c.discovery, c.courier = discovery, rebalance.NewCourier(layoutHolder{layoutService{c}})
+	c.discovery, c.courier = discovery, rebalance.NewSyncer(layoutHolder{layoutService{c}})
 	known := clusterView{c.views, discovery.Alive}
 	c.client = peer.NewClient(peer.Config{
-		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Pressed: c.IsBusy,
-		Member: func(id kv.NodeID) bool { _, is := c.pendingLayouts.Ahead().Member(id); return is },
+		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
+		Member: func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
-		Typed: c.allowItems, Rows: c.allowLists, Large: c.allowLarge,
-		Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
+		RequireItems: c.allowItems, RequireLists: c.allowLists, RequireUpgrade: c.allowLarge,
+		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
 	c.watchLayouts()
 	c.peers = peer.NewServer(peer.Handlers{
-		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Nudges: c.client,
-		Announcements: c.ledger, Exchanges: c.repairs.responder, ReapRounds: c.repairs.reapMember,
+		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
+		Announcements: c.ledger, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
-		Late: c.schedulerLag, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
-		Clocks: c.clockSync.localClocks, News: c.watches,
+		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
+		Clocks: c.clockSync.localClocks, Changes: c.watches,
 	})
-	if err := c.store.Damaged(c.repairs.exchanger.Suspect); err != nil {
+	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err
 	}
 	early.server.Store(c.peers)
@@ -303,7 +303,7 @@ func (c *Core) Options() Options { return c.opts }
 func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 
 // PendingLayouts returns the holder of the proposed layout and of the list of nodes that have left the cluster.
-func (c *Core) PendingLayouts() *membership.Prospects { return c.pendingLayouts }
+func (c *Core) PendingLayouts() *membership.PendingLayouts { return c.pendingLayouts }
 
 // Registered is like [Core.IsAdmitted], but is also false while a joining node still has to learn the reap
 // numbers (the progress of tombstone garbage collection) of all members.
@@ -327,7 +327,7 @@ func (c *Core) Repair(ctx context.Context, sel antientropy.Selection, progress f
 }
 
 // RebalanceStatus returns this node's progress in the current rebalancing.
-func (c *Core) Change() rebalance.Status { return layoutService{c}.currentStatus() }
+func (c *Core) RebalanceStatus() rebalance.Status { return layoutService{c}.currentStatus() }
 
 // Quarantine returns the quarantine, which holds the records found on a rolled-back disk. It is nil before
 // Connect.
@@ -339,11 +339,11 @@ func (c *Core) Backups() admin.Backups { return backupService{c} }
 
 // IsAdmitted reports whether the node accepts records. It does so once enough members have confirmed its
 // start.
-func (c *Core) TakesPart() bool { return c.admission.Ready() }
+func (c *Core) IsAdmitted() bool { return c.admission.Ready() }
 
 // Ledger returns the recovery ledger, which tracks the node's starts and the partitions in which it is in
 // sync.
-func (c *Core) Standing() *recovery.Ledger { return c.ledger }
+func (c *Core) Tracker() *recovery.Tracker { return c.ledger }
 
 // Close stops the background work, then the coordinator and the transport, and finally closes the store. It
 // may be called more than once.

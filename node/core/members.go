@@ -26,7 +26,7 @@ type Discovery interface {
 // allNodes returns every node that may serve requests, sorted by id: members, joining nodes, and other live
 // nodes. A member that has never been seen is described as in the layouts.
 func (c *Core) allNodes() []ring.Member {
-	ahead := c.pendingLayouts.Ahead()
+	ahead := c.pendingLayouts.PendingView()
 	all := slices.Concat(c.discovery.Met(ahead), ahead.Members())
 	slices.SortStableFunc(all, func(x, y ring.Member) int { return cmp.Compare(x.ID, y.ID) })
 	return slices.CompactFunc(all, func(x, y ring.Member) bool { return x.ID == y.ID })
@@ -75,7 +75,7 @@ func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call
 
 // NodeName returns the name of a member or a joining node. For any other node it returns the id as text.
 func (c *Core) NodeName(id kv.NodeID) string {
-	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.Ahead()} {
+	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.PendingView()} {
 		if m, ok := v.Member(id); ok {
 			return m.Name
 		}

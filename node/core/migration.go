@@ -20,7 +20,7 @@ import (
 
 // migration copies the records of a bucket to the right replicas after the bucket's replication factor n has
 // changed. Until every member has migrated its records, requests need a quorum for both the old and the new
-// n. See [bucket.Widths].
+// n. See [bucket.Factors].
 //
 // A member starts once all nodes know the new n and all writes that used the old n have finished. It raises
 // the n of its own records, and then runs anti-entropy on the bucket, so that every replica receives them.
@@ -47,7 +47,7 @@ const (
 // Run periodically migrates the buckets whose replication factor has changed, until ctx is done.
 func (m *migration) Run(ctx context.Context) {
 	for deadline.Sleep(ctx, min(syncInterval, m.drainPeriod())) == nil {
-		for _, name := range m.bucketTable.Durable().Mixed() {
+		for _, name := range m.bucketTable.Durable().Migrating() {
 			if err := m.advanceBucket(ctx, name); err != nil && ctx.Err() == nil {
 				m.world.Log.Info("could not migrate a bucket to its new n; retrying",
 					zap.String("bucket", name), zap.Error(err))
@@ -63,7 +63,7 @@ func (m *migration) drainPeriod() time.Duration {
 // advanceBucket migrates this node's records of a bucket if that is due, and records the progress in the
 // bucket table.
 func (m *migration) advanceBucket(ctx context.Context, name string) error {
-	ahead := m.pendingLayouts.Ahead()
+	ahead := m.pendingLayouts.PendingView()
 	if _, member := ahead.Member(m.id); !member {
 		return nil
 	}
@@ -72,13 +72,15 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		if !m.oldWritesDrained(ctx, name, e) {
 			return nil
 		}
-		if err := m.migrateBucket(ctx, name, e.Wide(m.opts.Defaults.N)); err != nil {
+		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
 		}
 	} else if len(e.Migrated) < len(ahead.Members()) {
 		return nil // this node is done, but other members are still migrating
 	}
-	err := m.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Migrate(name, e, m.id, memberIDs(ahead)), nil })
+	err := m.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) {
+		return t.MarkMigrated(name, e, m.id, memberIDs(ahead)), nil
+	})
 	if err == nil {
 		m.syncAll(ctx)
 	}
@@ -131,7 +133,7 @@ var errPageFull = errors.New("the page is full")
 // scanUnmigrated returns a page of the bucket's records whose replication factor is below n, with the factor
 // raised to n. The next page starts after the key next, which is zero on the last page.
 func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
-	number := m.replica.Number(partition)
+	number := m.replica.ReapNumber(partition)
 	err = m.store.ScanLeaves(partition, 0, merkle.Leaves-1, after, func(key kv.Key, r kv.Record, _ uint64) error {
 		if key.Bucket != name || int(r.NMax) >= n {
 			return nil

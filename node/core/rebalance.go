@@ -19,22 +19,22 @@ import (
 // layoutService exchanges layouts and rebalancing status with other nodes. It implements [peer.Layouts].
 type layoutService struct{ *Core }
 
-// Told merges the layouts that another node has sent, and replies with this node's layouts and status.
-func (l layoutService) Told(_ context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
-	reply, err := l.courier.Told(w)
-	if err == nil && w.Ready && w.ViewDigest == reply.Knows.ViewDigest && w.ProspectDigest == reply.Knows.ProspectDigest {
-		l.repairs.rebalancer.Heard(from)
+// Exchange merges the layouts that another node has sent, and replies with this node's layouts and status.
+func (l layoutService) Exchange(_ context.Context, from kv.NodeID, w rebalance.SyncMessage) (rebalance.Reply, error) {
+	reply, err := l.courier.Handle(w)
+	if err == nil && w.Ready && w.ViewDigest == reply.Message.ViewDigest && w.ProspectDigest == reply.Message.ProspectDigest {
+		l.repairs.rebalancer.MarkReady(from)
 	}
 	return reply, err
 }
 
-// Consult syncs the active and pending layouts with another node, so that both have stored the same. It
+// Sync syncs the active and pending layouts with another node, so that both have stored the same. It
 // returns that node's rebalancing status.
-func (c *Core) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
+func (c *Core) Sync(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
 	if to == c.id {
 		return layoutService{c}.statusWithSizes(), nil
 	}
-	return c.courier.Consult(ctx, to, c.client.Tell)
+	return c.courier.Sync(ctx, to, c.client.ExchangeLayouts)
 }
 
 // layoutHolder gives the code that sends layouts between nodes access to this node's layouts. It implements
@@ -51,7 +51,7 @@ func (h layoutHolder) Status() rebalance.Status { return h.statusWithSizes() }
 func (h layoutHolder) Ready() bool { return h.repairs.rebalancer.Ready() }
 
 // KnownLayouts returns the active and the pending layouts that are stored on this node's disk.
-func (c *Core) Known() (ring.View, ring.Prospect) { return layoutService{c}.durableLayouts() }
+func (c *Core) KnownLayouts() (ring.View, ring.Prospect) { return layoutService{c}.durableLayouts() }
 
 // durableLayouts returns the active and the pending layouts that are stored on this node's disk.
 func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
@@ -82,7 +82,7 @@ func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 // overall progress.
 func (l layoutService) statusWithSizes() rebalance.Status {
 	s := l.currentStatus()
-	s.Bytes, s.Widest = l.store.Size(), uint64(l.store.Widest())
+	s.Bytes, s.MaxN = l.store.Size(), uint64(l.store.MaxN())
 	s.Progress = l.repairs.rebalancer.Progress()
 	s.Free = math.MaxInt64 // a store that does not check its free space counts as unlimited
 	if l.opts.Storage.Free != nil {
@@ -95,19 +95,19 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 // currentStatus returns the node's rebalancing status. The fields about being in sync refer to the pending
 // view whose digest is in the field Ahead.
 func (l layoutService) currentStatus() rebalance.Status {
-	ahead := l.pendingLayouts.Ahead().Digest()
-	merging := l.repairs.exchanger.Change(ahead)
+	ahead := l.pendingLayouts.PendingView().Digest()
+	merging := l.repairs.exchanger.MergeStatus(ahead)
 	return rebalance.Status{
-		View: l.views.Durable().Digest(), Ahead: ahead, Start: l.ledger.Start().Number, Wants: l.wantsToJoin(),
-		Settled: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
+		View: l.views.Durable().Digest(), PendingView: ahead, Start: l.ledger.Start().Number, WantsToJoin: l.wantsToJoin(),
+		Registered: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),
-		Surplus: l.repairs.cleaner.Surplus(), Owed: l.countHeldForOthers(),
+		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),
 	}
 }
 
 // wantsToJoin reports whether this node is outside the cluster and will join it automatically.
 func (c *Core) wantsToJoin() bool {
-	ahead := c.pendingLayouts.Ahead()
+	ahead := c.pendingLayouts.PendingView()
 	_, member := ahead.Member(c.id)
 	return !member && !c.opts.JoinManual && ahead.Newest() != nil
 }
@@ -119,8 +119,8 @@ type rebalancerAdapter struct{ layoutService }
 // Known returns the active and the pending layouts that are stored on this node's disk.
 func (s rebalancerAdapter) Known() (ring.View, ring.Prospect) { return s.durableLayouts() }
 
-// Change durably replaces the node's view by the result of fn.
-func (s rebalancerAdapter) Change(fn func(ring.View) (ring.View, error)) error {
+// UpdateView durably replaces the node's view by the result of fn.
+func (s rebalancerAdapter) UpdateView(fn func(ring.View) (ring.View, error)) error {
 	return s.views.Change(fn)
 }
 
@@ -130,7 +130,7 @@ func (s rebalancerAdapter) Alive(id kv.NodeID) bool { return s.discovery.Alive(i
 // Newcomers returns the live nodes that could join the cluster. It omits a node that has the same name as a
 // member, because that node will replace the member instead.
 func (c *Core) Newcomers() []ring.Member {
-	pending, ahead := c.pendingLayouts.Current(), c.pendingLayouts.Ahead()
+	pending, ahead := c.pendingLayouts.Current(), c.pendingLayouts.PendingView()
 	members := ahead.Members()
 	return slices.DeleteFunc(c.discovery.Met(ahead), func(m ring.Member) bool {
 		return pending.IsGone(m.ID) || slices.ContainsFunc(members, func(o ring.Member) bool { return o.Name == m.Name })
@@ -140,15 +140,15 @@ func (c *Core) Newcomers() []ring.Member {
 // Admit proposes a layout that adds the newcomers. It applies the same checks as for an operator's join
 // request.
 func (s rebalancerAdapter) Admit(ctx context.Context, newcomers []ring.Member) error {
-	order := rebalance.Order{Kind: rebalance.OrderJoin}
+	order := rebalance.ChangeRequest{Kind: rebalance.KindJoin}
 	for _, m := range newcomers {
 		order.Nodes = append(order.Nodes, m.Name)
 	}
-	plan, err := order.Plan(s.surveyNodes(ctx, slices.Concat(s.pendingLayouts.Ahead().Members(), newcomers)))
+	plan, err := order.Plan(s.surveyNodes(ctx, slices.Concat(s.pendingLayouts.PendingView().Members(), newcomers)))
 	if err != nil {
 		return err
 	}
-	return s.Carry(ctx, plan)
+	return s.ApplyPlan(ctx, plan)
 }
 
 // errMinority rejects a layout change that a majority of the members has not acknowledged.
@@ -172,8 +172,8 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	var acks []kv.NodeID
 	members := slices.Clone(view.Members())
 	members = slices.DeleteFunc(members, func(m ring.Member) bool { return p.IsGone(m.ID) })
-	for id, status := range c.repairs.rebalancer.Ask(ctx, members) {
-		if status.Ahead == c.pendingLayouts.Ahead().Digest() {
+	for id, status := range c.repairs.rebalancer.Poll(ctx, members) {
+		if status.PendingView == c.pendingLayouts.PendingView().Digest() {
 			acks = append(acks, id)
 		}
 	}
@@ -181,7 +181,7 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 		if err := c.pendingLayouts.Learn(p.Decided(view, before, acks)); err != nil {
 			return err
 		}
-		c.repairs.rebalancer.Ask(ctx, members)
+		c.repairs.rebalancer.Poll(ctx, members)
 		return nil
 	}
 	err := fmt.Errorf("%d of %d members acknowledged the proposal: %w", len(acks), len(members), errMinority)
@@ -192,7 +192,7 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 // reliably, because an old layout is retired only after all members have confirmed the new one. A node that
 // is not a member cannot tell, so it leaves the proposal to the members that have received it.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
-	if _, member := c.pendingLayouts.Present().Member(c.id); !member {
+	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return nil
 	}
 	return c.views.Change(func(now ring.View) (ring.View, error) {
@@ -231,7 +231,7 @@ func (c *Core) recordDepartures() {
 	before, now := c.lastView, c.views.Durable()
 	c.lastView = now
 	c.lastViewMu.Unlock()
-	gone := rebalance.Dropped(before, now)
+	gone := rebalance.DroppedMembers(before, now)
 	_, was := before.Member(c.id)
 	if _, is := now.Member(c.id); is && !was && before.Newest() != nil {
 		c.world.Log.Info("this node is now a member", zap.Uint64("layout", now.Newest().Version()))
@@ -244,7 +244,7 @@ func (c *Core) recordDepartures() {
 // onLayoutChange wakes every component that depends on the layouts.
 func (c *Core) onLayoutChange() {
 	c.quarantineIfNotJoining()
-	c.ledger.Review()
+	c.ledger.WakeAnnouncer()
 	c.admission.wake()
 	c.repairs.exchanger.Wake()
 	c.repairs.quarantine.Wake() // the node may now own keys that are in quarantine
@@ -259,7 +259,7 @@ var errRemovesSelf = errors.New("a node cannot remove itself: send the request t
 
 // ApplyPlan starts the rebalancing that a plan describes, by proposing it to the members. It fails if too few
 // members acknowledge the proposal, or if a concurrent proposal wins.
-func (c *Core) Carry(ctx context.Context, p rebalance.Plan) error {
+func (c *Core) ApplyPlan(ctx context.Context, p rebalance.Plan) error {
 	if p.Prospect.IsGone(c.id) {
 		return errRemovesSelf
 	}
@@ -284,10 +284,10 @@ var errNotMember = errors.New("this node is not a member, so its state may be ou
 // updateView applies the plan's changes to the active layouts, if it has any. It stores the plan's proposed
 // layout first, for the reason given at [layoutHolder.Learn].
 func (c *Core) updateView(p rebalance.Plan) error {
-	if !p.Views() {
+	if !p.ChangesView() {
 		return nil
 	}
-	if _, member := c.pendingLayouts.Present().Member(c.id); !member {
+	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return errNotMember
 	}
 	proposed := p.Prospect.Proposed
@@ -296,7 +296,7 @@ func (c *Core) updateView(p rebalance.Plan) error {
 			return err
 		}
 	}
-	err := c.views.Change(p.Enact)
+	err := c.views.Change(p.NextView)
 	if err != nil && proposed != nil {
 		return errors.Join(err, c.withdrawProposal(proposed))
 	}
@@ -304,20 +304,22 @@ func (c *Core) updateView(p rebalance.Plan) error {
 }
 
 // Survey asks all known nodes for their rebalancing status. Afterward this node and the nodes that replied know the same layouts.
-func (c *Core) Survey(ctx context.Context) rebalance.Known { return c.surveyNodes(ctx, c.allNodes()) }
+func (c *Core) Survey(ctx context.Context) rebalance.ClusterState {
+	return c.surveyNodes(ctx, c.allNodes())
+}
 
 // surveyNodes asks the given nodes, which must include all members, for their rebalancing status. Afterward
 // this node and the nodes that replied know the same layouts.
-func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.Known {
-	statuses := c.repairs.rebalancer.Ask(ctx, all)
-	known := rebalance.Known{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
+func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.ClusterState {
+	statuses := c.repairs.rebalancer.Poll(ctx, all)
+	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
 	known.View, known.Prospect = layoutService{c}.durableLayouts()
 	for i, m := range all {
 		n := &known.All[i]
 		n.Member = m
 		if status, replied := statuses[m.ID]; replied {
 			n.Status = &status
-			known.Widest = max(known.Widest, int(status.Widest))
+			known.MaxN = max(known.MaxN, int(status.MaxN))
 		}
 	}
 	return known
@@ -333,14 +335,14 @@ func (c *Core) Rebalancing() *schema.Change {
 	ahead, roots := view.Ahead(pending), view.Roots()
 	next := ahead.Newest()
 	out := &schema.Change{
-		Layout: next.Version(), From: roots[0].Version(), What: rebalance.Difference(roots[0], next, pending.IsGone),
-		Phase: schema.PhaseCopy, Back: rebalance.CanCancel(view, pending), Waits: []schema.Wait{},
+		Layout: next.Version(), From: roots[0].Version(), Description: rebalance.DescribeChange(roots[0], next, pending.IsGone),
+		Phase: schema.PhaseCopy, Cancelable: rebalance.CanCancel(view, pending), Waits: []schema.Wait{},
 	}
 	for _, l := range slices.Backward(view.Active()) {
 		out.InForce = append(out.InForce, l.Version())
 	}
-	if out.What == "" {
-		out.What = fmt.Sprintf("layout %d is rolled back", next.Version()-1)
+	if out.Description == "" {
+		out.Description = fmt.Sprintf("layout %d is rolled back", next.Version()-1)
 	}
 	switch {
 	case len(view.Active()) > 1:
@@ -349,17 +351,17 @@ func (c *Core) Rebalancing() *schema.Change {
 		out.Phase = schema.PhasePaused
 	}
 	now := c.repairs.rebalancer.Progress()
-	if now.To != next.Hash() {
+	if now.Target != next.Hash() {
 		return out // the rebalancer has not measured any progress toward this layout yet
 	}
-	out.Seconds, out.Still = now.Age.Seconds(), now.Still.Seconds()
-	out.Left, out.Replicas, out.Bytes = now.Left, now.Replicas, now.Bytes
-	for _, w := range now.Waits {
-		if w.Reason == rebalance.Paused {
+	out.Seconds, out.StalledSeconds = now.Age.Seconds(), now.Stalled.Seconds()
+	out.Left, out.Replicas, out.Bytes = now.Remaining, now.Replicas, now.Bytes
+	for _, w := range now.Blockers {
+		if w.Reason == rebalance.ReasonPaused {
 			continue
 		}
 		seconds := w.For.Round(time.Millisecond).Seconds()
-		out.Waits = append(out.Waits, schema.Wait{Node: c.NodeName(w.Node), Why: w.Reason.String(), Seconds: seconds})
+		out.Waits = append(out.Waits, schema.Wait{Node: c.NodeName(w.Node), Reason: w.Reason.String(), Seconds: seconds})
 	}
 	return out
 }

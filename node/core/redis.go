@@ -45,8 +45,8 @@ func (m pubsubRelay) PublishBatches(ctx context.Context, batches []resp.Batch) {
 	})
 }
 
-// Audiences sends a PUBSUB query to all other live nodes, and returns the replies of those that responded.
-func (m pubsubRelay) Audiences(ctx context.Context, words []byte) (replies [][]byte) {
+// SubscriberCounts sends a PUBSUB query to all other live nodes, and returns the replies of those that responded.
+func (m pubsubRelay) SubscriberCounts(ctx context.Context, words []byte) (replies [][]byte) {
 	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) ([]byte, error) {
 		return m.client.Audience(ctx, id, words)
 	}) {
@@ -158,19 +158,19 @@ type blockingRelay struct{ *Core }
 // wakeTimeout limits how long a woken client may take to retry its blocking command.
 const wakeTimeout = 10 * time.Second
 
-// Call wakes a blocked client on another node, so that the client retries its command.
-func (w blockingRelay) Call(to kv.NodeID, ticket uint64, done func(error)) {
+// Wake wakes a blocked client on another node, so that the client retries its command.
+func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 	ctx := &deadline.Context{Parent: w.stopping, At: time.Now().Add(wakeTimeout)}
-	w.client.CallClient(ctx, to, ticket, func(err error) {
-		ctx.End()
+	w.client.WakeClient(ctx, to, ticket, func(err error) {
+		ctx.Cancel()
 		done(err)
 	})
 }
 
-// Visit tells a home node that this node's blocked clients are still waiting, except for the tickets in gone.
+// Heartbeat tells a home node that this node's blocked clients are still waiting, except for the tickets in gone.
 // It reports whether that node still knows the waiting clients.
-func (w blockingRelay) Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
-	return w.client.Visit(ctx, to, peer.Visit{Number: visit, Gone: gone})
+func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
+	return w.client.SendHeartbeat(ctx, to, peer.Heartbeat{Number: visit, Gone: gone})
 }
 
 // HomeOf returns the key's home: the node that orders its writes.
@@ -181,7 +181,7 @@ func (w blockingRelay) Reached() uint64 {
 	v := w.views.Current()
 	b := binary.BigEndian.AppendUint64(nil, v.Digest())
 	for _, m := range v.Members() {
-		if !w.coordinator.Away(m.ID) {
+		if !w.coordinator.IsDownOrAvoided(m.ID) {
 			b = binary.BigEndian.AppendUint64(b, uint64(m.ID))
 		}
 	}

@@ -49,7 +49,7 @@ func (c *Core) Hello() transport.Hello {
 	id, _ := c.views.Cluster()
 	return transport.Hello{
 		Cluster: id, Node: c.id, Start: c.store.Starts(), View: c.views.Durable().Digest(),
-		Process: c.ledger.Start().Nonce, Tenure: uint64(c.ledger.Tenure()),
+		Process: c.ledger.Start().Nonce, Generation: uint64(c.ledger.Generation()),
 	}
 }
 
@@ -59,10 +59,10 @@ func (c *Core) Admit(h transport.Hello) error {
 	if by := c.pendingLayouts.RemovedBy(h.Node); len(by) > 0 {
 		return &transport.RemovedError{By: by}
 	}
-	if c.pendingLayouts.Gone(h.Node) {
+	if c.pendingLayouts.IsGone(h.Node) {
 		return errGone
 	}
-	if c.ledger.Replaced(h.Node, recovery.Tenure(h.Tenure)) {
+	if c.ledger.IsReplaced(h.Node, recovery.Generation(h.Generation)) {
 		return errReplaced
 	}
 	return nil
@@ -71,7 +71,7 @@ func (c *Core) Admit(h transport.Hello) error {
 var errReplaced = errors.New("its data directory was replaced: another directory took over with --rejoin-empty and now holds its data")
 
 func (c *Core) quitIfGone() {
-	if c.pendingLayouts.Gone(c.id) {
+	if c.pendingLayouts.IsGone(c.id) {
 		c.world.Quit(errGone)
 	}
 }
@@ -80,13 +80,13 @@ func (c *Core) quitIfGone() {
 // join was cancelled. A node that is not a member may forward requests, but must hold no records. Tombstone
 // garbage collection does not include it, so its copies could bring deleted values back if it joined later.
 func (c *Core) quarantineIfNotJoining() {
-	ahead := c.pendingLayouts.Ahead()
+	ahead := c.pendingLayouts.PendingView()
 	_, member := ahead.Member(c.id)
-	if member || c.pendingLayouts.Gone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().Pending {
+	if member || c.pendingLayouts.IsGone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().QuarantinePending {
 		return
 	}
 	c.world.Log.Info("this node's join was cancelled: moving the records that it copied to quarantine")
-	if err := c.ledger.Renew(); err != nil {
+	if err := c.ledger.AdoptDirectory(); err != nil {
 		c.world.Log.Error("could not move the copied records to quarantine", zap.Error(err))
 	}
 }
@@ -180,7 +180,7 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	known := c.pendingLayouts.Durable()
 	// Sync with the members before giving up: this node may not have learned of its own side's removals yet.
 	if known.Yields(rival, by) {
-		c.repairs.rebalancer.Ask(ctx, c.pendingLayouts.Present().Members())
+		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()
 	}
 	if known.Yields(rival, by) {

@@ -51,7 +51,7 @@ const defaultChapter = 10 * time.Second
 // repairs holds the background components that keep a node consistent with the others. They do not know one
 // another, and initRepairs wires them together.
 type repairs struct {
-	keeper       *recovery.Keeper
+	keeper       *recovery.Announcer
 	quarantine   *quarantine.Quarantine
 	admission    *admission
 	hintLog      *hints.Log
@@ -61,8 +61,8 @@ type repairs struct {
 	responder    *antientropy.Responder
 	reapMember   *reap.Member
 	reaper       *reap.Reaper
-	rebalancer   *rebalance.Steward
-	cleaner      *cleanup.Handover
+	rebalancer   *rebalance.Rebalancer
+	cleaner      *cleanup.Cleaner
 	rivals       *rivalFinder
 	buckets      bucketAdmin
 	tokens       accessAdmin
@@ -80,45 +80,45 @@ func (c *Core) initRepairs() {
 	o := c.opts.Repairs
 	r.admission = c.admission
 	r.quarantine = quarantine.New(quarantine.Config{
-		Self: c.id, Records: replica.Quarantined{Replica: c.replica}, Facts: recoveryMetadata{c.metadata()}, Standing: adapter,
+		Self: c.id, Records: replica.QuarantineStore{Replica: c.replica}, Metadata: recoveryMetadata{c.metadata()}, Tracker: adapter,
 		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) }, Owners: adapter.Owners,
-		Member: func() bool { _, is := c.views.Current().Member(c.id); return is },
-		Latest: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
+		IsMember:      func() bool { _, is := c.views.Current().Member(c.id); return is },
+		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
-	r.keeper = recovery.NewKeeper(recovery.KeeperConfig{
-		Ledger: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnSetBack: c.quarantineAll,
-		Patience: o.Patience, Chapter: cmp.Or(o.Chapter, defaultChapter), Acknowledged: c.replica.Acknowledged,
+	r.keeper = recovery.NewAnnouncer(recovery.AnnouncerConfig{
+		Tracker: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnRollback: c.quarantineAll,
+		RegisterTimeout: o.Patience, CheckpointInterval: cmp.Or(o.Chapter, defaultChapter), Acknowledged: c.replica.Acknowledged,
 		Random: c.world.Random, Log: log.Named("standing"),
 	})
 	r.exchanger = antientropy.New(antientropy.Config{
-		Self: c.id, View: c.pendingLayouts.Compared, Node: adapter, Doubts: suspectLeaves{c},
+		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client,
-		Pressure: c.IsBusy, Replaying: c.isReplayingHints, Late: c.schedulerLag, Now: time.Now, Random: c.world.Random,
-		Log:   log.Named("antientropy"),
-		Every: o.Exchange, SecondLook: o.SecondLook, Scrub: o.Scrub,
+		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
+		Log:      log.Named("antientropy"),
+		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub,
 	})
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
-		Self: c.id, View: c.pendingLayouts.Compared, Local: adapter, Shelf: adapter, Ledger: adapter,
-		Starts:  func() uint64 { return c.ledger.Start().Number },
-		Suspect: r.exchanger.Suspect, Lacks: r.exchanger.Lacks,
+		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Local: adapter, Fallback: adapter, Tracker: adapter,
+		Starts:        func() uint64 { return c.ledger.Start().Number },
+		ScheduleCheck: r.exchanger.ScheduleCheck, NeedsMerge: r.exchanger.NeedsMerge,
 	})
-	r.hintLog = hints.NewLog(hints.LogConfig{Store: c.store, Mark: r.exchanger.Mark, Now: c.world.Now, Log: log.Named("hints")})
+	r.hintLog = hints.NewLog(hints.LogConfig{Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints")})
 	r.replayer = hints.NewReplayer(hints.ReplayConfig{
-		Self: c.id, Hints: r.hintLog, Store: c.store, Kept: c.store, Peers: c.client, Places: hintPlacement{c.pendingLayouts},
+		Self: c.id, Hints: r.hintLog, Store: c.store, Fallback: c.store, Peers: c.client, Ownership: hintPlacement{c.pendingLayouts},
 		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"),
 	})
 	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: adapter, Peers: reapPeers{c.client, c.id, r.reapMember, c.replica.HomeNumber},
-		View: adapter.View, Starts: adapter.StartsDigest, Latest: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
-		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Every: o.ReapEvery,
+		Rules: o.Reap, Self: c.id, Local: adapter, Peers: reapPeers{c.client, c.id, r.reapMember, c.replica.HomeEpoch},
+		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
+		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery,
 	})
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},
-		Pressure: c.IsBusy, Late: c.schedulerLag, Log: log.Named("handover"),
+		StoreBusy: c.IsBusy, SchedulerLag: c.schedulerLag, Log: log.Named("handover"),
 	})
-	r.rebalancer = rebalance.NewSteward(rebalance.StewardConfig{
+	r.rebalancer = rebalance.New(rebalance.Config{
 		Self: c.id, Layouts: rebalancerAdapter{layoutService{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
 	})
 	r.rivals = newRivalFinder(c)
@@ -155,23 +155,23 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	}
 }
 
-// Missed stores a hint that the target replica has missed a write. It implements [message.Repairs].
-func (r *repairs) Missed(target kv.NodeID, partition uint16, key kv.Key) {
+// ReportMissed stores a hint that the target replica has missed a write. It implements [message.Repairs].
+func (r *repairs) ReportMissed(target kv.NodeID, partition uint16, key kv.Key) {
 	r.hintLog.Missed(target, partition, key)
 }
 
-// Behind queues a key for read repair. It implements [message.Repairs].
-func (r *repairs) Behind(key kv.Key, n int) { r.readRepairer.Behind(key, n) }
+// ReportStale queues a key for read repair. It implements [message.Repairs].
+func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n) }
 
 // ReapStats returns the counters of tombstone garbage collection since the node started. It must be called
 // after Connect.
-func (c *Core) Reaping() reap.Stats { return c.repairs.reaper.Stats() }
+func (c *Core) ReapStats() reap.Stats { return c.repairs.reaper.Stats() }
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
 // quarantine, raises the node's start number above beyond, and returns the new start number.
 func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
-	if _, err := c.repairs.quarantine.PutAway(ctx); err != nil {
+	if _, err := c.repairs.quarantine.QuarantineAll(ctx); err != nil {
 		return 0, err
 	}
 	if err := c.store.RaiseStarts(beyond + 1); err != nil {
@@ -188,7 +188,7 @@ func (c *Core) IsBusy() bool {
 // schedulerLag returns how late timers fire. It returns 0 if and only if the node has no recent client
 // requests or does not measure the lag.
 func (c *Core) schedulerLag() time.Duration {
-	if c.world.SchedulerLag == nil || time.Since(c.client.LastAsked()) > clientIdleTime {
+	if c.world.SchedulerLag == nil || time.Since(c.client.LastRequest()) > clientIdleTime {
 		return 0
 	}
 	return max(c.world.SchedulerLag(), 1)
@@ -199,7 +199,7 @@ const clientIdleTime = 2 * time.Second
 
 // isReplayingHints reports whether this node has recently sent or received hints.
 func (c *Core) isReplayingHints() bool {
-	return time.Since(c.repairs.replayer.Progress()) < replayIdleTime || time.Since(c.client.LastNudged()) < replayIdleTime
+	return time.Since(c.repairs.replayer.LastProgress()) < replayIdleTime || time.Since(c.client.LastRepair()) < replayIdleTime
 }
 
 // replayIdleTime is how long hinted handoff must be inactive before it counts as finished.
@@ -224,7 +224,7 @@ func (c *Core) RepairStats() RepairStats {
 	r := &c.repairs
 	return RepairStats{
 		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: r.reaper.Stats(),
-		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.Told(), Quarantined: r.quarantine.Len(),
+		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.KeysSent(), Quarantined: r.quarantine.Len(),
 	}
 }
 

@@ -50,23 +50,23 @@ func (d *fakeLedger) Registered() bool {
 	return !d.unregistered
 }
 
-func (d *fakeLedger) Standing(uint16, []kv.NodeID) bool { return true }
+func (d *fakeLedger) InSync(uint16, []kv.NodeID) bool { return true }
 
 func (d *fakeLedger) BeforeUnsynced() error { return nil }
 
-func (d *fakeLedger) Doubted(partition uint16, leaf uint8) bool {
+func (d *fakeLedger) IsSuspect(partition uint16, leaf uint8) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.suspect[[2]int{int(partition), int(leaf)}]
 }
 
-func (d *fakeLedger) Doubts() int {
+func (d *fakeLedger) SuspectCount() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return len(d.suspect)
 }
 
-func (d *fakeLedger) Doubt(partition uint16, leaf uint8) {
+func (d *fakeLedger) MarkSuspect(partition uint16, leaf uint8) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.suspect[[2]int{int(partition), int(leaf)}] = true
@@ -120,7 +120,7 @@ func (m *testCluster) startNode(net *transporttest.Network, id kv.NodeID) *testN
 		m.t.Fatal(err)
 	}
 	n.Replica, err = replica.New(replica.Config{
-		Self: id, Store: n.store, View: m.View, Ahead: m.View, Sync: true, Standing: n.ledger, Suspect: func(uint16, uint8) {},
+		Self: id, Store: n.store, View: m.View, PendingView: m.View, Sync: true, Tracker: n.ledger, ScheduleCheck: func(uint16, uint8) {},
 		Log: zap.NewNop(),
 	})
 	if err != nil {
@@ -132,7 +132,7 @@ func (m *testCluster) startNode(net *transporttest.Network, id kv.NodeID) *testN
 		Self: id, Local: n.Replica, Merger: n.Replica, Views: m, Transport: end,
 		Member: func(id kv.NodeID) bool { _, is := m.View().Member(id); return is },
 	})
-	server := peer.NewServer(peer.Handlers{Replica: n.Replica, Learn: m.Learn, Source: n.Replica, Nudges: n.client})
+	server := peer.NewServer(peer.Handlers{Replica: n.Replica, Learn: m.Learn, Source: n.Replica, Repairer: n.client})
 	early.server.Store(server)
 	m.t.Cleanup(func() {
 		err := end.Close()
@@ -169,7 +169,7 @@ func (m *testCluster) putValue(at *testNode, key kv.Key, actor, size int, reap u
 // dumpKey returns a node's record of a key and its values, in a canonical encoding for comparison.
 func (m *testCluster) dumpKey(at *testNode, key kv.Key) string {
 	m.t.Helper()
-	rec, _, err := at.Holds(key)
+	rec, _, err := at.Inspect(key)
 	if err != nil {
 		m.t.Fatal(err)
 	}
@@ -268,13 +268,13 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 				t.Errorf("leaves %v, unregistered %v: %v", leaves, unregistered, err)
 			}
 			if unregistered {
-				if rec, _, err := puller.Holds(keys[0]); source.Number(0) != 0 || err != nil || !rec.Absent() {
-					t.Errorf("leaves %v: the source's reap number is %d, the puller stored %v, %v", leaves, source.Number(0), rec, err)
+				if rec, _, err := puller.Inspect(keys[0]); source.ReapNumber(0) != 0 || err != nil || !rec.Absent() {
+					t.Errorf("leaves %v: the source's reap number is %d, the puller stored %v, %v", leaves, source.ReapNumber(0), rec, err)
 				}
 				continue
 			}
-			if source.Number(0) != 7 {
-				t.Errorf("leaves %v: the source's reap number is %d, want 7", leaves, source.Number(0))
+			if source.ReapNumber(0) != 7 {
+				t.Errorf("leaves %v: the source's reap number is %d, want 7", leaves, source.ReapNumber(0))
 			}
 			m.checkEqual(source, puller, keys...)
 		}
@@ -294,8 +294,8 @@ func TestPullFromHigherReapNumber(t *testing.T) {
 		m.putValue(source, k, i+1, 10, 7)
 	}
 	held, err := puller.client.Pull(m.ctx, 1, keys, false)
-	if err != nil || slices.Contains(held, false) || puller.Number(0) != 0 {
-		t.Errorf("held %v, number %d, %v", held, puller.Number(0), err)
+	if err != nil || slices.Contains(held, false) || puller.ReapNumber(0) != 0 {
+		t.Errorf("held %v, number %d, %v", held, puller.ReapNumber(0), err)
 	}
 	m.checkEqual(source, puller, keys...)
 }
@@ -310,7 +310,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	}
 	m.putValue(source, key, 2, 10, 0)
 	m.corruptRecord(puller, key)
-	if _, _, err := puller.Holds(key); !errors.Is(err, storage.ErrCorrupt) {
+	if _, _, err := puller.Inspect(key); !errors.Is(err, storage.ErrCorrupt) {
 		t.Fatal(err)
 	}
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || !held[0] {
@@ -320,7 +320,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	if err := puller.store.CheckLeaf(0, key.Leaf()); err != nil {
 		t.Error(err)
 	}
-	if !puller.ledger.Doubted(0, key.Leaf()) {
+	if !puller.ledger.IsSuspect(0, key.Leaf()) {
 		t.Error("the leaf of the corrupt record is not marked as suspect")
 	}
 	// When the source's record is corrupt, the pull must not report the key as up to date.
@@ -341,7 +341,7 @@ func TestPullValue(t *testing.T) {
 	for _, at := range []*testNode{whole, broken} {
 		m.putValue(at, key, 1, 10_000, 0)
 	}
-	held, _, err := whole.Holds(key)
+	held, _, err := whole.Inspect(key)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -417,7 +417,7 @@ func TestRepairRequests(t *testing.T) {
 	}
 	for _, from := range []kv.NodeID{3, 0} {
 		at := map[kv.NodeID]*testNode{3: a, 0: c}[from]
-		held, room, _, err := at.client.Nudge(m.ctx, 2, from, keys, false)
+		held, room, _, err := at.client.RequestRepair(m.ctx, 2, from, keys, false)
 		if err != nil || slices.Contains(held, false) || room == 0 {
 			t.Errorf("from %v: held %v, room %d, %v", from, held, room, err)
 		}
@@ -434,14 +434,14 @@ func TestRepairRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, fallback := range []bool{false, true} {
-		held, _, _, err := c.client.Nudge(m.ctx, 2, 0, []kv.Key{key}, fallback)
-		rec, _, holdsErr := b.Holds(key)
+		held, _, _, err := c.client.RequestRepair(m.ctx, 2, 0, []kv.Key{key}, fallback)
+		rec, _, holdsErr := b.Inspect(key)
 		if err := errors.Join(err, holdsErr); err != nil || !held[0] || rec.Absent() == fallback {
 			t.Errorf("fallback %v: held %v, error %v, stored record %v", fallback, held, err, rec)
 		}
 	}
 	// A node can also pull from its own fallback records, if it is a replica of the key.
-	if held, _, _, err := c.client.Nudge(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
+	if held, _, _, err := c.client.RequestRepair(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
 		t.Errorf("pull from itself: held %v, %v", held, err)
 	}
 }
@@ -452,12 +452,12 @@ func TestRepairRequests(t *testing.T) {
 func TestReapingRaisesEpochs(t *testing.T) {
 	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]
-	if err := reaper.RaiseHome(m.ctx, 0, 7); err != nil {
+	if err := reaper.RaiseHomeEpoch(m.ctx, 0, 7); err != nil {
 		t.Fatal(err)
 	}
-	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeNumber}
+	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
 	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // the test's nodes serve no garbage collection rounds, so the call itself fails
-	if epoch := member.HomeNumber(0); epoch != 7 {
+	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}
 }

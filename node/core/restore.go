@@ -22,7 +22,7 @@ import (
 
 // Restore merges records from a backup and returns the outcome for each. If deleted is true, it also writes
 // back the records that were deleted after the backup.
-func (b backupService) Restore(ctx context.Context, records []admin.Late, deleted bool) []admin.Fate {
+func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord, deleted bool) []admin.RestoreOutcome {
 	fates := b.mergeBackup(ctx, records)
 	if deleted {
 		b.undeleteRecords(ctx, records, fates)
@@ -30,23 +30,23 @@ func (b backupService) Restore(ctx context.Context, records []admin.Late, delete
 	return fates
 }
 
-func (b backupService) mergeBackup(ctx context.Context, records []admin.Late) []admin.Fate {
-	fates := make([]admin.Fate, len(records))
+func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRecord) []admin.RestoreOutcome {
+	fates := make([]admin.RestoreOutcome, len(records))
 	if err := b.raiseEpochs(ctx, records); err != nil {
 		for i := range fates {
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		}
 		return fates
 	}
 	var merged []int
 	for i := range records {
 		fates[i] = b.decideFate(records[i], records[i].Reap)
-		if fates[i].What == admin.LateRestored {
+		if fates[i].Status == admin.RestoreMerged {
 			if err := b.dropOutdatedWrites(&records[i]); err != nil {
-				fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+				fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 			}
 		}
-		if fates[i].What == admin.LateRestored {
+		if fates[i].Status == admin.RestoreMerged {
 			merged = append(merged, i)
 		}
 	}
@@ -60,7 +60,7 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.Late) []
 	}
 	if err != nil {
 		for _, i := range merged {
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		}
 		return fates
 	}
@@ -70,9 +70,9 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.Late) []
 
 // decideFate compares a record from a backup with the local record of the same key, and decides whether to
 // merge it. reapNumber is the partition's garbage collection round at the time of the backup.
-func (b backupService) decideFate(l admin.Late, reapNumber uint64) admin.Fate {
+func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin.RestoreOutcome {
 	partition := uint16(b.PartitionOf(l.Key))
-	current := b.replica.Number(partition)
+	current := b.replica.ReapNumber(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
 		// The bucket was deleted after the backup. A mismatched reap number makes the record count as deleted
 		// too.
@@ -80,24 +80,24 @@ func (b backupService) decideFate(l admin.Late, reapNumber uint64) admin.Fate {
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
-		return admin.Fate{What: admin.LateFailed, Err: err}
+		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 	}
 	// A merge cannot bring back a value that this replica has seen deleted, even if the merge would change
 	// other parts of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
-	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
-		return admin.Fate{What: admin.LateRestored}
+	if !deleted && !mustKeep(present, l.Record) && reap.ClassifyOld(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
+		return admin.RestoreOutcome{Status: admin.RestoreMerged}
 	}
 	fate, err := b.classifyRecord(&l)
 	if err != nil {
-		return admin.Fate{What: admin.LateFailed, Err: err}
+		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 	}
-	return admin.Fate{What: fate}
+	return admin.RestoreOutcome{Status: fate}
 }
 
 // mergeRecords merges the records at the given positions into the local store, as if they were delayed
 // replication messages. It then replicates them, and updates fates for those that fail.
-func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, fates []admin.Fate, positions []int) {
+func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, positions []int) {
 	encoded := make([]kv.Parcel, len(positions))
 	for n, i := range positions {
 		l := &records[i]
@@ -117,10 +117,10 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, f
 			// Garbage collection ran in the meantime. Any number other than the current one signals that.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("a replica for n=%d is down: restore again when all nodes are up",
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: fmt.Errorf("a replica for n=%d is down: restore again when all nodes are up",
 				records[i].Record.NMax)}
 		case err != nil:
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		default:
 			done = append(done, i)
 		}
@@ -130,7 +130,7 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, f
 
 // externalValues returns a function that finds a large value, which is stored outside its record, among the
 // given backup records.
-func externalValues(records []admin.Late) replica.Values {
+func externalValues(records []admin.BackupRecord) replica.ValueFetcher {
 	return func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		for i := range records {
 			if records[i].Key != key {
@@ -148,7 +148,7 @@ func externalValues(records []admin.Late) replica.Values {
 
 // replicateRestored makes the other replicas fetch the records that were merged locally. It marks a record as
 // failed unless a majority of its replicas then holds it.
-func (b backupService) replicateRestored(ctx context.Context, records []admin.Late, fates []admin.Fate, merged []int) {
+func (b backupService) replicateRestored(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, merged []int) {
 	held := make([]int, len(records))
 	owners := make([][]kv.NodeID, len(records))
 	pending := make(map[kv.NodeID][]int)
@@ -158,7 +158,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 		// The stored record may have a higher replication factor than the record in the backup.
 		r, err := b.store.Get(kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key})
 		if err != nil {
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 			continue
 		}
 		owners[i] = b.views.Current().Owners(b.PartitionOf(key), int(r.NMax))
@@ -185,7 +185,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 	running.Wait()
 	for _, i := range merged {
 		if 2*held[i] <= len(owners[i]) {
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf(
+			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: fmt.Errorf(
 				"only %d of %d replicas have the record, so reads may miss it: check starling status and restore again", held[i], len(owners[i]))}
 		}
 	}
@@ -194,7 +194,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 // pushToReplica asks another replica to fetch records from this node, and retries until ctx is done or the
 // replica fails. It returns the positions of the records that the replica still lacks, and stores hints for
 // them.
-func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, records []admin.Late, positions []int) (remaining []int) {
+func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, records []admin.BackupRecord, positions []int) (remaining []int) {
 	remaining = slices.Clone(positions)
 	for len(remaining) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
 		batch := remaining[:min(len(remaining), pushBatchSize)]
@@ -202,7 +202,7 @@ func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, recor
 		for n, i := range batch {
 			keys[n] = records[i].Key
 		}
-		held, _, wait, err := b.client.Nudge(ctx, owner, 0, keys, false)
+		held, _, wait, err := b.client.RequestRepair(ctx, owner, 0, keys, false)
 		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeOverloaded {
 			wait = refusal.RetryAfter
 		} else if err != nil {
@@ -221,7 +221,7 @@ func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, recor
 		_ = deadline.Sleep(ctx, wait)
 	}
 	for _, i := range remaining {
-		b.repairs.Missed(owner, uint16(b.PartitionOf(records[i].Key)), records[i].Key)
+		b.repairs.ReportMissed(owner, uint16(b.PartitionOf(records[i].Key)), records[i].Key)
 	}
 	return remaining
 }
@@ -239,7 +239,7 @@ const (
 // raiseEpochs raises this node's home epochs to those of the backup records, and waits for the writes that
 // the store has already accepted. Any client write is then either visible to [mustKeep], or has a higher
 // epoch than the backup.
-func (b backupService) raiseEpochs(ctx context.Context, records []admin.Late) error {
+func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
 		if epoch := records[i].Record.HomeNumber(); epoch != 0 {
@@ -250,7 +250,7 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.Late) er
 	if len(epochs) == 0 {
 		return nil
 	}
-	return b.replica.HeedHomes(ctx, epochs)
+	return b.replica.RaiseHomeEpochs(ctx, epochs)
 }
 
 // mustKeep reports whether merging a record from a backup could discard something that the backup does not
@@ -265,7 +265,7 @@ func mustKeep(present, saved kv.Record) bool {
 
 // dropOutdatedWrites edits a log record from a backup. It removes the pending writes that would replace newer
 // data when the key's home node applies them.
-func (b backupService) dropOutdatedWrites(l *admin.Late) error {
+func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
 	}
@@ -317,9 +317,9 @@ func (c *Core) openRestore() error {
 	return nil
 }
 
-// Restoring records that a restore is active, or that it is over. Tombstone garbage collection is suspended
+// ReportRestore records that a restore is active, or that it is over. Tombstone garbage collection is suspended
 // while a restore is active.
-func (b backupService) Restoring(over bool) error {
+func (b backupService) ReportRestore(over bool) error {
 	now, wasRestoring := b.world.Now(), b.restore.inProgress(b.world.Now())
 	lastActive := now.UnixMilli()
 	if over {

@@ -28,7 +28,7 @@ func TestRestoreStateSurvivesRestart(t *testing.T) {
 	}
 	for _, over := range []bool{false, true} {
 		withCore(func(c *Core) {
-			if err := c.Backups().Restoring(over); err != nil {
+			if err := c.Backups().ReportRestore(over); err != nil {
 				t.Fatal(err)
 			}
 		})

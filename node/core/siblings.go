@@ -64,8 +64,8 @@ func (s *siblingTracker) copyKeys() map[kv.Key]time.Time {
 
 // KeysWithSiblings returns the recently written local keys for which a read would still return several
 // values.
-func (c *Core) KeysWithSiblings() []schema.Several {
-	out, now := []schema.Several{}, c.world.Clock.Time()
+func (c *Core) KeysWithSiblings() []schema.KeyWithSiblings {
+	out, now := []schema.KeyWithSiblings{}, c.world.Clock.Time()
 	for key, at := range c.siblings.copyKeys() {
 		properties, err := c.lookUpBucket(key.Bucket)
 		if err != nil || properties.Policy() == bucket.LWW {
@@ -76,7 +76,7 @@ func (c *Core) KeysWithSiblings() []schema.Several {
 			continue // a read of the key will report the error
 		}
 		if values, _ := r.Visible(now); len(values) > 1 {
-			out = append(out, schema.Several{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})
+			out = append(out, schema.KeyWithSiblings{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})
 		}
 	}
 	return out

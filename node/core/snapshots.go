@@ -56,8 +56,8 @@ var (
 
 // Snapshot takes snapshots of the partitions for a backup, and retries those that are not consistent. It
 // returns the Merkle tree and the snapshot id of each partition.
-func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
-	settled := make(map[uint16]backup.Look)
+func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
+	settled := make(map[uint16]backup.Summary)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
 		snapshot, looks, err := b.takeSnapshot(ctx, unsettled)
 		var id uint64
@@ -82,7 +82,7 @@ func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]bac
 			b.Release(id)
 		}
 	}
-	out := make([]backup.Look, len(partitions))
+	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
 		out[i] = settled[p]
 	}
@@ -94,7 +94,7 @@ func (b backupService) Release(snapshot uint64) { b.snapshots.release(snapshot) 
 
 // takeSnapshot merges partitions from their other replicas and takes a snapshot. It marks the partitions in
 // which the snapshot may be inconsistent as unsettled.
-func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Look, error) {
+func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Summary, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
 		epochs[i] = b.coordinator.ActiveEpoch(p)
@@ -104,7 +104,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 		return nil, nil, err
 	}
 	defer before.Release()
-	looks, err := b.Look(ctx, partitions)
+	looks, err := b.Summarize(ctx, partitions)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -115,11 +115,11 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 	replicaCounts := b.homedReplicaCounts()
 	for i, p := range partitions {
 		looks[i].Tree = trees[i]
-		if !b.mergedQuorum(p, replicaCounts, looks[i].Away) {
+		if !b.mergedQuorum(p, replicaCounts, looks[i].Unreachable) {
 			looks[i].Unsettled, looks[i].NoQuorum = true, true
 			continue
 		}
-		if b.replica.HomeNumber(p) == 0 { // no home node has ever written to the partition
+		if b.replica.HomeEpoch(p) == 0 { // no home node has ever written to the partition
 			continue
 		}
 		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
@@ -132,10 +132,10 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 
 // homedReplicaCounts returns every replication factor with which a linearizable bucket may have been written.
 func (b backupService) homedReplicaCounts() []int {
-	var counts bucket.Widths
+	var counts bucket.Factors
 	for _, e := range b.bucketTable.Current().All() {
-		if e.Homed && !e.Deleted {
-			counts |= e.Widths | bucket.Width(cmp.Or(e.N, b.opts.Defaults.N))
+		if e.HasHomes && !e.Deleted {
+			counts |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.opts.Defaults.N))
 		}
 	}
 	return counts.All()
@@ -150,7 +150,7 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	}
 	view := b.views.Current()
 	for _, n := range replicaCounts {
-		inSync := b.ledger.Standing(partition, view.Owners(ring.Partition(partition), n))
+		inSync := b.ledger.InSync(partition, view.Owners(ring.Partition(partition), n))
 		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
 			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
 				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.NodeName(id))

@@ -22,8 +22,8 @@ type tableSyncer[T tablesync.Table[T]] struct {
 	*Core
 
 	name  string // name of the table in log lines
-	table *membership.Shared[T]
-	send  func(context.Context, kv.NodeID, tablesync.Word[T]) (tablesync.Word[T], error)
+	table *membership.SharedTable[T]
+	send  func(context.Context, kv.NodeID, tablesync.Message[T]) (tablesync.Message[T], error)
 }
 
 const (
@@ -63,17 +63,17 @@ func (s tableSyncer[T]) Table() T { return s.table.Current() }
 
 // Told merges the table that another node has sent, and replies with this node's digest and any entries that
 // the sender lacks.
-func (s tableSyncer[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
+func (s tableSyncer[T]) Told(w tablesync.Message[T]) (tablesync.Message[T], error) {
 	if err := s.table.Learn(w.Table); err != nil {
-		return tablesync.Word[T]{}, err
+		return tablesync.Message[T]{}, err
 	}
-	return tablesync.Answer(s.table.Durable(), w), nil
+	return tablesync.Reply(s.table.Durable(), w), nil
 }
 
 // syncWith exchanges the table with another node, so that both have stored the same contents.
 func (s tableSyncer[T]) syncWith(ctx context.Context, with kv.NodeID) error {
 	known := s.table.Durable()
-	reply, err := s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest()})
+	reply, err := s.send(ctx, with, tablesync.Message[T]{Digest: known.Digest()})
 	if err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func (s tableSyncer[T]) syncWith(ctx context.Context, with kv.NodeID) error {
 	if known.Digest() == reply.Digest {
 		return nil
 	}
-	reply, err = s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest(), Table: known})
+	reply, err = s.send(ctx, with, tablesync.Message[T]{Digest: known.Digest(), Table: known})
 	if err != nil {
 		return err
 	}
@@ -99,7 +99,7 @@ func (s tableSyncer[T]) Run(ctx context.Context) {
 		if !due {
 			continue
 		}
-		if err := s.table.Tidy(); err != nil {
+		if err := s.table.Prune(); err != nil {
 			s.world.Log.Debug("could not remove expired entries from a table", zap.String("of", s.name), zap.Error(err))
 		}
 		callCtx, cancel := context.WithTimeout(ctx, syncTimeout)
@@ -175,7 +175,7 @@ func (s tableSyncer[T]) syncAll(ctx context.Context) (h syncResult) {
 // syncBeforeUpdate syncs the table with all live nodes, so that a following update is ordered after theirs.
 // It fails if the node has not joined a cluster.
 func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error) {
-	if s.pendingLayouts.Ahead().Newest() == nil {
+	if s.pendingLayouts.PendingView().Newest() == nil {
 		return syncResult{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
 			Message: "this node has not joined a cluster yet: use another node, or see /readyz?verbose",

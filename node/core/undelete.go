@@ -32,7 +32,7 @@ const (
 	// undeleteItems and undeleteBytes limit one write of collection items. Each replica stores the items
 	// atomically while other writes wait.
 	undeleteItems = 250
-	undeleteBytes = coordinator.MaxEditBytes / 4
+	undeleteBytes = coordinator.MaxMutationBytes / 4
 	// undeleteAttempts limits the retries of a write of items that conflicts with concurrent client writes.
 	undeleteAttempts = 5
 )
@@ -45,22 +45,22 @@ type currentValues struct {
 }
 
 // compareValues compares a record from a backup with the current values of its key. If the outcome is
-// [admin.LateDeleted], it also returns the values to write again.
+// [admin.RestoreDeleted], it also returns the values to write again.
 //
 // Under last write wins, a value is restored only if the key has none. With siblings, it is also restored
 // beside newer values, unless the cluster knows that it was overwritten. A counter is never restored beside
 // newer values, because increments would then go to only one of them.
-func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.LateFate, []kv.Version) {
+func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.RestoreStatus, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
 		if old.Shows(0) {
-			return admin.LateExpired, nil
+			return admin.RestoreExpired, nil
 		}
-		return admin.LateThere, nil
+		return admin.RestorePresent, nil
 	}
 	written := slices.ContainsFunc(present.values, func(v kv.Version) bool { return !containsValue(saved, v) })
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
-	fate := admin.LateThere
+	fate := admin.RestorePresent
 	var missing []kv.Version
 	// Iterate backward because a counter is the first visible value. It must be written last, so that
 	// increments continue from it.
@@ -72,11 +72,11 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 		case len(present.values) == 0, policy == bucket.Siblings && deleted && (!counter || !written):
 			missing = append(missing, v)
 		default:
-			fate = admin.LateChanged
+			fate = admin.RestoreSuperseded
 		}
 	}
 	if len(missing) > 0 {
-		return admin.LateDeleted, missing
+		return admin.RestoreDeleted, missing
 	}
 	return fate, nil
 }
@@ -91,36 +91,36 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 
 // classifyRecord returns the outcome for a backup record that cannot be merged, by comparing it with this
 // replica's copy of the key.
-func (b backupService) classifyRecord(l *admin.Late) (admin.LateFate, error) {
+func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
 	if l.Key.Kind == kv.ItemReceipt { // a receipt only detects retries, and holds no client data
-		return admin.LateThere, nil
+		return admin.RestorePresent, nil
 	}
 	own, err := b.readLocal(l.Key.Own())
 	if err != nil {
-		return admin.LateFailed, err
+		return admin.RestoreFailed, err
 	}
 	now, policy, record := b.world.Clock.Time(), b.policyOf(l.Key.Bucket), own
 	since := own.Over(kv.Instant(now.UnixMilli()))
 	if l.Key.Kind != 0 {
 		if record, err = b.readLocal(l.Key); err != nil {
-			return admin.LateFailed, err
+			return admin.RestoreFailed, err
 		}
 		policy, record = bucket.LWW, record.Before(since)
 	}
 	present := currentValues{seen: record.Clock}
 	present.values, present.tombstone = coordinator.VisibleValues(policy, record, now)
 	fate, _ := compareValues(policy, l.Record, present, now)
-	if !backup.IsChain(l.Key) || !l.Record.Shows(0) {
+	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
 	// The records of a list or a stream refer to one another, so they are restored all together or not at
 	// all.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
-		return admin.LateDeleted, nil
+		return admin.RestoreDeleted, nil
 	}
 	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chunklist.HeadName))
-	if fate == admin.LateDeleted && head.Shows(since) {
-		fate = admin.LateChanged
+	if fate == admin.RestoreDeleted && head.Shows(since) {
+		fate = admin.RestoreSuperseded
 	}
 	return fate, err
 }
@@ -141,9 +141,9 @@ func (b backupService) policyOf(name string) bucket.Policy {
 	return bucket.Siblings
 }
 
-// undeleteRecords restores the records whose outcome in fates is [admin.LateDeleted], and updates fates. If
+// undeleteRecords restores the records whose outcome in fates is [admin.RestoreDeleted], and updates fates. If
 // one record of a batch fails, all of them fail, so that the sender repeats the whole batch.
-func (b backupService) undeleteRecords(ctx context.Context, records []admin.Late, fates []admin.Fate) {
+func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
 	for from := 0; from < len(records); {
@@ -155,7 +155,7 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Late
 		workers.Go(func() error {
 			if err := u.run(ctx); err != nil {
 				for i := range u.fates {
-					u.fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
+					u.fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 				}
 			}
 			return nil
@@ -170,8 +170,8 @@ type keyUndelete struct {
 	backupService
 
 	key     kv.Key
-	records []admin.Late
-	fates   []admin.Fate
+	records []admin.BackupRecord
+	fates   []admin.RestoreOutcome
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
@@ -182,14 +182,14 @@ var errChainWithoutBatch = errors.New("this starling command is too old to resto
 	"use the same release as the nodes")
 
 func (u *keyUndelete) run(ctx context.Context) (err error) {
-	if i := slices.IndexFunc(u.fates, func(f admin.Fate) bool { return f.What == admin.LateFailed }); i >= 0 {
+	if i := slices.IndexFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreFailed }); i >= 0 {
 		return u.fates[i].Err
 	}
-	if !slices.ContainsFunc(u.fates, func(f admin.Fate) bool { return f.What == admin.LateDeleted }) {
+	if !slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
 		return nil
 	}
 	if u.batch = u.records[0].Batch; u.batch == nil { // the backup command of release 0.3 sends no description of the key
-		if backup.IsChain(u.records[0].Key) {
+		if backup.IsListOrStream(u.records[0].Key) {
 			return errChainWithoutBatch
 		}
 		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
@@ -208,34 +208,34 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 // deletedPositions returns the indexes of the deleted records whose keys satisfy match.
 func (u *keyUndelete) deletedPositions(match func(kv.Key) bool) (positions []int) {
 	for i := range u.records {
-		if u.fates[i].What == admin.LateDeleted && match(u.records[i].Key) {
+		if u.fates[i].Status == admin.RestoreDeleted && match(u.records[i].Key) {
 			positions = append(positions, i)
 		}
 	}
 	return positions
 }
 
-func (u *keyUndelete) setFate(fate admin.LateFate, positions ...int) {
+func (u *keyUndelete) setFate(fate admin.RestoreStatus, positions ...int) {
 	for _, i := range positions {
-		u.fates[i].What = fate
+		u.fates[i].Status = fate
 	}
 }
 
 // restoreChain restores the key's list or stream, but only if the key is currently empty.
 func (u *keyUndelete) restoreChain(ctx context.Context) error {
-	positions := u.deletedPositions(backup.IsChain)
+	positions := u.deletedPositions(backup.IsListOrStream)
 	if len(positions) == 0 {
 		return nil
 	}
-	fill := resp.Fill{Expires: u.batch.Expires, Begun: u.batch.ChainBegun, Unfinished: u.batch.ChainUnfinished}
+	fill := resp.Fill{Expires: u.batch.Expires, Begun: u.batch.ListBegun, Unfinished: u.batch.ListUnfinished}
 	for _, i := range positions {
 		fill.Items = append(fill.Items, itemOp(&u.records[i]))
 	}
-	wrote, err := resp.Copier{Programs: u.coordinator}.Fill(ctx, u.key, fill)
+	wrote, err := resp.Copier{Procedures: u.coordinator}.Fill(ctx, u.key, fill)
 	if wrote {
-		u.setFate(admin.LateRestored, positions...)
+		u.setFate(admin.RestoreMerged, positions...)
 	} else {
-		u.setFate(admin.LateChanged, positions...)
+		u.setFate(admin.RestoreSuperseded, positions...)
 	}
 	return err
 }
@@ -247,16 +247,16 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 		return nil
 	}
 	u.options = u.writeOptions(u.records[positions[0]].Record)
-	if u.kinds, err = u.coordinator.Stands(ctx, u.options, u.key); err != nil {
+	if u.kinds, err = u.coordinator.KindsOf(ctx, u.options, u.key); err != nil {
 		return err
 	}
 	// Skip a Redis key that was created again with another type, because it would end up with two types.
-	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.Held(k) }) {
-		u.setFate(admin.LateChanged, positions...)
+	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.HasKind(k) }) {
+		u.setFate(admin.RestoreSuperseded, positions...)
 		return nil
 	}
 	if kind == 0 {
-		u.fates[positions[0]].What, err = u.restoreValue(ctx, &u.records[positions[0]])
+		u.fates[positions[0]].Status, err = u.restoreValue(ctx, &u.records[positions[0]])
 		return err
 	}
 	for len(positions) > 0 {
@@ -273,17 +273,17 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 // factor. It uses the bucket's factor instead if that is at least as high, or if the bucket is linearizable.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
-	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.Homed || e.N >= o.N) {
+	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.HasHomes || e.N >= o.N) {
 		o.N = 0
 	}
 	return o
 }
 
 // restoreValue restores the missing values of the key itself, as opposed to its collection items.
-func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.LateFate, error) {
+func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (admin.RestoreStatus, error) {
 	got, err := u.coordinator.Get(ctx, coordinator.Get{Options: u.options, Key: u.key, NoValues: true})
 	if err != nil {
-		return admin.LateFailed, err
+		return admin.RestoreFailed, err
 	}
 	present := currentValues{seen: got.Token.Seen, tombstone: got.Deleted}
 	for i := range got.Values {
@@ -291,7 +291,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.La
 	}
 	policy, now := u.policyOf(u.key.Bucket), u.world.Clock.Time()
 	fate, missing := compareValues(policy, l.Record, present, now)
-	if fate != admin.LateDeleted {
+	if fate != admin.RestoreDeleted {
 		return fate, nil
 	}
 	if policy == bucket.LWW {
@@ -303,31 +303,31 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.La
 			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
 		}
 		if _, err := u.coordinator.Put(ctx, put); err != nil {
-			return admin.LateFailed, err
+			return admin.RestoreFailed, err
 		}
 	}
-	return admin.LateRestored, nil
+	return admin.RestoreMerged, nil
 }
 
 // restoreOnlyValue restores a value in a last-write-wins bucket, unless a client writes the key first.
-func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.Late, v kv.Version) (admin.LateFate, error) {
+func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.BackupRecord, v kv.Version) (admin.RestoreStatus, error) {
 	op := coordinator.Op{
 		Verb: coordinator.VerbSet, Exclusive: true,
 		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
 	}
-	premise := coordinator.PremiseValue
+	premise := coordinator.PreconditionNoItems
 	if u.holdsItems() { // the key's current items must keep their expiry
-		got, err := u.coordinator.Look(ctx, coordinator.Look{Options: u.options, Key: u.key, NoValues: true})
+		got, err := u.coordinator.Query(ctx, coordinator.Query{Options: u.options, Key: u.key, NoValues: true})
 		if err != nil {
-			return admin.LateFailed, err
+			return admin.RestoreFailed, err
 		}
-		op.Ends, premise = got.Ends, coordinator.PremiseNone
+		op.Ends, premise = got.Expiry, coordinator.PreconditionNone
 	}
-	_, err := u.coordinator.Edit(ctx, coordinator.Edit{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Premise: premise})
+	_, err := u.coordinator.Mutate(ctx, coordinator.Mutation{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Precondition: premise})
 	if wasRefused(err, kv.CodePrecondition) {
-		return admin.LateChanged, nil
+		return admin.RestoreSuperseded, nil
 	}
-	return admin.LateRestored, err
+	return admin.RestoreMerged, err
 }
 
 func (u *keyUndelete) holdsItems() bool {
@@ -354,21 +354,21 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if err != nil || len(missing) == 0 {
 			return err
 		}
-		edit := coordinator.Edit{Options: u.options, Key: u.key, Ops: ops}
+		edit := coordinator.Mutation{Options: u.options, Key: u.key, Ops: ops}
 		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
-			edit.Premise = coordinator.PremiseKind
+			edit.Precondition = coordinator.PreconditionKind
 		}
 		if len(u.kinds) == 0 && u.batch.Expires != 0 { // a key that still exists keeps its current expiry
 			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
 		}
-		switch _, err = u.coordinator.Edit(ctx, edit); {
+		switch _, err = u.coordinator.Mutate(ctx, edit); {
 		case err == nil:
-			if u.setFate(admin.LateRestored, missing...); !slices.Contains(u.kinds, kind) {
+			if u.setFate(admin.RestoreMerged, missing...); !slices.Contains(u.kinds, kind) {
 				u.kinds = append(u.kinds, kind)
 			}
 			return nil
 		case wasRefused(err, kv.CodeWrongKind):
-			u.setFate(admin.LateChanged, missing...)
+			u.setFate(admin.RestoreSuperseded, missing...)
 			return nil
 		case !wasRefused(err, kv.CodePrecondition):
 			return err
@@ -380,31 +380,31 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 // findMissingItems reads the given items from a quorum. It returns the positions of the missing items and the
 // operations that restore them, and sets the outcome of all other items.
 func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (missing []int, ops []coordinator.Op, err error) {
-	look := coordinator.Look{Options: u.options, Key: u.key, NoValues: true}
+	look := coordinator.Query{Options: u.options, Key: u.key, NoValues: true}
 	for _, i := range positions {
 		look.Items = append(look.Items, coordinator.Item{Kind: u.records[i].Key.Kind, Name: u.records[i].Key.Item})
 	}
-	got, err := u.coordinator.Look(ctx, look)
+	got, err := u.coordinator.Query(ctx, look)
 	if err != nil {
 		return nil, nil, err
 	}
 	for n, i := range positions {
 		switch op := itemOp(&u.records[i]); {
-		case !got.Items[n].There:
+		case !got.Items[n].Exists:
 			op.Exclusive = true
 			missing, ops = append(missing, i), append(ops, op)
 		case bytes.Equal(got.Items[n].Data, op.Value):
-			u.setFate(admin.LateThere, i)
+			u.setFate(admin.RestorePresent, i)
 		default:
-			u.setFate(admin.LateChanged, i)
+			u.setFate(admin.RestoreSuperseded, i)
 		}
 	}
 	return missing, ops, nil
 }
 
 // itemOp returns the operation that sets an item to its value in the backup.
-func itemOp(l *admin.Late) coordinator.Op {
-	shown, v := coordinator.ShownOf(l.Key.Item, l.Record, bucket.LWW, 0)
+func itemOp(l *admin.BackupRecord) coordinator.Op {
+	shown, v := coordinator.EntryOf(l.Key.Item, l.Record, bucket.LWW, 0)
 	if v.Value.External {
 		shown.Data = valueBytes(l, v)
 	}
@@ -417,7 +417,7 @@ func itemOp(l *admin.Late) coordinator.Op {
 
 // valueBytes returns the bytes of one value of a backup record. Decoding has already checked that the record
 // contains them.
-func valueBytes(l *admin.Late, v kv.Version) []byte {
+func valueBytes(l *admin.BackupRecord, v kv.Version) []byte {
 	if i := slices.IndexFunc(l.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {
 		return l.Blobs[i].Data
 	}

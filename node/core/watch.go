@@ -14,7 +14,7 @@ type watchAdapter struct{ *Core }
 
 // Members returns the ids of all members and joining nodes.
 func (w watchAdapter) Members() []kv.NodeID {
-	members := w.pendingLayouts.Ahead().Members()
+	members := w.pendingLayouts.PendingView().Members()
 	ids := make([]kv.NodeID, len(members))
 	for i, m := range members {
 		ids[i] = m.ID
@@ -34,10 +34,10 @@ func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
 	return w.views.Current().Owners(ring.Partition(partition), cmp.Or(properties.N, w.opts.Defaults.N, 3))
 }
 
-// News asks a member for its recent changes. A request to this node bypasses the network.
-func (w watchAdapter) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
+// Changes asks a member for its recent changes. A request to this node bypasses the network.
+func (w watchAdapter) Changes(ctx context.Context, to kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	if to == w.id {
-		return w.watches.News(ctx, req)
+		return w.watches.Changes(ctx, req)
 	}
 	return w.client.News(ctx, to, req)
 }
@@ -53,11 +53,11 @@ func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequ
 // CanWatch returns nil if all members can report changes to watchers.
 func (c *Core) CanWatch(ctx context.Context) error {
 	supported := c.schemaCapability(kv.SchemaTimes, "watchers")
-	supported.enable = c.store.Watched
+	supported.enable = c.store.EnableWatch
 	return c.requireCapability(ctx, supported)
 }
 
-// Watch calls deliver with the changes in a bucket that follow the cursor. See [watch.Watches.Follow].
+// Watch calls deliver with the changes in a bucket that follow the cursor. See [watch.Hub.Follow].
 func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error {
 	if err := c.CanWatch(ctx); err != nil {
 		return err

@@ -49,14 +49,14 @@ type Config struct {
 
 	// IsGone reports whether a node id has been permanently removed from the cluster, which frees that node's
 	// name. It must not block. By default, no id is gone.
-	Gone func(kv.NodeID) bool
+	IsGone func(kv.NodeID) bool
 
 	// SharesName means that this node is replacing a member with the same name. The name must not be longer
 	// than [MaxSharedNameLen].
-	Shared bool
+	SharesName bool
 	// LearnLayoutFirst applies if this node's name belongs to a member. The node then stores the layout
 	// before it stops because of the conflict, so that its next start knows which member it may replace.
-	Curious bool
+	LearnLayoutFirst bool
 
 	// Bootstrap makes this node create a new cluster, unless it already knows a layout. It waits until Expect
 	// nodes are alive, including itself, and creates a first layout with Partitions partitions. Bootstrap
@@ -107,9 +107,9 @@ func (c *Config) checkAndSetDefaults() error {
 	if len(c.Secrets) > 0 {
 		shortest = len(slices.MinFunc(c.Secrets, func(a, b []byte) int { return len(a) - len(b) }))
 	}
-	if shortest < secret.Least {
+	if shortest < secret.MinBytes {
 		return fmt.Errorf("the cluster secret has %d bytes, but needs at least %d: generate one with `openssl rand -hex 32` "+
-			"and give it to all nodes", shortest, secret.Least)
+			"and give it to all nodes", shortest, secret.MinBytes)
 	}
 	if c.Bootstrap && c.Expect < 1 {
 		return fmt.Errorf("bootstrap expects %d nodes: specify the initial number of nodes, including this one", c.Expect)
@@ -253,7 +253,7 @@ func gossipKeys(secrets secret.Set) [][]byte {
 
 // SetSecrets replaces the cluster secrets. Outgoing gossip is encrypted with the first secret, and incoming
 // gossip may use any of them.
-func (g *Gossip) Use(secrets secret.Set) error {
+func (g *Gossip) SetSecrets(secrets secret.Set) error {
 	if err := replaceKeys(g.keys, gossipKeys(secrets)); err != nil {
 		return fmt.Errorf("gossip keys: %w", err)
 	}

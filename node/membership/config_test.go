@@ -21,7 +21,7 @@ func validConfig() Config {
 		Name: "n1", ID: 1, Start: 1,
 		Bind: "127.0.0.1:0", PeerAddress: "127.0.0.1:7947",
 		Weight:  1,
-		Secrets: secret.Set{[]byte(strings.Repeat("s", secret.Least))},
+		Secrets: secret.Set{[]byte(strings.Repeat("s", secret.MinBytes))},
 		Random:  func() uint64 { return 4 },
 		Peers:   noPeers{},
 	}

@@ -190,7 +190,7 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 	view, merged := d.newerView(s)
 	if err := own.checkAgainstState(s, len(roster.livePeers())); err != nil &&
-		(!d.cfg.Curious || own.withView(merged).checkAgainstLayout() == nil) {
+		(!d.cfg.LearnLayoutFirst || own.withView(merged).checkAgainstLayout() == nil) {
 		d.reportFatal(err)
 		return
 	}
@@ -203,7 +203,7 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 	// Stop without learning a view that gives our name or id to another node. A member does learn it, so that
 	// it knows that it has been replaced.
-	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.Curious {
+	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.LearnLayoutFirst {
 		d.reportFatal(err)
 		return
 	}

@@ -209,7 +209,7 @@ func (g *Gossip) reportFatal(err error) {
 
 // currentIdentity returns this node's identity, with its current cluster and layouts.
 func (g *Gossip) currentIdentity() identity {
-	i := identity{name: g.cfg.Name, sharesName: g.cfg.Shared, id: g.cfg.ID, gone: g.cfg.Gone}.withView(g.views.Current())
+	i := identity{name: g.cfg.Name, sharesName: g.cfg.SharesName, id: g.cfg.ID, gone: g.cfg.IsGone}.withView(g.views.Current())
 	i.cluster, _ = g.views.Cluster()
 	return i
 }
@@ -303,7 +303,7 @@ func (g *Gossip) Close() error {
 	// A node that is stopping because another node has its name must leave silently, or the others would
 	// think that the other node had left. Announcing is safe under an alias, which is unique, and for a
 	// removed node, which held the name rightfully until its removal.
-	if g.failure.Load() == nil || g.cfg.Shared || g.currentIdentity().isGone(g.cfg.ID) {
+	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)
 		if leave := g.list.Leave(leaveTimeout); leave != nil {

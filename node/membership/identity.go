@@ -266,7 +266,7 @@ func (c claim) beats(o claim) bool {
 
 // MaxSharedNameLen is the length of the longest name that a member can share with its replacement. It leaves
 // room for the id in the replacement's alias.
-const MaxShared = ring.MaxNameLen - 1 - 16
+const MaxSharedNameLen = ring.MaxNameLen - 1 - 16
 
 func makeAlias(name string, id kv.NodeID) string { return name + "." + id.String() }
 
@@ -282,7 +282,7 @@ func parseGossipName(gossipName string, id kv.NodeID) (name string, alias bool) 
 
 // gossipName returns the name under which memberlist knows this node.
 func (c *Config) gossipName() string {
-	if c.Shared {
+	if c.SharesName {
 		return makeAlias(c.Name, c.ID)
 	}
 	return c.Name

@@ -148,7 +148,7 @@ func TestLayoutReassignsName(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
 		by := w.addNode(99, 1)
-		by.cfg.Name, by.cfg.ID, by.cfg.Shared = "n2", 0xb2, true
+		by.cfg.Name, by.cfg.ID, by.cfg.SharesName = "n2", 0xb2, true
 		by.start()
 		w.waitFor(5*time.Second, "all nodes see both holders of the name", func() bool { return allAlive(append(nodes, by)...) })
 		next := nextLayout(t, nodes[0].views.Current(), func(members []ring.Member) []ring.Member {
@@ -276,7 +276,7 @@ func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 		var removed atomic.Bool
 		for _, n := range nodes {
 			if n != nodes[2] {
-				n.cfg.Gone = func(id kv.NodeID) bool { return removed.Load() && id == nodes[2].cfg.ID }
+				n.cfg.IsGone = func(id kv.NodeID) bool { return removed.Load() && id == nodes[2].cfg.ID }
 			}
 			n.start()
 		}
@@ -320,7 +320,7 @@ func TestNameIsUsedAgain(t *testing.T) {
 				members, former, next := nodes[:3], nodes[3], nodes[4]
 				members[0].cfg.Bootstrap, members[0].cfg.Expect, members[0].cfg.Partitions = true, 3, 64
 				for _, n := range nodes {
-					n.cfg.Gone = func(id kv.NodeID) bool { return removed.Load() && id == former.cfg.ID }
+					n.cfg.IsGone = func(id kv.NodeID) bool { return removed.Load() && id == former.cfg.ID }
 				}
 				for _, n := range nodes[:4] {
 					n.start()
@@ -352,14 +352,14 @@ func TestNameIsShared(t *testing.T) {
 		members, lost, next := nodes[:2], nodes[2], nodes[3]
 		nodes[0].cfg.Bootstrap, nodes[0].cfg.Expect, nodes[0].cfg.Partitions = true, 3, 64
 		for _, n := range nodes {
-			n.cfg.Gone = func(id kv.NodeID) bool { return removed.Load() && id == lost.cfg.ID }
+			n.cfg.IsGone = func(id kv.NodeID) bool { return removed.Load() && id == lost.cfg.ID }
 		}
 		for _, n := range nodes[:3] {
 			n.start()
 		}
 		w.waitFor(10*time.Second, "all nodes have the same layout", func() bool { return allAgree(nodes[:3]...) && allAlive(nodes[:3]...) })
 
-		next.cfg.Name, next.cfg.Curious = "n3", true
+		next.cfg.Name, next.cfg.LearnLayoutFirst = "n3", true
 		next.start()
 		w.waitFor(10*time.Second, "the node stops", func() bool { return next.hasLogged("must stop") })
 		if id := fatalOf(next); id == nil || id.HeldBy != lost.cfg.ID || id.Alive {
@@ -370,7 +370,7 @@ func TestNameIsShared(t *testing.T) {
 		}
 		next.Close()
 
-		next.cfg.Shared = true
+		next.cfg.SharesName = true
 		next.start()
 		w.waitFor(5*time.Second, "all nodes see both holders of the name", func() bool { return allAlive(nodes...) })
 		w.sleep(time.Minute)
@@ -387,7 +387,7 @@ func TestNameIsShared(t *testing.T) {
 		})
 		removed.Store(true)
 		next.Close()
-		next.cfg.Shared = false
+		next.cfg.SharesName = false
 		next.addr, next.cfg.PeerAddress = gossipAddr(50), "10.0.0.50:7947"
 		next.start()
 		w.waitFor(5*time.Second, "all members see the new node", func() bool { return allAlive(members[0], members[1], next) })

@@ -11,7 +11,7 @@ import (
 
 // PendingLayouts durably stores the topology changes that a node's [Views] do not reflect yet: the proposed
 // next layout, and the ids of permanently removed nodes. It is safe for concurrent use.
-type Prospects struct {
+type PendingLayouts struct {
 	journal Journal // separate from the journal of the views
 	views   *Views
 
@@ -50,7 +50,7 @@ func (o *viewCache) deriveView(v ring.View, p *ring.Prospect, withProposal bool)
 }
 
 // OpenPendingLayouts loads the pending changes from journal.
-func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
+func OpenPendingLayouts(journal Journal, views *Views) (*PendingLayouts, error) {
 	stored, err := journal.Load()
 	if err != nil {
 		return nil, fmt.Errorf("load the pending layout changes: %w", err)
@@ -61,7 +61,7 @@ func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
 			return nil, fmt.Errorf("the stored pending layout changes are damaged (%w): %s", err, kv.KeepDirectory)
 		}
 	}
-	ps := &Prospects{journal: journal, views: views}
+	ps := &PendingLayouts{journal: journal, views: views}
 	ps.current.Store(&p)
 	ps.durable.Store(&p)
 	return ps, nil
@@ -69,33 +69,33 @@ func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
 
 // Current returns the known pending changes. It omits a proposal that has become an active layout or was
 // withdrawn.
-func (p *Prospects) Current() ring.Prospect { return p.current.Load().Under(p.views.Current()) }
+func (p *PendingLayouts) Current() ring.Prospect { return p.current.Load().Under(p.views.Current()) }
 
 // Durable is like [PendingLayouts.Current], but returns only the changes that would survive a crash.
-func (p *Prospects) Durable() ring.Prospect { return p.durable.Load().Under(p.views.Durable()) }
+func (p *PendingLayouts) Durable() ring.Prospect { return p.durable.Load().Under(p.views.Durable()) }
 
 // IsGone reports whether id has been permanently removed from the cluster. It uses only durable state, so a
 // true result never reverts.
-func (p *Prospects) Gone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
+func (p *PendingLayouts) IsGone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
 
 // IsForeign reports whether the node self must not learn the view in, because removed nodes created it
 // without self. See [ring.Prospect].
-func (p *Prospects) Foreign(in ring.View, self kv.NodeID) bool {
+func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 	return p.current.Load().Foreign(p.views.Current(), in, self)
 }
 
 // RemovedBy returns the nodes that decided to remove the node id. See [ring.Prospect.RemovedBy].
-func (p *Prospects) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
+func (p *PendingLayouts) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
 
 // PendingView returns the current view with the proposed layout added and the removed nodes left out. Repairs
 // use it, so that new replicas receive their data before they count toward quorums.
-func (p *Prospects) Ahead() ring.View {
+func (p *PendingLayouts) PendingView() ring.View {
 	return p.pendingCache.deriveView(p.views.Current(), p.current.Load(), true)
 }
 
 // ActiveView returns the current view with the removed nodes left out. It does not include the proposed
 // layout.
-func (p *Prospects) Present() ring.View {
+func (p *PendingLayouts) ActiveView() ring.View {
 	return p.activeCache.deriveView(p.views.Current(), p.current.Load(), false)
 }
 
@@ -108,14 +108,14 @@ func (p *Prospects) Present() ring.View {
 //
 // It is also built from durable state. Once a view is durable, all writes accepted under earlier views are
 // committed, so the comparison includes them.
-func (p *Prospects) Compared() ring.View {
+func (p *PendingLayouts) AntiEntropyView() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)
 }
 
 // OnChange registers f to be called after the pending changes are updated. f runs on the goroutine that
 // called Learn, with no lock held.
-func (p *Prospects) OnChange(f func()) {
+func (p *PendingLayouts) OnChange(f func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.listeners = append(p.listeners, f)
@@ -124,7 +124,7 @@ func (p *Prospects) OnChange(f func()) {
 // Learn merges pending changes from another node, and returns once they are durable. If they contain nothing
 // new, it returns without writing. It returns a [*ring.ClusterError] if the proposal belongs to another
 // cluster.
-func (p *Prospects) Learn(in ring.Prospect) error {
+func (p *PendingLayouts) Learn(in ring.Prospect) error {
 	if in.Proposed != nil {
 		if err := p.views.bindCluster(in.Proposed.Cluster()); err != nil {
 			return err

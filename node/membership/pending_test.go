@@ -14,7 +14,7 @@ import (
 // which of the two has the higher hash.
 func TestProposeAgain(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
-	p, err := membership.OpenProspects(new(membershiptest.Disk), views)
+	p, err := membership.OpenPendingLayouts(new(membershiptest.Disk), views)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +39,7 @@ func TestProposeAgain(t *testing.T) {
 // Anti-entropy ignores a paused proposal, except while an older layout is waiting to be retired.
 func TestPause(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
-	p, err := membership.OpenProspects(new(membershiptest.Disk), views)
+	p, err := membership.OpenPendingLayouts(new(membershiptest.Disk), views)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,13 +47,13 @@ func TestPause(t *testing.T) {
 	if err := errors.Join(views.Learn(viewOf(t, one)), p.Learn(ring.Prospect{Proposed: three, Pauses: 1})); err != nil {
 		t.Fatal(err)
 	}
-	if p.Compared().Digest() != views.Current().Digest() {
+	if p.AntiEntropyView().Digest() != views.Current().Digest() {
 		t.Error("the anti-entropy view includes a paused proposal")
 	}
 	if err := views.Learn(viewOf(t, one, two)); err != nil {
 		t.Fatal(err)
 	}
-	if p.Compared().Digest() != p.Ahead().Digest() {
+	if p.AntiEntropyView().Digest() != p.PendingView().Digest() {
 		t.Error("with two active layouts, the anti-entropy view differs from the pending view")
 	}
 }

@@ -29,7 +29,7 @@ const (
 //
 // It returns one result per seed, in order, which is nil if UDP packets traveled in both directions. err is
 // set if the configuration is invalid or gossip cannot listen.
-func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
+func ProbeSeeds(ctx context.Context, cfg Config) (seeds []error, err error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
@@ -176,7 +176,7 @@ func (p *pingTracker) isSilent(gossipName string, limit time.Duration) bool {
 
 // PeersWithoutUDP returns the names of the live nodes that have stopped acknowledging UDP pings. Memberlist
 // pings one node per second, so the time allowed grows with the size of the cluster.
-func (g *Gossip) Deaf() (names []string) {
+func (g *Gossip) PeersWithoutUDP() (names []string) {
 	live := g.table.snapshot().livePeers()
 	limit := 10*time.Second + 3*time.Duration(len(live))*time.Second
 	for _, p := range live {

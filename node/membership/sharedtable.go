@@ -10,7 +10,7 @@ import (
 
 // SharedTable durably stores this node's copy of a table that all nodes replicate by merging, such as the
 // bucket properties. It is safe for concurrent use.
-type Shared[T tablesync.Table[T]] struct {
+type SharedTable[T tablesync.Table[T]] struct {
 	description string // names the table in error messages
 	journal     Journal
 	prune       func(T) T // returns the table without its expired entries
@@ -23,9 +23,9 @@ type Shared[T tablesync.Table[T]] struct {
 // OpenSharedTable loads a table from journal, which must not be used for anything else. description names the
 // table in error messages. prune returns a table without its expired entries, which each node drops
 // independently.
-func OpenShared[T tablesync.Table[T]](
+func OpenSharedTable[T tablesync.Table[T]](
 	description string, journal Journal, decode func([]byte) (T, error), prune func(T) T,
-) (*Shared[T], error) {
+) (*SharedTable[T], error) {
 	stored, err := journal.Load()
 	if err != nil {
 		return nil, fmt.Errorf("load %s: %w", description, err)
@@ -34,21 +34,21 @@ func OpenShared[T tablesync.Table[T]](
 	if err != nil {
 		return nil, fmt.Errorf("cannot decode the stored copy of %s: %w", description, err)
 	}
-	s := &Shared[T]{description: description, journal: journal, prune: prune}
+	s := &SharedTable[T]{description: description, journal: journal, prune: prune}
 	s.current.Store(&t)
 	s.durable.Store(&t)
 	return s, nil
 }
 
 // Current returns the table that applies to requests. It costs one atomic load.
-func (s *Shared[T]) Current() T { return *s.current.Load() }
+func (s *SharedTable[T]) Current() T { return *s.current.Load() }
 
 // Durable returns the latest version of the table that would survive a crash.
-func (s *Shared[T]) Durable() T { return *s.durable.Load() }
+func (s *SharedTable[T]) Durable() T { return *s.durable.Load() }
 
 // Learn merges another node's copy of the table, and returns once the result is durable. If the copy contains
 // nothing new, it returns without writing.
-func (s *Shared[T]) Learn(in T) error {
+func (s *SharedTable[T]) Learn(in T) error {
 	if known := s.Durable(); s.prune(known.Merge(in)).Digest() == known.Digest() {
 		return nil
 	}
@@ -56,7 +56,7 @@ func (s *Shared[T]) Learn(in T) error {
 }
 
 // Prune removes the expired entries. It writes nothing if there are none.
-func (s *Shared[T]) Tidy() error {
+func (s *SharedTable[T]) Prune() error {
 	var nothing T
 	return s.Learn(nothing)
 }
@@ -64,7 +64,7 @@ func (s *Shared[T]) Tidy() error {
 // Change replaces the table with the result of fn, and returns once that is durable. fn is called at most
 // once, and must only add information to the table. If fn fails, Change returns its error and changes
 // nothing.
-func (s *Shared[T]) Change(fn func(T) (T, error)) error {
+func (s *SharedTable[T]) Change(fn func(T) (T, error)) error {
 	var next T
 	var refused error
 	err := s.journal.Update(func([]byte) ([]byte, error) {

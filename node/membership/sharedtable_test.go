@@ -33,9 +33,9 @@ func TestSharedTableSurvivesRestart(t *testing.T) {
 	}
 }
 
-func openBuckets(t *testing.T, disk *membershiptest.Disk) *membership.Shared[bucket.Table] {
+func openBuckets(t *testing.T, disk *membershiptest.Disk) *membership.SharedTable[bucket.Table] {
 	t.Helper()
-	b, err := membership.OpenShared("the properties of buckets", disk, bucket.Decode, func(t bucket.Table) bucket.Table { return t })
+	b, err := membership.OpenSharedTable("the properties of buckets", disk, bucket.Decode, func(t bucket.Table) bucket.Table { return t })
 	if err != nil {
 		t.Fatal(err)
 	}

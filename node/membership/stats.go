@@ -29,7 +29,7 @@ func (g *Gossip) Stats() Stats {
 		Refused:        make(map[Reason]uint64, numReasons),
 		Contacts:       g.stats.contacts.Load(),
 		ContactsFailed: g.stats.contactsFailed.Load(),
-		StreamsRefused: g.transport.pool.PutOut(),
+		StreamsRefused: g.transport.pool.Evictions(),
 	}
 	for r := range numReasons {
 		s.Refused[r] = g.stats.refused[r].Load()
@@ -91,7 +91,7 @@ func (l *refusalLog) clearNameConflict(name string) {
 
 // NameConflicts returns the node names that a node with the wrong id, and thus another data directory, has
 // tried to use within the given time.
-func (g *Gossip) Usurped(within time.Duration) (names []string) {
+func (g *Gossip) NameConflicts(within time.Duration) (names []string) {
 	g.refusals.mu.Lock()
 	defer g.refusals.mu.Unlock()
 	for key, row := range g.refusals.series {

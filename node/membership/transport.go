@@ -21,8 +21,8 @@ const maxStreams = 64
 type guardedTransport struct {
 	memberlist.NodeAwareTransport
 	incoming chan net.Conn
-	known    preauth.Known // addresses that this node has dialed successfully
-	pool     *preauth.Lobby
+	known    preauth.KnownSources // addresses that this node has dialed successfully
+	pool     *preauth.Pool
 
 	done    chan struct{}
 	relayed sync.WaitGroup
@@ -50,7 +50,7 @@ func (g *guardedTransport) relayStreams() {
 		select {
 		case c := <-g.NodeAwareTransport.StreamCh():
 			guardedConn := &guardedConn{Conn: c, transport: g}
-			guardedConn.poolEntry = g.pool.Enter(guardedConn)
+			guardedConn.poolEntry = g.pool.Add(guardedConn)
 			if !g.trackConn(guardedConn) {
 				_ = guardedConn.Close()
 				continue
@@ -128,7 +128,7 @@ func (g *guardedTransport) Shutdown() error {
 type guardedConn struct {
 	net.Conn
 	transport *guardedTransport
-	poolEntry *preauth.Guest // nil for an outgoing connection
+	poolEntry *preauth.Entry // nil for an outgoing connection
 }
 
 func (c *guardedConn) Close() error {

@@ -50,12 +50,12 @@ func TestTransportLimitsConnections(t *testing.T) {
 			first.Close()
 		}
 		second, _ := open()
-		if g.pool.PutOut() != 0 {
+		if g.pool.Evictions() != 0 {
 			t.Error("a connection was evicted below the limit")
 		}
 		open()
-		if g.pool.PutOut() != 1 {
-			t.Errorf("%d connections were evicted, want 1", g.pool.PutOut())
+		if g.pool.Evictions() != 1 {
+			t.Errorf("%d connections were evicted, want 1", g.pool.Evictions())
 		}
 		_ = second.SetReadDeadline(time.Now().Add(time.Second))
 		if _, err := second.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {

@@ -135,7 +135,7 @@ var ErrForeign = errors.New("the layouts were created by removed nodes, and excl
 
 // SetForeignCheck makes Learn fail with [ErrForeign] for every view for which f returns true. f must not
 // block.
-func (v *Views) Refuse(f func(ring.View) bool) { v.foreign.Store(&f) }
+func (v *Views) SetForeignCheck(f func(ring.View) bool) { v.foreign.Store(&f) }
 
 func (v *Views) isForeign(in ring.View) bool {
 	f := v.foreign.Load()

@@ -131,14 +131,14 @@ type Config struct {
 	Member func(kv.NodeID) bool
 	// StoreBusy reports whether the node is so busy with client requests that peers should pause after each
 	// repair request. If it is nil, the node is never considered busy.
-	Pressed func() bool
+	StoreBusy func() bool
 }
 
 // NewClient returns a client for the node cfg.Self.
 func NewClient(cfg Config) *Client {
 	c := &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
-		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.Pressed, isMember: cfg.Member,
+		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
 	}
 	c.buffers.New = func() any { return new([]byte) }
 	return c
@@ -150,7 +150,7 @@ func (c *Client) Wait() { c.running.Wait() }
 
 // LastRequest returns when this node's coordinator last made a request for a client, accurate to
 // [lastRequestPrecision]. It returns the Unix epoch if there has been no request since the node started.
-func (c *Client) LastAsked() time.Time { return time.Unix(0, c.lastRequest.Load()) }
+func (c *Client) LastRequest() time.Time { return time.Unix(0, c.lastRequest.Load()) }
 
 // lastRequestPrecision limits how often the time of the last request is updated, so that concurrent requests
 // do not all write to the same memory.
@@ -183,15 +183,15 @@ func (c *Client) fetchRemote(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
 	receive := decodeCallback(c, message.DecodeFetchReply, done)
-	if req.Home != 0 {
+	if req.Epoch != 0 {
 		sendAsync(ctx, c, to, methodFetchByHome, message.FetchByHome{FetchRequest: req}, receive)
 		return
 	}
-	if req.Known == 0 {
+	if req.KnownDigest == 0 {
 		sendAsync(ctx, c, to, methodFetch, req, receive)
 		return
 	}
-	sendAsync(ctx, c, to, methodFetchUnless, message.FetchUnless{FetchRequest: req}, receive)
+	sendAsync(ctx, c, to, methodFetchUnless, message.ConditionalFetch{FetchRequest: req}, receive)
 }
 
 // fetchLocal reads this node's own record. It starts a goroutine only if the read would block.
@@ -226,7 +226,7 @@ func (c *Client) storeRemote(ctx context.Context, to kv.NodeID, req message.Stor
 		}
 		done(nil)
 	}
-	if req.Home != 0 {
+	if req.Epoch != 0 {
 		sendAsync(ctx, c, to, methodStoreByHome, message.StoreByHome{StoreRequest: req}, receive)
 		return
 	}

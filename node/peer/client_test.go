@@ -55,7 +55,7 @@ func (s *stub) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if s.slow {
 		<-s.wait
 	}
-	return message.FetchReply{Standing: true, Reap: 7}, s.err
+	return message.FetchReply{InSync: true, Reap: 7}, s.err
 }
 
 func (s *stub) FetchNow(req message.FetchRequest) (message.FetchReply, bool, error) {
@@ -85,24 +85,24 @@ func (s *stub) Store(req message.StoreRequest, done func(error)) {
 	done(s.err)
 }
 
-func (s *stub) Forwarded(_ context.Context, req message.ForwardRequest) (message.PutDone, error) {
+func (s *stub) ServeForward(_ context.Context, req message.ForwardRequest) (message.PutResult, error) {
 	s.recordCall("forward " + req.Put.Key.Name)
-	return message.PutDone{Dot: vclock.Dot{Actor: 1, Counter: 2}, Siblings: 3}, s.err
+	return message.PutResult{Dot: vclock.Dot{Actor: 1, Counter: 2}, Siblings: 3}, s.err
 }
 
-func (s *stub) Exactly(context.Context, message.ExactRequest) (message.FetchReply, error) {
+func (s *stub) ServeExact(context.Context, message.ExactRequest) (message.FetchReply, error) {
 	return message.FetchReply{}, s.err
 }
 
 func (s *stub) Progress() uint64 { return 7 }
 
-func (s *stub) ForwardedNow(context.Context, message.ForwardRequest, func(message.PutDone, error)) bool {
+func (s *stub) TryServeForward(context.Context, message.ForwardRequest, func(message.PutResult, error)) bool {
 	return false
 }
 
-func (s *stub) Ran(_ context.Context, req message.RunRequest) ([]byte, error) {
-	s.recordCall("run " + req.Program.Key.Name)
-	return req.Program.Body, s.err
+func (s *stub) ServeRun(_ context.Context, req message.RunRequest) ([]byte, error) {
+	s.recordCall("run " + req.Procedure.Key.Name)
+	return req.Procedure.Body, s.err
 }
 
 func (s *stub) Learn(v ring.View) error {
@@ -171,7 +171,7 @@ func (p *pair) callAll(to kv.NodeID, f message.Fence) map[string]error {
 	errs := map[string]error{"fetch": fetch, "value": value, "store": store}
 	if to != 1 {
 		done := make(chan error, 1)
-		p.client.Forward(p.ctx, to, message.ForwardRequest{Fence: f, Put: put}, func(_ message.PutDone, err error) { done <- err })
+		p.client.Forward(p.ctx, to, message.ForwardRequest{Fence: f, Put: put}, func(_ message.PutResult, err error) { done <- err })
 		errs["forward"] = <-done
 	}
 	return errs
@@ -194,7 +194,7 @@ func TestCalls(t *testing.T) {
 			}
 		}
 		got, err := p.fetch(2, message.FetchRequest{Key: key})
-		if err != nil || !got.Standing || got.Reap != 7 {
+		if err != nil || !got.InSync || got.Reap != 7 {
 			t.Errorf("fetched %+v, %v", got, err)
 		}
 		b, err := p.client.Value(p.ctx, 2, message.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
@@ -418,7 +418,7 @@ func TestServerIsBounded(t *testing.T) {
 func TestRunAndLease(t *testing.T) {
 	withPair(t, func(p *pair) {
 		key := kv.Key{Bucket: "b", Name: "a"}
-		req := message.RunRequest{Program: message.Program{Key: key, Body: []byte("x"), Options: message.Options{N: 3}}}
+		req := message.RunRequest{Procedure: message.Procedure{Key: key, Body: []byte("x"), Options: message.Options{N: 3}}}
 		var answer []byte
 		done := make(chan error, 1)
 		p.client.Run(p.ctx, 2, req, func(got []byte, err error) {

@@ -177,22 +177,22 @@ func decodeBoolReply(b []byte) (boolReply, error) {
 
 // Clocks holds a reading of a node's wall clock and hybrid logical clock.
 type Clocks struct {
-	Machine time.Time
-	Hybrid  kv.HLC
-	Run     bool // the hybrid clock has synchronized with other nodes since the node started
+	Wall         time.Time
+	Hybrid       kv.HLC
+	Synchronized bool // the hybrid clock has synchronized with other nodes since the node started
 }
 
 // Append appends the encoding of c.
 func (c Clocks) Append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint64(dst, uint64(c.Machine.UnixNano()))
-	return wire.AppendBool(binary.BigEndian.AppendUint64(dst, uint64(c.Hybrid)), c.Run)
+	dst = binary.BigEndian.AppendUint64(dst, uint64(c.Wall.UnixNano()))
+	return wire.AppendBool(binary.BigEndian.AppendUint64(dst, uint64(c.Hybrid)), c.Synchronized)
 }
 
 // decodeClocks decodes the output of [Clocks.Append]. It ignores trailing bytes, so later versions can append
 // fields.
 func decodeClocks(b []byte) (Clocks, error) {
 	rd := wire.NewReader(b)
-	c := Clocks{Machine: time.Unix(0, int64(rd.Uint64())), Hybrid: kv.HLC(rd.Uint64()), Run: rd.Bool()}
+	c := Clocks{Wall: time.Unix(0, int64(rd.Uint64())), Hybrid: kv.HLC(rd.Uint64()), Synchronized: rd.Bool()}
 	return c, rd.Err()
 }
 

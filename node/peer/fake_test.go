@@ -48,9 +48,9 @@ func newFakeStore(v ring.View) *fakeStore {
 
 func (s *fakeStore) recordCall(what string) { s.calls = append(s.calls, what) }
 
-func (s *fakeStore) HomeNumber(uint16) uint64 { return 0 }
+func (s *fakeStore) HomeEpoch(uint16) uint64 { return 0 }
 
-func (s *fakeStore) HeedHomes(context.Context, map[uint16]uint64) error { return nil }
+func (s *fakeStore) RaiseHomeEpochs(context.Context, map[uint16]uint64) error { return nil }
 
 func (s *fakeStore) Numbers() map[uint16]uint64 {
 	s.mu.Lock()
@@ -254,9 +254,9 @@ func withTrio(t *testing.T, fn func(c *trio)) {
 			c.stores[i], c.stubs[i] = newFakeStore(view), &stub{}
 			late := &struct{ Repairer }{}
 			servers[i] = NewServer(Handlers{
-				Replica: c.stubs[i], Coordinator: c.stubs[i], Learn: c.stores[i].Learn, Source: c.stores[i], Nudges: late,
-				Announcements: c.stubs[i], Exchanges: c.stubs[i], ReapRounds: c.stubs[i], Buckets: c.stubs[i].syncBuckets,
-				Late: func() time.Duration { return time.Millisecond },
+				Replica: c.stubs[i], Coordinator: c.stubs[i], Learn: c.stores[i].Learn, Source: c.stores[i], Repairer: late,
+				Announcements: c.stubs[i], AntiEntropy: c.stubs[i], ReapRounds: c.stubs[i], Buckets: c.stubs[i].syncBuckets,
+				SchedulerLag: func() time.Duration { return time.Millisecond },
 			})
 			ends[i] = c.net.Join(nodeID(i), servers[i])
 			c.clients[i] = NewClient(Config{

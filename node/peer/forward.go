@@ -12,21 +12,21 @@ import (
 )
 
 // Forward implements [message.Owners].
-func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
+func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
 	c.noteRequest()
 	if len(req.Fence.Full) > 0 {
 		c.forwardWithView(ctx, to, req, done)
 		return
 	}
-	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutDone, done))
+	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutResult, done))
 }
 
 // forwardWithView forwards a write whose fence carries a full view. It is a separate function so that
 // ordinary requests do not escape to the heap.
-func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
-	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.PutDone, error)) {
+func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
+	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
-		sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutDone, done))
+		sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutResult, done))
 	}, done)
 }
 
@@ -91,15 +91,15 @@ func (n sequencedMessage[M]) Append(dst []byte) []byte {
 
 func (s *Server) handleForward(ctx context.Context, req *transport.Request, body []byte) {
 	m, err := message.DecodeForwardRequest(body)
-	answer := func(done message.PutDone, err error) { replyMessage(s, req, done, err) }
-	if !canServeInline(m.Fence, err) || !s.Coordinator.ForwardedNow(ctx, m, answer) {
+	answer := func(done message.PutResult, err error) { replyMessage(s, req, done, err) }
+	if !canServeInline(m.Fence, err) || !s.Coordinator.TryServeForward(ctx, m, answer) {
 		s.forwardOnWorker(ctx, req, m, err)
 	}
 }
 
 func (s *Server) forwardOnWorker(ctx context.Context, req *transport.Request, m message.ForwardRequest, err error) {
 	s.dispatch(req, m.Fence, err, true, func() {
-		done, err := s.Coordinator.Forwarded(ctx, m)
+		done, err := s.Coordinator.ServeForward(ctx, m)
 		replyMessage(s, req, done, err)
 	})
 }
@@ -144,7 +144,7 @@ func (s *Server) handleRun(ctx context.Context, req *transport.Request, body []b
 				return
 			}
 		}
-		answer, err := s.Coordinator.Ran(ctx, m)
+		answer, err := s.Coordinator.ServeRun(ctx, m)
 		s.replyBytes(req, answer, err)
 	})
 }

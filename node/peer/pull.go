@@ -178,7 +178,7 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
-			Fence: message.Fence{Digest: digest}, Key: key, StandIn: p.fallback,
+			Fence: message.Fence{Digest: digest}, Key: key, Fallback: p.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		}
 		data, err := p.Value(ctx, p.from, req)
@@ -397,7 +397,7 @@ func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 // the number of keys that the target would accept next; if it is zero, the caller should wait for pause.
 //
 // If the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
-func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
+func (c *Client) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 	held []bool, capacity int, pause time.Duration, err error,
 ) {
 	if len(keys) == 0 || len(keys) > maxKeys {
@@ -469,7 +469,7 @@ func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRe
 // LastRepair returns when this node last served a repair request for more than one key, which suggests that
 // more requests will follow. Single keys do not count, because read repair sends those. It returns the Unix
 // epoch if there has been no such request since the node started.
-func (c *Client) LastNudged() time.Time { return time.Unix(0, c.lastRepair.Load()) }
+func (c *Client) LastRepair() time.Time { return time.Unix(0, c.lastRepair.Load()) }
 
 // errBusy returns the error of a node that is briefly overloaded. The caller should retry soon.
 func errBusy(why string) error {

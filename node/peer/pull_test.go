@@ -297,7 +297,7 @@ func TestRequestRepair(t *testing.T) {
 			source.records[keys[0]], source.records[keys[1]] = "A", "U"
 			source.unreadable[keys[1]] = true
 			to.capacity = 7
-			held, capacity, pause, err := c.clients[0].Nudge(c.ctx, nodeID(tt.to), kv.NodeID(tt.from+1), keys, false)
+			held, capacity, pause, err := c.clients[0].RequestRepair(c.ctx, nodeID(tt.to), kv.NodeID(tt.from+1), keys, false)
 			if err != nil || !slices.Equal(held, []bool{true, false}) || capacity != 7 || pause != 0 {
 				t.Errorf("%s: held %v, capacity %d, pause %v, %v", tt.name, held, capacity, pause, err)
 			}
@@ -313,11 +313,11 @@ func TestRepairFromSelf(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		me, keys := c.stores[0], keysNamed("a")
 		me.records[keys[0]] = "A"
-		held, _, _, err := c.clients[0].Nudge(c.ctx, nodeID(0), 0, keys, true)
+		held, _, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(0), 0, keys, true)
 		if err != nil || !held[0] || me.records[keys[0]] != "A and hints" || me.merged != 0 {
 			t.Errorf("held %v, %v, holds %v, %d not synced", held, err, me.records, me.merged)
 		}
-		if _, _, _, err := c.clients[0].Nudge(c.ctx, nodeID(0), 0, keys, false); err == nil {
+		if _, _, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(0), 0, keys, false); err == nil {
 			t.Error("a node pulled its own records from itself")
 		}
 	})
@@ -349,7 +349,7 @@ func TestRepairRejected(t *testing.T) {
 			if tt.plan != nil {
 				tt.plan(c)
 			}
-			_, capacity, _, err := c.clients[0].Nudge(c.ctx, nodeID(1), tt.from, tt.keys, false)
+			_, capacity, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), tt.from, tt.keys, false)
 			if err == nil || !strings.Contains(err.Error(), tt.reason) || isOverloadedError(err) != tt.busy || capacity != 0 {
 				t.Errorf("%s: capacity %d, error %v", tt.name, capacity, err)
 			}
@@ -366,7 +366,7 @@ func TestRepairsAreBounded(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		c.stores[0].wait = make(chan bool)
 		nudge := func() error {
-			_, _, _, err := c.clients[0].Nudge(c.ctx, nodeID(1), 0, keysNamed("a"), false)
+			_, _, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keysNamed("a"), false)
 			return err
 		}
 		var waiting sync.WaitGroup
@@ -387,7 +387,7 @@ func TestRepairsAreBounded(t *testing.T) {
 			t.Errorf("received calls %q", asked)
 		}
 		c.stores[1].capacity = 1
-		if _, capacity, pause, err := c.clients[0].Nudge(c.ctx, nodeID(1), 0, keysNamed("a"), false); err != nil || capacity != 1 || pause != 0 {
+		if _, capacity, pause, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keysNamed("a"), false); err != nil || capacity != 1 || pause != 0 {
 			t.Errorf("capacity %d, pause %v, error %v", capacity, pause, err)
 		}
 	})
@@ -401,7 +401,7 @@ func TestRepairAgreesOnTheView(t *testing.T) {
 		withTrio(t, func(c *trio) {
 			c.stores[1-behind].view = next
 			c.stores[0].records[keysNamed("a")[0]] = "A"
-			held, _, _, err := c.clients[0].Nudge(c.ctx, nodeID(1), 0, keysNamed("a"), false)
+			held, _, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keysNamed("a"), false)
 			if err != nil || !held[0] || c.stores[0].view.Digest() != next.Digest() || c.stores[1].view.Digest() != next.Digest() {
 				t.Errorf("node %d is behind: held %v, %v", behind, held, err)
 			}

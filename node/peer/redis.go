@@ -224,12 +224,12 @@ type Waits interface {
 	Called(ticket uint64, done func())
 	// Heartbeat removes the given tickets of another node's clients from this node's queues. It reports
 	// whether the session with that node is still valid; see [Heartbeat].
-	Visited(from kv.NodeID, visit kv.HLC, gone []uint64) bool
+	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 
 // Heartbeat is the message by which a node confirms that its blocked clients are still queued at another
 // node.
-type Visit struct {
+type Heartbeat struct {
 	// Number identifies the session, which ends when the receiver forgets the clients. Zero requests no
 	// check.
 	Number kv.HLC
@@ -237,7 +237,7 @@ type Visit struct {
 }
 
 // Append appends the encoding of v.
-func (v Visit) Append(dst []byte) []byte {
+func (v Heartbeat) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(v.Number)), uint64(len(v.Gone)))
 	for _, ticket := range v.Gone {
 		dst = binary.AppendUvarint(dst, ticket)
@@ -247,9 +247,9 @@ func (v Visit) Append(dst []byte) []byte {
 
 const maxGone = 1 << 20 // limit on the tickets in one heartbeat
 
-func decodeHeartbeat(b []byte) (Visit, error) {
+func decodeHeartbeat(b []byte) (Heartbeat, error) {
 	rd := wire.NewReader(b)
-	v := Visit{Number: kv.HLC(rd.Uvarint())}
+	v := Heartbeat{Number: kv.HLC(rd.Uvarint())}
 	for range rd.Count(1, maxGone) {
 		v.Gone = append(v.Gone, rd.Uvarint())
 	}
@@ -258,7 +258,7 @@ func decodeHeartbeat(b []byte) (Visit, error) {
 
 // WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
 // retry, or with an error if the outcome is unknown.
-func (c *Client) CallClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
+func (c *Client) WakeClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
 	sendAsync(ctx, c, to, methodWakeClient, rawMessage(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
 		_, err = unwrapReply(b, err)
 		done(err)
@@ -277,7 +277,7 @@ func (s *Server) handleWakeClient(req *transport.Request) {
 
 // SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still
 // knows the remaining clients.
-func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, err error) {
+func (c *Client) SendHeartbeat(ctx context.Context, to kv.NodeID, v Heartbeat) (known bool, err error) {
 	b, err := c.call(ctx, to, methodHeartbeat, v)
 	if err != nil {
 		return false, err
@@ -288,6 +288,6 @@ func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, 
 
 func (s *Server) handleHeartbeat(req *transport.Request) {
 	v, err := decodeHeartbeat(req.Body)
-	known := err == nil && s.Waits != nil && s.Waits.Visited(req.From.ID, v.Number, v.Gone)
+	known := err == nil && s.Waits != nil && s.Waits.Heartbeat(req.From.ID, v.Number, v.Gone)
 	s.replyBytes(req, wire.AppendBool(nil, known), err)
 }

@@ -33,11 +33,11 @@ type Source interface {
 	Raise(ctx context.Context, partition uint16, to uint64) error
 	// Numbers returns the nonzero reap numbers, by partition.
 	Numbers() map[uint16]uint64
-	// HomeNumber returns the highest home epoch that this node knows for a partition.
-	HomeNumber(partition uint16) uint64
+	// HomeEpoch returns the highest home epoch that this node knows for a partition.
+	HomeEpoch(partition uint16) uint64
 	// RaiseHomeEpochs raises the home epochs of the given partitions, and returns once all accepted writes
 	// are stored.
-	HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error
+	RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error
 	// Parcels returns one page of this node's records for keys, and the number of keys that the page covers.
 	// A covered key without a record in the page is unreadable.
 	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
@@ -54,7 +54,7 @@ type Repairer interface {
 
 // Announcements records the announcements that other nodes send when they start.
 type Announcements interface {
-	Announced(a recovery.Announcement) (recovery.Known, error)
+	HandleAnnouncement(a recovery.Announcement) (recovery.AnnounceReply, error)
 }
 
 // AntiEntropy serves the requests by which another replica compares its Merkle trees with this node's.
@@ -63,7 +63,7 @@ type AntiEntropy interface {
 	Children(from kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error)
 	Keys(from kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error)
 	Slices(from kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error)
-	Kept(from kv.NodeID, req antientropy.KeptRequest) (antientropy.KeptReply, error)
+	ListFallback(from kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error)
 }
 
 // ReapRounds serves the two phases of a round of tombstone garbage collection.
@@ -76,12 +76,12 @@ type ReapRounds interface {
 type Layouts interface {
 	// Exchange durably merges the layouts that another node sent. It replies with this node's status and with
 	// the layouts that the sender lacks.
-	Told(ctx context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error)
+	Exchange(ctx context.Context, from kv.NodeID, w rebalance.SyncMessage) (rebalance.Reply, error)
 }
 
 // TableHandler durably merges another node's copy of a replicated table, such as the bucket table, and
 // replies with the entries that the sender lacks.
-type TableHandler[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
+type TableHandler[T tablesync.Table[T]] func(tablesync.Message[T]) (tablesync.Message[T], error)
 
 // Decoders for the messages that synchronize the bucket table and the access table.
 var (
@@ -90,18 +90,18 @@ var (
 )
 
 // SyncBuckets exchanges the table of bucket properties with a node.
-func (c *Client) TellBuckets(ctx context.Context, to kv.NodeID, w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
+func (c *Client) SyncBuckets(ctx context.Context, to kv.NodeID, w tablesync.Message[bucket.Table]) (tablesync.Message[bucket.Table], error) {
 	return callDecoded(ctx, c, to, methodBuckets, w, decodeBuckets)
 }
 
 // SyncAccess exchanges the table of access tokens with a node.
-func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w tablesync.Word[access.Table]) (tablesync.Word[access.Table], error) {
+func (c *Client) SyncAccess(ctx context.Context, to kv.NodeID, w tablesync.Message[access.Table]) (tablesync.Message[access.Table], error) {
 	return callDecoded(ctx, c, to, methodAccess, w, decodeAccess)
 }
 
 // ExchangeLayouts sends a node the cluster layouts and their pending changes, and returns that node's
 // rebalancing status.
-func (c *Client) Tell(ctx context.Context, to kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
+func (c *Client) ExchangeLayouts(ctx context.Context, to kv.NodeID, w rebalance.SyncMessage) (rebalance.Reply, error) {
 	return callDecoded(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
@@ -113,7 +113,7 @@ var schemaMethods = map[kv.Schema]transport.Method{
 
 // QuerySchema asks a node whether its release supports a storage schema, and whether the node has enabled it.
 // A node enables a schema once all members are known to support it.
-func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (supported, enabled bool, err error) {
+func (c *Client) QuerySchema(ctx context.Context, to kv.NodeID, schema kv.Schema) (supported, enabled bool, err error) {
 	reply, err := callDecoded(ctx, c, to, schemaMethods[schema], emptyRequest{}, decodeBoolReply)
 	if isUnknownMethod(err) {
 		return false, false, nil
@@ -122,19 +122,19 @@ func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (sup
 }
 
 // Announce notifies a member that this node has started.
-func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announcement) (recovery.Known, error) {
-	return callDecoded(ctx, c, to, methodAnnounce, a, recovery.DecodeKnown)
+func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announcement) (recovery.AnnounceReply, error) {
+	return callDecoded(ctx, c, to, methodAnnounce, a, recovery.DecodeAnnounceReply)
 }
 
 // ReapNumbers returns a node's nonzero reap numbers (tombstone garbage collection rounds), in ascending
 // partition order. A node that has lost its own numbers must learn them before it accepts records, because
 // records that were read before a round may still be in flight.
-func (c *Client) Numbers(ctx context.Context, from kv.NodeID) ([]PartitionNumber, error) {
+func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNumber, error) {
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
 // HomeEpochs returns the highest home epoch that a node knows for each of the partitions.
-func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
+func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
 	query := make(partitionNumbers, len(partitions))
 	for i, p := range partitions {
 		query[i].Partition = p
@@ -144,7 +144,7 @@ func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16)
 
 // RaiseHomeEpoch makes a node reject the home nodes of a partition whose epoch is below to. A node of release
 // 0.3 ignores the request.
-func (c *Client) RaiseHome(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
+func (c *Client) RaiseHomeEpoch(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
 	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err
 }
@@ -170,12 +170,12 @@ func (c *Client) Keys(ctx context.Context, to kv.NodeID, req antientropy.KeysReq
 }
 
 // ListFallback asks a node which records it keeps as a fallback node for other replicas.
-func (c *Client) Kept(ctx context.Context, to kv.NodeID, req antientropy.KeptRequest) (antientropy.KeptReply, error) {
-	return callDecoded(ctx, c, to, methodFallback, req, antientropy.DecodeKeptReply)
+func (c *Client) ListFallback(ctx context.Context, to kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error) {
+	return callDecoded(ctx, c, to, methodFallback, req, antientropy.DecodeFallbackReply)
 }
 
 // SchedulerLag asks a node how late its timers fire. A node without clients reports 0.
-func (c *Client) Late(ctx context.Context, to kv.NodeID) (time.Duration, error) {
+func (c *Client) SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error) {
 	late, err := callDecoded(ctx, c, to, methodLag, emptyRequest{}, decodeLagReply)
 	return time.Duration(late), err
 }
@@ -210,26 +210,26 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 		m[methodReapNumbers] = newHandler(s, s.maintenanceSlots, decodeEmptyRequest, s.serveReapNumbers)
 		m[methodHomeEpochs] = newHandler(s, nil, decodeNumbers, s.serveHomeEpochs)
 	}
-	if s.Nudges != nil {
+	if s.Repairer != nil {
 		m[methodRepair] = newHandler(s, nil, DecodeRepairRequest, s.serveRepair)
 	}
 	if s.Announcements != nil {
 		m[methodAnnounce] = s.handleAnnouncement
 	}
-	if x := s.Exchanges; x != nil {
+	if x := s.AntiEntropy; x != nil {
 		m[methodCompare] = newHandler(s, s.maintenanceSlots, antientropy.DecodeCompareRequest, withoutContext(x.Compare))
 		m[methodChildren] = newHandler(s, s.maintenanceSlots, antientropy.DecodeChildrenRequest, withoutContext(x.Children))
 		m[methodSlices] = newHandler(s, s.maintenanceSlots, antientropy.DecodeSlicesRequest, withoutContext(x.Slices))
 		m[methodKeys] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeysRequest, withoutContext(x.Keys))
-		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeptRequest, withoutContext(x.Kept))
+		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeFallbackRequest, withoutContext(x.ListFallback))
 	}
 	if r := s.ReapRounds; r != nil {
 		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
 		m[methodApply] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Apply))
 	}
-	if s.Late != nil {
+	if s.SchedulerLag != nil {
 		m[methodLag] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (lagReply, error) {
-			return lagReply(s.Late()), nil
+			return lagReply(s.SchedulerLag()), nil
 		})
 	}
 	if s.Clocks != nil {
@@ -237,15 +237,15 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 			return s.Clocks(), nil
 		})
 	}
-	if s.Takes != nil {
+	if s.HasSchema != nil {
 		for schema, method := range schemaMethods {
 			m[method] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (boolReply, error) {
-				return boolReply(s.Takes(schema)), nil
+				return boolReply(s.HasSchema(schema)), nil
 			})
 		}
 	}
 	if l := s.Layouts; l != nil {
-		m[methodLayouts] = newHandler(s, s.maintenanceSlots, rebalance.DecodeWord, l.Told)
+		m[methodLayouts] = newHandler(s, s.maintenanceSlots, rebalance.DecodeSyncMessage, l.Exchange)
 	}
 	if s.Buckets != nil {
 		m[methodBuckets] = newHandler(s, s.maintenanceSlots, decodeBuckets, withRequestOnly(s.Buckets))
@@ -346,12 +346,12 @@ func (s *Server) serveHomeEpochs(ctx context.Context, _ kv.NodeID, query []Parti
 	for _, n := range query {
 		atLeast[n.Partition] = n.Number
 	}
-	if err := s.Source.HeedHomes(ctx, atLeast); err != nil {
+	if err := s.Source.RaiseHomeEpochs(ctx, atLeast); err != nil {
 		return nil, err
 	}
 	reply := partitionNumbers(query)
 	for i := range reply {
-		reply[i].Number = s.Source.HomeNumber(reply[i].Partition)
+		reply[i].Number = s.Source.HomeEpoch(reply[i].Partition)
 	}
 	return reply, nil
 }
@@ -360,7 +360,7 @@ func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairReques
 	if err := s.learnAttachedView(from, m.Fence); err != nil {
 		return RepairReply{}, err
 	}
-	return s.Nudges.ServeRepair(ctx, from, m)
+	return s.Repairer.ServeRepair(ctx, from, m)
 }
 
 var errWrongAnnouncer = errors.New("the announcement names another node: two processes share a data directory or a name")
@@ -370,16 +370,16 @@ var errWrongAnnouncer = errors.New("the announcement names another node: two pro
 func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)
-		a.Tenure = recovery.Tenure(req.From.Generation)
+		a.Generation = recovery.Generation(req.From.Generation)
 		return a, err
 	}
 	newHandler(s, nil, decode, s.serveAnnouncement)(ctx, req)
 }
 
 // serveAnnouncement accepts a start announcement only from the node that it describes.
-func (s *Server) serveAnnouncement(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.Known, error) {
+func (s *Server) serveAnnouncement(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.AnnounceReply, error) {
 	if m.From != from {
-		return recovery.Known{}, errNotApplied(errWrongAnnouncer)
+		return recovery.AnnounceReply{}, errNotApplied(errWrongAnnouncer)
 	}
-	return s.Announcements.Announced(m)
+	return s.Announcements.HandleAnnouncement(m)
 }

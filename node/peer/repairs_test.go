@@ -18,9 +18,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-func (s *stub) Announced(a recovery.Announcement) (recovery.Known, error) {
+func (s *stub) HandleAnnouncement(a recovery.Announcement) (recovery.AnnounceReply, error) {
 	s.recordCall("announced " + a.From.String())
-	return recovery.Known{Stored: true}, s.err
+	return recovery.AnnounceReply{Stored: true}, s.err
 }
 
 func (s *stub) Compare(from kv.NodeID, _ antientropy.CompareRequest) (antientropy.CompareReply, error) {
@@ -33,8 +33,8 @@ func (s *stub) Children(from kv.NodeID, _ antientropy.ChildrenRequest) (antientr
 	return antientropy.ChildrenReply{Starts: 7}, s.err
 }
 
-func (*stub) Kept(kv.NodeID, antientropy.KeptRequest) (antientropy.KeptReply, error) {
-	return antientropy.KeptReply{}, nil
+func (*stub) ListFallback(kv.NodeID, antientropy.FallbackRequest) (antientropy.FallbackReply, error) {
+	return antientropy.FallbackReply{}, nil
 }
 
 func (*stub) Slices(kv.NodeID, antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
@@ -56,15 +56,15 @@ func (s *stub) Apply(_ context.Context, req reap.Request) (reap.Reply, error) {
 	return reap.Reply{Number: 7, Done: []bool{true}}, s.err
 }
 
-func (s *stub) syncBuckets(w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
-	return tablesync.Answer(s.table, w), s.err
+func (s *stub) syncBuckets(w tablesync.Message[bucket.Table]) (tablesync.Message[bucket.Table], error) {
+	return tablesync.Reply(s.table, w), s.err
 }
 
 // callRepairMethods calls the announcement, anti-entropy and reap methods once each, and returns their errors
 // by name.
 func (c *trio) callRepairMethods() map[string]error {
 	client, to := c.clients[0], nodeID(1)
-	history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
+	history := recovery.History{Base: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
 	round := reap.Request{Number: 1, Items: []reap.Item{{Key: key}}}
 	known, announce := client.Announce(c.ctx, to, recovery.Announcement{From: nodeID(0), History: history})
 	roots, compare := client.Compare(c.ctx, to, antientropy.CompareRequest{})
@@ -107,7 +107,7 @@ func TestRepairMethods(t *testing.T) {
 
 func TestSchedulerLag(t *testing.T) {
 	withTrio(t, func(c *trio) {
-		if late, err := c.clients[0].Late(c.ctx, nodeID(1)); late != time.Millisecond || err != nil {
+		if late, err := c.clients[0].SchedulerLag(c.ctx, nodeID(1)); late != time.Millisecond || err != nil {
 			t.Errorf("%v, %v", late, err)
 		}
 	})
@@ -121,7 +121,7 @@ func TestBuckets(t *testing.T) {
 	}
 	withTrio(t, func(c *trio) {
 		c.stubs[1].table = known
-		got, err := c.clients[0].TellBuckets(c.ctx, nodeID(1), tablesync.Word[bucket.Table]{})
+		got, err := c.clients[0].SyncBuckets(c.ctx, nodeID(1), tablesync.Message[bucket.Table]{})
 		if err != nil || got.Table.Digest() != known.Digest() {
 			t.Errorf("%+v, %v", got, err)
 		}
@@ -131,7 +131,7 @@ func TestBuckets(t *testing.T) {
 // A node may announce only its own start.
 func TestAnnouncementForAnotherNode(t *testing.T) {
 	withTrio(t, func(c *trio) {
-		history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
+		history := recovery.History{Base: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
 		_, err := c.clients[0].Announce(c.ctx, nodeID(1), recovery.Announcement{From: nodeID(2), History: history})
 		if err == nil || len(c.stubs[1].recordedCalls()) > 0 {
 			t.Errorf("an announcement for another node was accepted: %v", err)

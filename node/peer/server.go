@@ -29,10 +29,10 @@ const (
 
 // Coordinator executes the writes, linearizable reads and procedures that other nodes forward to this node.
 type Coordinator interface {
-	Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error)
-	ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool
-	Exactly(ctx context.Context, req message.ExactRequest) (message.FetchReply, error)
-	Ran(ctx context.Context, req message.RunRequest) ([]byte, error)
+	ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error)
+	TryServeForward(ctx context.Context, req message.ForwardRequest, done func(message.PutResult, error)) bool
+	ServeExact(ctx context.Context, req message.ExactRequest) (message.FetchReply, error)
+	ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error)
 	Progress() uint64
 }
 
@@ -53,7 +53,7 @@ type Server struct {
 	pullSlots        chan struct{}
 	maintenanceSlots chan struct{}
 	listingSlots     chan struct{}
-	workers          *workerpool.Crew
+	workers          *workerpool.Pool
 }
 
 // Handlers holds the components that serve requests from other nodes. A repair request for a nil component is
@@ -66,9 +66,9 @@ type Handlers struct {
 	Learn func(ring.View) error
 
 	Source        Source
-	Nudges        Repairer
+	Repairer      Repairer
 	Announcements Announcements
-	Exchanges     AntiEntropy
+	AntiEntropy   AntiEntropy
 	ReapRounds    ReapRounds
 	Layouts       Layouts
 	Buckets       TableHandler[bucket.Table]
@@ -80,13 +80,13 @@ type Handlers struct {
 	// Waits tracks the clients of blocking Redis commands. It is nil if the node has no such clients.
 	Waits Waits
 	// Changes reports this node's changes to watchers. If it is nil, no changes are reported.
-	News ChangeSource
+	Changes ChangeSource
 	// HasSchema reports whether this node has enabled a storage schema.
-	Takes func(kv.Schema) bool
+	HasSchema func(kv.Schema) bool
 	// Clocks returns a reading of this node's clocks.
 	Clocks func() Clocks
 	// SchedulerLag returns how late this node's timers fire, or 0 while the node has no clients.
-	Late func() time.Duration
+	SchedulerLag func() time.Duration
 }
 
 // NewServer returns a server that dispatches requests to h.
@@ -120,7 +120,7 @@ func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 		m, err := message.DecodeFetchRequest(req.Body)
 		s.handleFetch(req, m, err)
 	case methodFetchUnless:
-		m, err := message.DecodeFetchUnless(req.Body)
+		m, err := message.DecodeConditionalFetch(req.Body)
 		s.handleFetch(req, m.FetchRequest, err)
 	case methodFetchByHome:
 		m, err := message.DecodeFetchByHome(req.Body)
@@ -154,7 +154,7 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	case methodExact:
 		m, err := message.DecodeExactRequest(req.Body)
 		s.dispatch(req, m.Fence, err, true, func() {
-			got, err := s.Coordinator.Exactly(ctx, m)
+			got, err := s.Coordinator.ServeExact(ctx, m)
 			replyMessage(s, req, got, err)
 		})
 	case methodProgress:

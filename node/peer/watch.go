@@ -10,7 +10,7 @@ import (
 
 // ChangeSource reports the changes to this node's records, for clients that watch a bucket.
 type ChangeSource interface {
-	News(ctx context.Context, req watch.NewsRequest) (watch.NewsReply, error)
+	Changes(ctx context.Context, req watch.ChangesRequest) (watch.ChangesReply, error)
 	Scan(ctx context.Context, req watch.ScanRequest) (watch.ScanReply, error)
 }
 
@@ -18,12 +18,12 @@ type ChangeSource interface {
 const maxChangePolls = 4096
 
 // News asks a node which keys of a watched bucket have changed there.
-func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
+func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	b, err := c.call(ctx, to, methodChanges, req)
 	if err != nil {
-		return watch.NewsReply{}, err
+		return watch.ChangesReply{}, err
 	}
-	return watch.DecodeNewsReply(b)
+	return watch.DecodeChangesReply(b)
 }
 
 // Scan asks a node to scan its records for changes after a given sequence number.
@@ -36,25 +36,25 @@ func (c *Client) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) 
 }
 
 func (s *Server) handleChanges(ctx context.Context, req *transport.Request) {
-	m, err := watch.DecodeNewsRequest(req.Body)
-	if err != nil || s.News == nil {
+	m, err := watch.DecodeChangesRequest(req.Body)
+	if err != nil || s.Changes == nil {
 		s.replyBytes(req, nil, err)
 		return
 	}
 	s.runLimited(s.pollSlots, req, func() {
-		r, err := s.News.News(ctx, m)
+		r, err := s.Changes.Changes(ctx, m)
 		replyMessage(s, req, r, err)
 	})
 }
 
 func (s *Server) handleScan(ctx context.Context, req *transport.Request) {
 	m, err := watch.DecodeScanRequest(req.Body)
-	if err != nil || s.News == nil {
+	if err != nil || s.Changes == nil {
 		s.replyBytes(req, nil, err)
 		return
 	}
 	s.runOnWorker(req, func() {
-		r, err := s.News.Scan(ctx, m)
+		r, err := s.Changes.Scan(ctx, m)
 		replyMessage(s, req, r, err)
 	})
 }

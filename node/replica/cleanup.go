@@ -46,13 +46,13 @@ type giveUpResult struct {
 func (r *Replica) submitRemoval(view uint64, rec cleanup.Record, results chan<- giveUpResult) error {
 	var removed bool // used only by the store's commit goroutine
 	return r.store.Submit(storage.Update{
-		Slot: kv.Slot{Partition: rec.Partition, Key: rec.Key}, Frees: true,
+		Slot: kv.Slot{Partition: rec.Partition, Key: rec.Key}, FreesSpace: true,
 		Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
 			if r.pendingView().Digest() != view {
 				return storage.Change{}, errViewChanged
 			}
 			removed = !old.Absent() && kv.Digest(rec.Key, kv.AppendRecord(nil, old)) == rec.Digest
-			return storage.Change{Same: !removed, Quiet: true}, nil
+			return storage.Change{Unchanged: !removed, Quiet: true}, nil
 		},
 		Done: func(err error) { results <- giveUpResult{removed && err == nil, err} },
 	})

@@ -26,16 +26,16 @@ type HomeBuckets interface {
 	NoteHomed(bucket string) error
 }
 
-// HomeNumber returns the highest home epoch that this node knows for a partition. The epoch also rises when a
+// HomeEpoch returns the highest home epoch that this node knows for a partition. The epoch also rises when a
 // commit fails while this node is the home: other replicas may have stored that write, so this node must
 // catch up on its keys again.
-func (r *Replica) HomeNumber(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
+func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
 // HomeEpochs returns the highest known home epoch of each partition, for a node that has lost its own epochs.
 func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
 
 // RaiseHomeEpoch durably makes this node reject the homes of a partition whose epoch is below to.
-func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
+func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error {
 	if r.homeEpochs.getStored(partition) >= to {
 		return nil
 	}
@@ -58,7 +58,7 @@ func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 		return nil
 	}
 	if at := r.homeEpochs.get(slot.Partition); epoch < at.known {
-		return &message.StaleHomeError{Number: at.known}
+		return &message.StaleHomeError{Epoch: at.known}
 	}
 	return nil
 }
@@ -95,7 +95,7 @@ func (r *Replica) fenceBucket(bucket string) error {
 // drainQueue returns once reads see every write that the store has accepted so far.
 func (r *Replica) drainQueue() error {
 	done := make(chan error, 1)
-	step := storage.Step{Frees: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
+	step := storage.Step{FreesSpace: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
 	if err := r.store.SubmitStep(step); err != nil {
 		return clientError(err)
 	}
@@ -107,9 +107,9 @@ func (r *Replica) drainQueue() error {
 // A replica that lost its disk calls it before copying from this node. That replica may have acknowledged a
 // write which this node, as the home, has sent but not yet stored. RaiseHomeEpochs waits for such writes, so
 // that the copy includes them.
-func (r *Replica) HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error {
+func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
-		if err := r.RaiseHome(ctx, partition, atLeast[partition]); err != nil {
+		if err := r.RaiseHomeEpoch(ctx, partition, atLeast[partition]); err != nil {
 			return err
 		}
 	}

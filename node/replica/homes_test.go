@@ -28,7 +28,7 @@ func (h *fakeHomeBuckets) NoteHomed(string) error {
 // rejectedEpoch returns the epoch in a StaleHomeError, or zero for any other error.
 func rejectedEpoch(err error) uint64 {
 	if stale, ok := errors.AsType[*message.StaleHomeError](err); ok {
-		return stale.Number
+		return stale.Epoch
 	}
 	return 0
 }
@@ -37,10 +37,10 @@ func rejectedEpoch(err error) uint64 {
 func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) error {
 	return map[string]func(r *testReplica, home uint64) error{
 		"read": func(r *testReplica, home uint64) error {
-			_, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Home: home})
+			_, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Epoch: home})
 			return err
 		},
-		"write": func(r *testReplica, home uint64) error { return r.put(message.StoreRequest{Home: home}, rec) },
+		"write": func(r *testReplica, home uint64) error { return r.put(message.StoreRequest{Epoch: home}, rec) },
 	}
 }
 
@@ -94,13 +94,13 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, prepare := range map[string]func(*testing.T, *testReplica) error{
 		"a home":               func(_ *testing.T, r *testReplica) error { return homeRequests(rec)["read"](r, 7) },
-		"a recovering replica": func(t *testing.T, r *testReplica) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
+		"a recovering replica": func(t *testing.T, r *testReplica) error { t.Helper(); return r.RaiseHomeEpochs(t.Context(), nil) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
 			r.homeBuckets = &fakeHomeBuckets{}
 			// as if a home of another bucket in the partition had raised it
-			if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
+			if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
 			proceed, errs := make(chan struct{}), make(chan error, 2)
@@ -129,7 +129,7 @@ func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r := newTestReplica(t, storage.Options{})
 	r.fake.set(func() { r.fake.behind = true })
-	if err := r.put(message.StoreRequest{Home: 7}, rec); !isNotReady(err) {
+	if err := r.put(message.StoreRequest{Epoch: 7}, rec); !isNotReady(err) {
 		t.Errorf("a write for a home: %v", err)
 	}
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
@@ -141,14 +141,14 @@ func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 // invalid.
 func TestFailedCommitEndsTheHome(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
-	if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
+	if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
 		t.Fatal(err)
 	}
 	r.disk.FailCommit(1, errors.New("input/output error"))
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	done := make(chan error, 1)
 	err := r.Assign(message.AssignRequest{
-		Home: 7, Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { done <- err },
+		Epoch: 7, Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { done <- err },
 		Decide: decideOne(r.slot(key), func(slotState) (kv.Record, []kv.Blob, error) { return rec, nil, nil }),
 	})
 	if err != nil {
@@ -157,7 +157,7 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 	if err := <-done; err == nil {
 		t.Fatal("the commit did not fail")
 	}
-	if n := r.HomeNumber(r.partition()); n <= 7 {
+	if n := r.HomeEpoch(r.partition()); n <= 7 {
 		t.Errorf("the latest home is %d after home 7 failed to commit", n)
 	}
 }

@@ -23,12 +23,12 @@ var errWouldBlock = errors.New("the read would block")
 
 // queryItems reads the collection items of a key that u selects. If noWait is set, it fails with
 // errWouldBlock when the query needs a scan.
-func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.Under, noWait bool) (*message.Found, error) {
+func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.ItemQuery, noWait bool) (*message.ItemResult, error) {
 	if noWait && (len(u.Items) > maxInlineItems || u.Scores != nil) {
 		return nil, errWouldBlock
 	}
 	r.clock.Hear(u.Clock)
-	found := &message.Found{Items: make([]kv.Record, len(u.Items))}
+	found := &message.ItemResult{Items: make([]kv.Record, len(u.Items))}
 	for i, item := range u.Items {
 		rec, err := r.getRecord(slotOf(v, item.Of(key), 0))
 		if err != nil {
@@ -44,7 +44,7 @@ func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.Und
 		}
 		found.Pages = append(found.Pages, page)
 	}
-	if len(u.Counts) > 0 && u.Counted(value, found) {
+	if len(u.Counts) > 0 && u.ShouldCount(value, found) {
 		found.Counts = r.countItems(slotOf(v, key, 0), u.Counts)
 	}
 	if u.Scores != nil {
@@ -80,7 +80,7 @@ func (r *Replica) countItems(own kv.Slot, kinds []kv.ItemKind) []message.ItemCou
 }
 
 // readRange returns one page of items for a range query.
-func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.Under, noWait bool) (message.Page, error) {
+func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.ItemQuery, noWait bool) (message.Page, error) {
 	if u.Recent { // this searches 2 MiB of memory, which is fast enough for the read loop
 		return r.lastItems.listPage(own.Key, at), nil
 	}
@@ -89,10 +89,10 @@ func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.Under, noW
 
 // readFirstPage reads items from the start of a range, up to the requested limit or about pageBytes.
 func (r *Replica) readFirstPage(own kv.Slot, at message.Range, upToDate, noWait bool) (page message.Page, err error) {
-	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
-		return message.Page{Alike: true}, nil
+	if at.Digest != 0 && at.Digest == r.Sum(own, at.Kind) {
+		return message.Page{DigestMatch: true}, nil
 	}
-	if few, ok := r.store.Collection(own, at.Kind, !noWait); ok {
+	if few, ok := r.store.SmallCollection(own, at.Kind, !noWait); ok {
 		return pageOf(few, at), nil
 	}
 	if noWait {
@@ -103,8 +103,8 @@ func (r *Replica) readFirstPage(own kv.Slot, at message.Range, upToDate, noWait 
 		return page, err
 	}
 	since := rec.Over(r.clock.Now())
-	if at.Any != 0 {
-		first, err := r.store.AnyLiveItem(own, at.Kind, at.Any, since)
+	if at.RandomStart != 0 {
+		first, err := r.store.AnyLiveItem(own, at.Kind, at.RandomStart, since)
 		if err != nil || first == "" {
 			return page, err
 		}
@@ -165,15 +165,15 @@ func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDat
 }
 
 // queryScores counts or lists the members of a sorted set by score.
-func (r *Replica) queryScores(own kv.Slot, q kv.Scores, exact bool, found *message.Found) (err error) {
+func (r *Replica) queryScores(own kv.Slot, q kv.Scores, exact bool, found *message.ItemResult) (err error) {
 	if q.Limit > 0 {
 		found.Places, found.MorePlaces, err = r.listByScore(own, q, exact)
 		return err
 	}
 	rec, err := r.getRecord(own)
 	if err == nil {
-		found.Within, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()), exact)
-		found.Counted = err == nil // if counting fails, the coordinator reads the members instead
+		found.ScoreCount, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()), exact)
+		found.HasScoreCount = err == nil // if counting fails, the coordinator reads the members instead
 	}
 	r.noteCorruption(own, err)
 	return nil
@@ -199,13 +199,13 @@ func (r *Replica) listByScore(own kv.Slot, q kv.Scores, exact bool) (list []kv.P
 func (r *Replica) Item(slot kv.Slot) (rec kv.Record, sure bool) {
 	rec, err := r.getRecord(slot)
 	rec.Mine = kv.Mine{}
-	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
+	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 }
 
 // Sum implements [message.Local].
 func (r *Replica) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	items, err := r.store.ItemsOf(own, kind)
-	if err != nil || items.Records > storage.MaxKept {
+	if err != nil || items.Records > storage.MaxSmallCollection {
 		return 0
 	}
 	return items.Sum
@@ -238,7 +238,7 @@ func (r *Replica) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bo
 
 // pageOf returns one page of a small collection whose items are all in memory.
 func pageOf(all []storage.Item, at message.Range) (page message.Page) {
-	for _, item := range all[at.Begin(len(all)):] {
+	for _, item := range all[at.StartIndex(len(all)):] {
 		switch {
 		case item.Name < at.From, at.To != "" && item.Name >= at.To:
 		case len(page.Names) == at.Limit:
@@ -256,14 +256,14 @@ var errPageEnd = errors.New("end of page")
 // mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
 // The caller must then verify the Merkle tree leaf to find out whether the disk lost it.
 func (r *Replica) mayHaveLost(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
-	if !reply.Holds() && r.store.MayHold(own) {
+	if !reply.HasRecord() && r.store.MayHold(own) {
 		return true
 	}
-	if reply.Under == nil {
+	if reply.ItemResult == nil {
 		return false
 	}
-	for i, rec := range reply.Under.Items[:len(req.Under.Items)] {
-		if rec.Absent() && r.store.MayHold(slotOf(v, req.Under.Items[i].Of(req.Key), 0)) {
+	for i, rec := range reply.ItemResult.Items[:len(req.ItemQuery.Items)] {
+		if rec.Absent() && r.store.MayHold(slotOf(v, req.ItemQuery.Items[i].Of(req.Key), 0)) {
 			return true
 		}
 	}

@@ -14,7 +14,7 @@ func BenchmarkKinds(b *testing.B) {
 	for _, schema := range []kv.Schema{kv.SchemaHomes, kv.SchemaLists} {
 		b.Run(fmt.Sprintf("schema=%d", schema), func(b *testing.B) {
 			r := newTestReplica(b, storage.Options{})
-			if err := r.store.Take(schema); err != nil {
+			if err := r.store.RaiseSchema(schema); err != nil {
 				b.Fatal(err)
 			}
 			own := kv.Slot{Partition: 3, Key: kv.Key{Bucket: "redis-0", Name: "session:123456"}}

@@ -52,9 +52,9 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 		}
 		runtime.Gosched()
 	}
-	reply.Behind = slices.Concat(behind, r.stalePartitions(v, req.N))
-	slices.Sort(reply.Behind)
-	reply.Behind = slices.Compact(reply.Behind)
+	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.N))
+	slices.Sort(reply.OutOfSync)
+	reply.OutOfSync = slices.Compact(reply.OutOfSync)
 	return reply, nil
 }
 
@@ -74,7 +74,7 @@ func listError(err error) error {
 func (r *Replica) stalePartitions(v ring.View, n int) (all []uint16) {
 	for i := range v.Partitions() {
 		p := ring.Partition(i)
-		if v.Owns(r.self, p, n) && (!r.tracker.Standing(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
+		if v.Owns(r.self, p, n) && (!r.tracker.InSync(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
 			all = append(all, uint16(i))
 		}
 	}
@@ -82,11 +82,11 @@ func (r *Replica) stalePartitions(v ring.View, n int) (all []uint16) {
 }
 
 func (r *Replica) hasSuspectLeaf(partition uint16) bool {
-	if r.tracker.Doubts() == 0 {
+	if r.tracker.SuspectCount() == 0 {
 		return false
 	}
 	for leaf := range merkle.Leaves {
-		if r.tracker.Doubted(partition, uint8(leaf)) {
+		if r.tracker.IsSuspect(partition, uint8(leaf)) {
 			return true
 		}
 	}
@@ -95,10 +95,10 @@ func (r *Replica) hasSuspectLeaf(partition uint16) bool {
 
 // describeKey returns the summary of one key for a listing. ok is false if this node stores nothing under the
 // key.
-func (r *Replica) describeKey(l *storage.Listed, req *message.ListRequest) (s message.NameState, ok bool) {
+func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.verifyLeaf(l.Slot) {
-		r.tracker.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
+		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
 		return s, true
 	}
 	since := l.Record.Over(req.At)
@@ -122,14 +122,14 @@ func (r *Replica) describeKey(l *storage.Listed, req *message.ListRequest) (s me
 // countValues returns the number of values that a client sees in r. Versions with a timestamp before since
 // have expired.
 func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
-	if !req.Latest {
+	if !req.LastWriteWins {
 		values, _ := r.Visible(req.At.Time())
 		n = len(values)
 		if _, on, counts := r.Counter(since); counts {
 			n = 1 + len(r.Beside(values, on))
 		}
 	}
-	if n == 0 && (req.Latest || !r.Plain()) && r.Shows(since) {
+	if n == 0 && (req.LastWriteWins || !r.Plain()) && r.Shows(since) {
 		n = 1 // a counter that was incremented but never set
 	}
 	return n

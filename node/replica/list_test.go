@@ -46,7 +46,7 @@ func TestNames(t *testing.T) {
 		}
 	}
 	got, reply := r.listNames(3)
-	if got != "both:1+hash one:1 set:0+set two:2" || reply.More || len(reply.Behind) > 0 {
+	if got != "both:1+hash one:1 set:0+set two:2" || reply.More || len(reply.OutOfSync) > 0 {
 		t.Errorf("%s, %+v", got, reply)
 	}
 	page, err := r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2, After: "both"})
@@ -54,8 +54,8 @@ func TestNames(t *testing.T) {
 		t.Errorf("%+v, %v", page, err)
 	}
 	r.fake.set(func() { r.fake.behind = true })
-	if _, reply := r.listNames(3); len(reply.Behind) != r.view.Partitions() {
-		t.Errorf("stale partitions: got %v, want all", reply.Behind)
+	if _, reply := r.listNames(3); len(reply.OutOfSync) != r.view.Partitions() {
+		t.Errorf("stale partitions: got %v, want all", reply.OutOfSync)
 	}
 	r.fake.set(func() { r.fake.unregistered = true })
 	_, err = r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2})
@@ -102,7 +102,7 @@ func TestNamesWithDamagedRecord(t *testing.T) {
 		r.corruptRecord(key, hidden)
 		for range 2 {
 			_, reply := r.listNames(3)
-			if p := r.view.Partition(key.Hash()); !slices.Equal(reply.Behind, []uint16{uint16(p)}) || !r.fake.Doubted(uint16(p), key.Leaf()) {
+			if p := r.view.Partition(key.Hash()); !slices.Equal(reply.OutOfSync, []uint16{uint16(p)}) || !r.fake.IsSuspect(uint16(p), key.Leaf()) {
 				t.Errorf("hidden %v: %+v", hidden, reply)
 			}
 		}

@@ -11,22 +11,22 @@ import (
 )
 
 // QuarantineStore gives package quarantine access to the replica's store. It implements [quarantine.Records].
-type Quarantined struct{ *Replica }
+type QuarantineStore struct{ *Replica }
 
-var _ quarantine.Records = Quarantined{}
+var _ quarantine.Records = QuarantineStore{}
 
 // stepBytes is the approximate limit on the records and values that one store transaction moves into or out
 // of quarantine.
 const stepBytes = 1 << 20
 
 // ScanActive implements [quarantine.Records].
-func (q Quarantined) Held(fn func(kv.Slot) error) error { return q.store.ScanSlots(fn) }
+func (q QuarantineStore) ScanActive(fn func(kv.Slot) error) error { return q.store.ScanSlots(fn) }
 
 // Get implements [quarantine.Records].
-func (q Quarantined) Get(slot kv.Slot) (kv.Record, error) { return q.store.Get(slot) }
+func (q QuarantineStore) Get(slot kv.Slot) (kv.Record, error) { return q.store.Get(slot) }
 
 // Value implements [quarantine.Records].
-func (q Quarantined) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
+func (q QuarantineStore) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
 	b, err := q.ValueOf(slot.Key, slot.Target, v)
 	if errors.Is(err, storage.ErrCorrupt) {
 		err = fmt.Errorf("%w: %w", quarantine.ErrDamaged, err)
@@ -35,17 +35,17 @@ func (q Quarantined) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
 }
 
 // Scan implements [quarantine.Records].
-func (q Quarantined) Scan(partition uint16, fn func(kv.Key, kv.Record) error) error {
+func (q QuarantineStore) Scan(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	return q.store.ScanQuarantine(partition, fn)
 }
 
 // ScanAfter implements [quarantine.Records].
-func (q Quarantined) ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error) error {
+func (q QuarantineStore) ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error) error {
 	return q.store.ScanQuarantineAfter(after.Partition, after.Key, fn)
 }
 
 // MoveToQuarantine implements [quarantine.Records].
-func (q Quarantined) PutAway(ctx context.Context, slots []kv.Slot) error {
+func (q QuarantineStore) MoveToQuarantine(ctx context.Context, slots []kv.Slot) error {
 	limit := len(slots) // limit on the slots per transaction
 	for len(slots) > 0 {
 		n, err := q.moveBatch(ctx, slots[:min(limit, len(slots))])
@@ -82,7 +82,7 @@ func wrapDamaged(slot kv.Slot, err error) error {
 
 // moveBatch moves as many slots into quarantine as fit into one transaction, at least one, and returns their
 // number. If the first slot is damaged, it moves none and returns a [damagedError].
-func (q Quarantined) moveBatch(ctx context.Context, slots []kv.Slot) (int, error) {
+func (q QuarantineStore) moveBatch(ctx context.Context, slots []kv.Slot) (int, error) {
 	var moved int // written by the transaction, which may still run after ctx is done
 	err := q.runSynced(ctx, func(tx *storage.Tx) error {
 		for size := 0; moved < len(slots) && size < stepBytes; moved++ {
@@ -104,7 +104,7 @@ func (q Quarantined) moveBatch(ctx context.Context, slots []kv.Slot) (int, error
 }
 
 // moveRecord moves one record and its large values into quarantine, and returns their size.
-func (q Quarantined) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err error) {
+func (q QuarantineStore) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err error) {
 	old, err := tx.Get(slot)
 	if err != nil || old.Absent() {
 		return 0, wrapDamaged(slot, err)
@@ -125,7 +125,7 @@ func (q Quarantined) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err err
 
 // readMissingValues reads the large values of r that dest lacks. size is the total size of r and those
 // values.
-func (q Quarantined) readMissingValues(slot kv.Slot, r, dest kv.Record) (blobs []kv.Blob, size int, err error) {
+func (q QuarantineStore) readMissingValues(slot kv.Slot, r, dest kv.Record) (blobs []kv.Blob, size int, err error) {
 	size = len(kv.AppendRecord(nil, r))
 	for _, v := range r.Live {
 		if !v.Value.External || dest.Holds(v.Dot) {
@@ -143,17 +143,17 @@ func (q Quarantined) readMissingValues(slot kv.Slot, r, dest kv.Record) (blobs [
 
 // removeDamaged deletes a damaged record. If it was an active record, the other replicas still have it. If it
 // was in quarantine, nothing readable is left to review.
-func (q Quarantined) removeDamaged(ctx context.Context, slot kv.Slot) error {
+func (q QuarantineStore) removeDamaged(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{
-			Slot: slot, Sync: true, Mend: true, Done: done,
+			Slot: slot, Sync: true, Repair: true, Done: done,
 			Apply: func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil },
 		})
 	})
 }
 
 // Decide implements [quarantine.Records].
-func (q Quarantined) Decide(
+func (q QuarantineStore) Decide(
 	ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, old, present kv.Record, number uint64) quarantine.Verdict,
 ) ([]quarantine.Verdict, error) {
 	verdicts := make([]quarantine.Verdict, 0, len(keys))
@@ -188,7 +188,7 @@ func (q Quarantined) Decide(
 
 // applyVerdict asks decide what to do with one quarantined record, does it, and returns the number of bytes
 // moved. If it returns an error, it has changed nothing.
-func (q Quarantined) applyVerdict(
+func (q QuarantineStore) applyVerdict(
 	tx *storage.Tx, partition uint16, key kv.Key, decide func(old, present kv.Record, number uint64) quarantine.Verdict,
 ) (verdict quarantine.Verdict, size int, err error) {
 	own, quarantined := kv.Slot{Partition: partition, Key: key}, kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
@@ -200,7 +200,7 @@ func (q Quarantined) applyVerdict(
 	if err != nil {
 		return quarantine.Keep, 0, err
 	}
-	verdict = decide(old, present, q.Number(partition))
+	verdict = decide(old, present, q.ReapNumber(partition))
 	if verdict == quarantine.Restore {
 		var blobs []kv.Blob
 		if blobs, size, err = q.readMissingValues(quarantined, old, present); err != nil {
@@ -215,7 +215,7 @@ func (q Quarantined) applyVerdict(
 }
 
 // Discard implements [quarantine.Records].
-func (q Quarantined) Discard(ctx context.Context, quarantined kv.Slot, digest uint64) error {
+func (q QuarantineStore) Discard(ctx context.Context, quarantined kv.Slot, digest uint64) error {
 	return q.runSynced(ctx, func(tx *storage.Tx) error {
 		old, err := tx.Get(quarantined)
 		if err != nil {
@@ -230,7 +230,7 @@ func (q Quarantined) Discard(ctx context.Context, quarantined kv.Slot, digest ui
 }
 
 // runSynced runs fn in one store transaction and waits until the transaction is on disk.
-func (q Quarantined) runSynced(ctx context.Context, fn func(*storage.Tx) error) error {
+func (q QuarantineStore) runSynced(ctx context.Context, fn func(*storage.Tx) error) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.SubmitStep(storage.Step{Sync: true, Run: fn, Done: done})
 	})

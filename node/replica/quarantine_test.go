@@ -16,7 +16,7 @@ import (
 )
 
 // openQuarantineStore returns a QuarantineStore on an in-memory disk.
-func openQuarantineStore(t *testing.T) (Quarantined, *memory.Disk) {
+func openQuarantineStore(t *testing.T) (QuarantineStore, *memory.Disk) {
 	t.Helper()
 	disk, random := memory.New(), rand.New(rand.NewPCG(1, 2))
 	store, err := storage.Open(disk.Open(), storage.Options{Random: random.Uint64, Now: time.Now})
@@ -28,10 +28,10 @@ func openQuarantineStore(t *testing.T) (Quarantined, *memory.Disk) {
 			t.Error(err)
 		}
 	})
-	return Quarantined{&Replica{store: store}}, disk
+	return QuarantineStore{&Replica{store: store}}, disk
 }
 
-func (q Quarantined) put(t *testing.T, slot kv.Slot, value []byte) {
+func (q QuarantineStore) put(t *testing.T, slot kv.Slot, value []byte) {
 	t.Helper()
 	err := storage.Wait(t.Context(), func(done func(error)) error {
 		apply := func(old kv.Record, session uint64) (storage.Change, error) {
@@ -59,7 +59,7 @@ func TestQuarantineLargestRecords(t *testing.T) {
 		slots[i] = kv.Slot{Partition: 3, Key: kv.Key{Bucket: "b", Name: fmt.Sprintf("%03d%s", i, strings.Repeat("k", 700))}}
 		s.put(t, slots[i], value)
 	}
-	if err := s.PutAway(t.Context(), slots); err != nil {
+	if err := s.MoveToQuarantine(t.Context(), slots); err != nil {
 		t.Fatal(err)
 	}
 	for _, slot := range slots {
@@ -77,7 +77,7 @@ func TestQuarantineOverDamagedRecord(t *testing.T) {
 	s, disk := openQuarantineStore(t)
 	slot := kv.Slot{Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}}
 	s.put(t, slot, []byte("the first time"))
-	if err := s.PutAway(t.Context(), []kv.Slot{slot}); err != nil {
+	if err := s.MoveToQuarantine(t.Context(), []kv.Slot{slot}); err != nil {
 		t.Fatal(err)
 	}
 	s.put(t, slot, []byte("the second time"))
@@ -87,7 +87,7 @@ func TestQuarantineOverDamagedRecord(t *testing.T) {
 	if _, err := s.store.Get(quarantineSlot(slot)); !errors.Is(err, storage.ErrCorrupt) {
 		t.Fatalf("the damage was not detected: %v", err)
 	}
-	if err := s.PutAway(t.Context(), []kv.Slot{slot}); err != nil {
+	if err := s.MoveToQuarantine(t.Context(), []kv.Slot{slot}); err != nil {
 		t.Fatal(err)
 	}
 	quarantined, err := s.store.Get(quarantineSlot(slot))

@@ -25,18 +25,18 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	}
 	own := slotOf(v, req.Key, 0)
 	r.tryRaise(&r.reapNumbers, own.Partition, req.Reap)
-	if err := r.promiseEpoch(own, req.Home); err != nil {
+	if err := r.promiseEpoch(own, req.Epoch); err != nil {
 		return message.FetchReply{}, err
 	}
 	// Check the Merkle tree leaf before reading the record, so that a record repaired between the two steps
 	// is found.
-	agrees := req.Under != nil || r.verifyLeaf(own)
+	agrees := req.ItemQuery != nil || r.verifyLeaf(own)
 	reply, err = r.readKey(v, own, req, false)
-	if err == nil && req.Under != nil && r.mayHaveLost(v, own, req, &reply) {
+	if err == nil && req.ItemQuery != nil && r.mayHaveLost(v, own, req, &reply) {
 		agrees = r.verifyLeaf(own)
 		reply, err = r.readKey(v, own, req, false)
 	}
-	reply.Standing = reply.Standing && (agrees || reply.Holds() && req.Under == nil)
+	reply.InSync = reply.InSync && (agrees || reply.HasRecord() && req.ItemQuery == nil)
 	return reply, err
 }
 
@@ -49,16 +49,16 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 		return message.FetchReply{}, false, err
 	}
 	own := slotOf(v, req.Key, 0)
-	if (r.reapNumbers.getStored(own.Partition) < req.Reap || !r.hasPromised(own, req.Home)) && r.tracker.Registered() {
+	if (r.reapNumbers.getStored(own.Partition) < req.Reap || !r.hasPromised(own, req.Epoch)) && r.tracker.Registered() {
 		return message.FetchReply{}, true, nil
 	}
-	if req.Home != 0 {
-		if err := r.checkHomeEpoch(own, req.Home); err != nil {
+	if req.Epoch != 0 {
+		if err := r.checkHomeEpoch(own, req.Epoch); err != nil {
 			return message.FetchReply{}, false, err
 		}
 	}
 	reply, err = r.readKey(v, own, req, true)
-	counts := err == nil && reply.Standing && !req.StandIn
+	counts := err == nil && reply.InSync && !req.Fallback
 	return reply, errors.Is(err, errWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
@@ -77,18 +77,18 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 			return message.FetchReply{}, clientError(err)
 		}
 	}
-	if req.StandIn {
+	if req.Fallback {
 		reply.Record, err = r.readMerged(v, req.Key, true)
 	} else {
-		reply.Record, reply.Digest, err = r.store.GetUnless(own, req.Known)
-		reply.Same = reply.Digest != 0 && reply.Digest == req.Known
+		reply.Record, reply.Digest, err = r.store.GetIfChanged(own, req.KnownDigest)
+		reply.Same = reply.Digest != 0 && reply.Digest == req.KnownDigest
 		r.noteCorruption(own, err)
 	}
 	if err != nil {
 		return message.FetchReply{}, clientError(err)
 	}
-	if req.Under != nil {
-		if reply.Under, err = r.queryItems(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, noWait); err != nil {
+	if req.ItemQuery != nil {
+		if reply.ItemResult, err = r.queryItems(v, req.Key, reply.Same || reply.Record.Shows(0), req.ItemQuery, noWait); err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
 	}
@@ -98,10 +98,10 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 		if err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
-		reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, after))
-		inSync = inSync && !r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
+		reply.ItemResult.Items = append(reply.ItemResult.Items, kv.LogSummary(req.Key, log, after))
+		inSync = inSync && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 	}
-	reply.Standing = inSync && r.isInSync(v, own)
+	reply.InSync = inSync && r.isInSync(v, own)
 	reply.Record.Mine = kv.Mine{}
 	return reply, nil
 }
@@ -142,7 +142,7 @@ func (r *Replica) noteCommit(slot kv.Slot, err error) {
 // other replicas.
 func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 	if slot.Target == 0 && errors.Is(err, storage.ErrCorrupt) {
-		r.tracker.Doubt(slot.Partition, slot.Key.Leaf())
+		r.tracker.MarkSuspect(slot.Partition, slot.Key.Leaf())
 	}
 }
 
@@ -151,8 +151,8 @@ func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 // with a larger n. No record in a suspect leaf counts, because the replacement for a damaged record may lack
 // data that only the damaged one held.
 func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
-	return r.tracker.Registered() && r.tracker.Standing(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
-		!r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
+	return r.tracker.Registered() && r.tracker.InSync(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
+		!r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 }
 
 // verifyLeaf reports whether the records in a key's leaf match the Merkle tree, and marks the leaf suspect if
@@ -160,15 +160,15 @@ func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
 // records.
 func (r *Replica) verifyLeaf(slot kv.Slot) bool {
 	err := r.store.CheckLeaf(slot.Partition, slot.Key.Leaf())
-	if errors.Is(err, storage.ErrLeaf) {
-		r.tracker.Doubt(slot.Partition, slot.Key.Leaf())
+	if errors.Is(err, storage.ErrLeafMismatch) {
+		r.tracker.MarkSuspect(slot.Partition, slot.Key.Leaf())
 	}
 	return err == nil
 }
 
 // Inspect returns this node's own record of a key, and the copies that it keeps for other replicas, by node.
 // It checks no fence and is meant for diagnostics.
-func (r *Replica) Holds(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) {
+func (r *Replica) Inspect(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) {
 	v := r.view()
 	own, err := r.store.Get(slotOf(v, key, 0))
 	if err != nil {
@@ -203,7 +203,7 @@ func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, slot := range r.slotsOf(v, req.Key, req.StandIn) {
+	for _, slot := range r.slotsOf(v, req.Key, req.Fallback) {
 		var b []byte
 		if b, err = r.store.Value(slot, req.Dot, req.Length, req.Checksum); err == nil {
 			return b, nil
@@ -219,7 +219,7 @@ func (r *Replica) noteValueError(slot kv.Slot, dot vclock.Dot, err error) {
 	if slot.Target != 0 || !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNotFound) {
 		return
 	}
-	if rec, err := r.store.OnDisk(slot); err == nil && rec.Holds(dot) {
+	if rec, err := r.store.GetUncached(slot); err == nil && rec.Holds(dot) {
 		r.scheduleCheck(slot.Partition, slot.Key.Leaf())
 	}
 }
@@ -232,7 +232,7 @@ func (r *Replica) RepairValue(ctx context.Context, key kv.Key, v kv.Version, dat
 		Slot: slotOf(r.view(), key, 0), Sync: true, Size: len(data), Done: func(err error) { done <- err },
 		Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
 			held := slices.ContainsFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot && o.Value.External })
-			return storage.Change{Same: !held, Record: old, Blobs: []kv.Blob{{Dot: v.Dot, Data: data}}}, nil
+			return storage.Change{Unchanged: !held, Record: old, Blobs: []kv.Blob{{Dot: v.Dot, Data: data}}}, nil
 		},
 	})
 	if err != nil {

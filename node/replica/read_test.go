@@ -45,26 +45,26 @@ func (l *fakeTracker) Registered() bool {
 	return !l.unregistered
 }
 
-func (l *fakeTracker) Standing(_ uint16, owners []kv.NodeID) bool {
+func (l *fakeTracker) InSync(_ uint16, owners []kv.NodeID) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastOwners = slices.Clone(owners)
 	return !l.behind
 }
 
-func (l *fakeTracker) Doubted(partition uint16, leaf uint8) bool {
+func (l *fakeTracker) IsSuspect(partition uint16, leaf uint8) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.suspects[leafID{partition, leaf}]
 }
 
-func (l *fakeTracker) Doubts() int {
+func (l *fakeTracker) SuspectCount() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return len(l.suspects)
 }
 
-func (l *fakeTracker) Doubt(partition uint16, leaf uint8) {
+func (l *fakeTracker) MarkSuspect(partition uint16, leaf uint8) {
 	l.set(func() { l.suspects[leafID{partition, leaf}] = true })
 }
 
@@ -105,7 +105,7 @@ func TestUnregistered(t *testing.T) {
 		}
 	}
 	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
-	if err != nil || got.Standing || got.Record.Absent() {
+	if err != nil || got.InSync || got.Record.Absent() {
 		t.Errorf("fetched %+v, %v", got, err)
 	}
 	if r.Capacity() != 0 {
@@ -124,9 +124,9 @@ func TestFetchReportsSyncState(t *testing.T) {
 		{"in sync", key, func(*testReplica) {}, true},
 		{"absent key", absent, func(*testReplica) {}, true},
 		{"catching up", key, func(r *testReplica) { r.fake.behind = true }, false},
-		{"the leaf is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()) }, false},
-		{"another leaf is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()+1) }, true},
-		{"other partition is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition+1, key.Leaf()) }, true},
+		{"the leaf is suspect", key, func(r *testReplica) { r.fake.MarkSuspect(r.slot(key).Partition, key.Leaf()) }, false},
+		{"another leaf is suspect", key, func(r *testReplica) { r.fake.MarkSuspect(r.slot(key).Partition, key.Leaf()+1) }, true},
+		{"other partition is suspect", key, func(r *testReplica) { r.fake.MarkSuspect(r.slot(key).Partition+1, key.Leaf()) }, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
@@ -136,7 +136,7 @@ func TestFetchReportsSyncState(t *testing.T) {
 			}
 			tt.change(r)
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: tt.key})
-			if err != nil || got.Standing != tt.inSync || got.Record.Absent() != (tt.key == absent) {
+			if err != nil || got.InSync != tt.inSync || got.Record.Absent() != (tt.key == absent) {
 				t.Errorf("%+v, %v", got, err)
 			}
 		})
@@ -194,15 +194,15 @@ func TestFetchNow(t *testing.T) {
 		{"a higher reap number is required", message.FetchRequest{Key: key, Reap: 1}, false, true},
 		{"not found, in an empty leaf", message.FetchRequest{Key: elsewhere}, false, false},
 		{"not found, while catching up", message.FetchRequest{Key: neighbor}, true, false},
-		{"not found, as a fallback node", message.FetchRequest{Key: neighbor, StandIn: true}, false, false},
+		{"not found, as a fallback node", message.FetchRequest{Key: neighbor, Fallback: true}, false, false},
 	} {
 		r.fake.set(func() { r.fake.behind = tt.behind })
 		tt.req.Fence = r.fence()
 		got, waits, err := r.FetchNow(tt.req)
-		if err != nil || waits != tt.waits || !waits && got.Standing == tt.behind {
+		if err != nil || waits != tt.waits || !waits && got.InSync == tt.behind {
 			t.Errorf("%s: %+v, waits %v, %v", tt.name, got, waits, err)
 		}
-		if got, err := r.Fetch(tt.req); err != nil || got.Standing == tt.behind || got.Reap < tt.req.Reap {
+		if got, err := r.Fetch(tt.req); err != nil || got.InSync == tt.behind || got.Reap < tt.req.Reap {
 			t.Errorf("%s: %+v, %v", tt.name, got, err)
 		}
 	}
@@ -212,8 +212,8 @@ func TestFetchNow(t *testing.T) {
 		t.Errorf("%+v, %v", held, err)
 	}
 	for known, same := range map[uint64]bool{held.Digest: true, held.Digest + 1: false} {
-		got, waits, err := r.FetchNow(message.FetchRequest{Fence: r.fence(), Key: key, Known: known})
-		if err != nil || waits || got.Same != same || got.Record.Absent() != same || !got.Standing {
+		got, waits, err := r.FetchNow(message.FetchRequest{Fence: r.fence(), Key: key, KnownDigest: known})
+		if err != nil || waits || got.Same != same || got.Record.Absent() != same || !got.InSync {
 			t.Errorf("same digest %v: %+v, waits %v, %v", same, got, waits, err)
 		}
 	}
@@ -240,7 +240,7 @@ func TestLostValue(t *testing.T) {
 	if want := [2]int{int(r.partition()), int(key.Leaf())}; len(r.suspects) != 1 || r.suspects[0] != want {
 		t.Errorf("suspects %v, want %v", r.suspects, want)
 	}
-	if r.fake.Doubted(r.partition(), key.Leaf()) {
+	if r.fake.IsSuspect(r.partition(), key.Leaf()) {
 		t.Error("a damaged value marked the whole leaf as suspect")
 	}
 	if err := r.RepairValue(t.Context(), key, rec.Live[0], big[1:]); err == nil {

@@ -128,14 +128,16 @@ func (n *numberTable) finishRaise(partition uint16, to uint64, err error) {
 	n.byPartition[partition] = at
 }
 
-// Number returns the reap number (tombstone garbage collection round) that this node knows for a partition.
+// ReapNumber returns the reap number (tombstone garbage collection round) that this node knows for a partition.
 // Inside a store step, it returns the number that applies to that step. The number may not be on disk yet, so
 // outgoing records must carry the one from [Replica.Read] or [Replica.Parcels].
-func (r *Replica) Number(partition uint16) uint64 { return r.reapNumbers.get(partition).known }
+func (r *Replica) ReapNumber(partition uint16) uint64 { return r.reapNumbers.get(partition).known }
 
 // StoredReapNumber returns the durable reap number of a partition, which outgoing records must carry. Call it
 // before reading the records.
-func (r *Replica) Sent(partition uint16) uint64 { return r.reapNumbers.getStored(partition) }
+func (r *Replica) StoredReapNumber(partition uint16) uint64 {
+	return r.reapNumbers.getStored(partition)
+}
 
 // Numbers returns the known nonzero reap numbers by partition, for a node that has lost its own. They need
 // not be on disk yet, because a higher number only makes that node reject more.
@@ -170,13 +172,13 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 	if !r.tracker.Registered() {
 		return errNotRegistered()
 	}
-	return r.Recover(ctx, partition, to)
+	return r.RecoverReapNumber(ctx, partition, to)
 }
 
 // RecoverReapNumber durably raises a partition's reap number before the node accepts any writes. Call it only
 // if the disk is known not to have been rolled back, because a rolled-back disk must not appear to have
 // confirmed a garbage collection round.
-func (r *Replica) Recover(ctx context.Context, partition uint16, to uint64) error {
+func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to uint64) error {
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
 
@@ -245,7 +247,7 @@ func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) e
 	s := reapTx{replica: r} // only the store's commit goroutine uses s until Done is called
 	done := make(chan error, 1)
 	err := r.store.SubmitStep(storage.Step{
-		Sync: sync, Frees: true,
+		Sync: sync, FreesSpace: true,
 		Run: func(tx *storage.Tx) error {
 			s.Tx = tx
 			return fn(&s)
@@ -263,7 +265,7 @@ func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) e
 	select {
 	case err := <-done:
 		if errors.Is(err, storage.ErrTooLarge) {
-			return fmt.Errorf("%w: %w", reap.ErrTooMuch, err)
+			return fmt.Errorf("%w: %w", reap.ErrTooLarge, err)
 		}
 		return clientError(err)
 	case <-ctx.Done():
@@ -293,9 +295,9 @@ func (s *reapTx) Put(slot kv.Slot, rec kv.Record) {
 // Session returns the session in which dots (version ids) are currently assigned.
 func (s *reapTx) Session() uint64 { return s.replica.currentSession(s.Tx.Session()) }
 
-// Number returns the reap number of a partition.
-func (s *reapTx) Number(partition uint16) (uint64, error) {
-	meta, err := s.Fact(s.replica.reapNumbers.metaKey(partition))
+// ReapNumber returns the reap number of a partition.
+func (s *reapTx) ReapNumber(partition uint16) (uint64, error) {
+	meta, err := s.Meta(s.replica.reapNumbers.metaKey(partition))
 	if err != nil {
 		return 0, err
 	}
@@ -305,7 +307,7 @@ func (s *reapTx) Number(partition uint16) (uint64, error) {
 // Raise sets the reap number of a partition to a higher value. The number takes effect immediately, before
 // the commit, so that all later requests see it.
 func (s *reapTx) Raise(partition uint16, to uint64) {
-	s.SetFact(s.replica.reapNumbers.metaKey(partition), binary.AppendUvarint(nil, to))
+	s.SetMeta(s.replica.reapNumbers.metaKey(partition), binary.AppendUvarint(nil, to))
 	s.replica.reapNumbers.beginRaise(partition, to)
 	s.raised = append(s.raised, raisedNumber{partition, to})
 }

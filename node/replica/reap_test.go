@@ -33,7 +33,7 @@ func staleNumber(err error) uint64 {
 
 func TestNumbersAreDurable(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
-	if n := r.Number(r.partition()); n != 0 {
+	if n := r.ReapNumber(r.partition()); n != 0 {
 		t.Fatalf("initial reap number is %d, want 0", n)
 	}
 	for _, to := range []uint64{3, 2, 3, 300} {
@@ -41,10 +41,10 @@ func TestNumbersAreDurable(t *testing.T) {
 	}
 	r.disk.Crash(memory.LoseAll)
 	r.open(storage.Options{})
-	if n := r.Number(r.partition()); n != 300 {
+	if n := r.ReapNumber(r.partition()); n != 300 {
 		t.Errorf("reap number after a crash is %d, want 300", n)
 	}
-	if n := r.Number(r.partition() + 1); n != 0 {
+	if n := r.ReapNumber(r.partition() + 1); n != 0 {
 		t.Errorf("reap number of another partition is %d, want 0", n)
 	}
 	if rec, n, err := r.Read(r.slot(key)); !rec.Absent() || n != 300 || err != nil {
@@ -67,7 +67,7 @@ func TestFetchAdoptsReapNumber(t *testing.T) {
 				tt.want = 3
 			}
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Reap: tt.asked})
-			if err != nil || got.Reap != tt.want || r.Number(r.partition()) != tt.want {
+			if err != nil || got.Reap != tt.want || r.ReapNumber(r.partition()) != tt.want {
 				t.Errorf("unregistered %v, required reap number %d: %d, %v", unregistered, tt.asked, got.Reap, err)
 			}
 		}
@@ -119,8 +119,8 @@ func TestStaleNumbersAreRefused(t *testing.T) {
 					t.Errorf("under %d: %v", reap, err)
 				}
 			}
-			if got := r.fetch(true); len(got.Live) != 1 || r.Number(r.partition()) != 7 {
-				t.Errorf("holds %v, number %d", got, r.Number(r.partition()))
+			if got := r.fetch(true); len(got.Live) != 1 || r.ReapNumber(r.partition()) != 7 {
+				t.Errorf("holds %v, number %d", got, r.ReapNumber(r.partition()))
 			}
 		})
 	}
@@ -163,7 +163,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	r.Store(late, func(err error) { stored <- err })
 	look := func(*storage.Tx) error {
 		_, leaves, err := r.Read(r.slot(key))
-		seen = append(seen, r.Number(r.partition()), leaves)
+		seen = append(seen, r.ReapNumber(r.partition()), leaves)
 		return err
 	}
 	if err := r.store.SubmitStep(storage.Step{Run: look, Done: func(err error) { looked <- err }}); err != nil {
@@ -172,7 +172,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	err := r.Assign(message.AssignRequest{
 		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { assigned <- err },
 		Decide: decideOne(r.slot(key), func(old slotState) (kv.Record, []kv.Blob, error) {
-			seen = append(seen, old.Reap, r.Number(r.partition()))
+			seen = append(seen, old.Reap, r.ReapNumber(r.partition()))
 			return old.Record, nil, nil
 		}),
 	})

@@ -128,7 +128,7 @@ func (r *Replica) markDamagedLeaves(partition uint16, leaves []uint8) {
 	for _, leaf := range leaves {
 		err := r.store.ScanLeaf(partition, leaf, func(kv.Key, kv.Record, uint64) error { return nil })
 		if errors.Is(err, storage.ErrCorrupt) {
-			r.tracker.Doubt(partition, leaf)
+			r.tracker.MarkSuspect(partition, leaf)
 		}
 	}
 }
@@ -140,7 +140,7 @@ const (
 )
 
 // ValueFetcher fetches a large value, which is stored outside its record, from the node that sent the record.
-type Values = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)
+type ValueFetcher = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)
 
 // MergeParcels merges encoded records that another node read under the view whose digest is fence. Each
 // record is merged in the store's commit order. The result has one entry per record, which is nil if this
@@ -152,7 +152,7 @@ type Values = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error
 //
 // A record with a lower reap number than this node's is rejected with a [message.StaleReapError]. A record of
 // a key that this node neither owns nor holds is rejected with [message.ErrNotOwner].
-func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values Values) []error {
+func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values ValueFetcher) []error {
 	m := &mergeCall{r: r, fence: fence, parcels: parcels, results: make(chan mergeResult, len(parcels)), errs: make([]error, len(parcels))}
 	v, err := r.admitWrite(fence)
 	if err != nil {
@@ -233,7 +233,7 @@ func (m *mergeCall) awaitResults(ctx context.Context, limit int) {
 
 // retryWithValues fetches the missing large values of the records that were rejected for lack of them, and
 // merges those records again.
-func (m *mergeCall) retryWithValues(ctx context.Context, values Values) {
+func (m *mergeCall) retryWithValues(ctx context.Context, values ValueFetcher) {
 	var group errgroup.Group
 	group.SetLimit(maxValueFetches)
 	for i, err := range m.errs {
@@ -247,7 +247,7 @@ func (m *mergeCall) retryWithValues(ctx context.Context, values Values) {
 	_ = group.Wait() // errors are recorded per record in m.errs
 }
 
-func (m *mergeCall) fetchAndMerge(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values Values) error {
+func (m *mergeCall) fetchAndMerge(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values ValueFetcher) error {
 	rec, err := kv.DecodeRecord(p.Record)
 	if err != nil {
 		return err
@@ -282,9 +282,9 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 		return fmt.Errorf("record of %v: %w", p.Key, err)
 	}
 	slot := slotOf(v, p.Key, 0)
-	suspect := r.tracker.Doubted(slot.Partition, p.Key.Leaf())
+	suspect := r.tracker.IsSuspect(slot.Partition, p.Key.Leaf())
 	step := storage.Step{
-		Size: parcelSize(p) + blobBytes(blobs), Frees: incoming.Removes() && len(blobs) == 0,
+		Size: parcelSize(p) + blobBytes(blobs), FreesSpace: incoming.Removes() && len(blobs) == 0,
 		Run: func(tx *storage.Tx) error {
 			if _, err := r.checkFence(fence); err != nil {
 				return err
@@ -294,7 +294,7 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 			}
 			read := tx.Get
 			if suspect { // overwrite a damaged record only after its leaf has been marked suspect
-				read = tx.GetMended
+				read = tx.GetForRepair
 			}
 			old, err := read(slot)
 			switch {

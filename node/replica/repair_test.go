@@ -176,7 +176,7 @@ func TestScanOfSeveralLeaves(t *testing.T) {
 		t.Errorf("%d records of %d, damaged %v, %v", len(page), len(keys), damaged, err)
 	}
 	for leaf := range 256 {
-		if r.fake.Doubted(r.partition(), uint8(leaf)) != (uint8(leaf) == keys[4].Leaf()) {
+		if r.fake.IsSuspect(r.partition(), uint8(leaf)) != (uint8(leaf) == keys[4].Leaf()) {
 			t.Errorf("leaf %d has the wrong state: only the leaf of %v should be suspect", leaf, keys[4])
 		}
 	}
@@ -235,10 +235,10 @@ func TestDamagedRecords(t *testing.T) {
 			}
 			r.corruptRecord(key, hidden)
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
-			if got.Standing || hidden == errors.Is(err, storage.ErrCorrupt) {
+			if got.InSync || hidden == errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("fetched %+v, %v", got, err)
 			}
-			if !r.fake.Doubted(r.partition(), key.Leaf()) {
+			if !r.fake.IsSuspect(r.partition(), key.Leaf()) {
 				t.Error("the leaf is not marked suspect")
 			}
 			if hidden {
@@ -276,7 +276,7 @@ func TestAbsentKeyInDamagedLeaf(t *testing.T) {
 	r.corruptRecord(key, true)
 	for _, known := range []bool{true, false} {
 		got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: r.keyInSameLeaf(key)})
-		if err != nil || got.Standing != known || r.fake.Doubted(r.partition(), key.Leaf()) == known {
+		if err != nil || got.InSync != known || r.fake.IsSuspect(r.partition(), key.Leaf()) == known {
 			t.Errorf("known to be absent %v: %+v, %v", known, got, err)
 		}
 		r.open(storage.Options{})
@@ -294,7 +294,7 @@ func (r *testReplica) mergeRecords(blobs []kv.Blob, records ...kv.Record) []erro
 
 var errGone = errors.New("the value is gone")
 
-func valuesOf(blobs []kv.Blob) Values {
+func valuesOf(blobs []kv.Blob) ValueFetcher {
 	return func(_ context.Context, _ kv.Key, v kv.Version) ([]byte, error) {
 		i := slices.IndexFunc(blobs, func(b kv.Blob) bool { return b.Dot == v.Dot })
 		if i < 0 {
@@ -451,7 +451,7 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
-	if err != nil || !slices.Equal(inlineValues(got.Record), []string{"v"}) || got.Standing {
+	if err != nil || !slices.Equal(inlineValues(got.Record), []string{"v"}) || got.InSync {
 		t.Errorf("%+v, %v", got, err)
 	}
 	if err := r.store.CheckLeaf(r.partition(), key.Leaf()); err != nil {
@@ -550,13 +550,13 @@ func TestStep(t *testing.T) {
 	}
 	err := r.Step(t.Context(), true, func(tx reap.Tx) error {
 		got, err := tx.Get(r.slot(key))
-		number, numberErr := tx.Number(r.partition())
+		number, numberErr := tx.ReapNumber(r.partition())
 		if err != nil || numberErr != nil || got.Absent() || number != 0 {
 			t.Errorf("%v, %d, %v, %v", got, number, err, numberErr)
 		}
 		tx.Put(r.slot(key), kv.Record{})
 		tx.Raise(r.partition(), 5)
-		number, err = tx.Number(r.partition())
+		number, err = tx.ReapNumber(r.partition())
 		if number != 5 || err != nil {
 			t.Errorf("raised to %d, %v", number, err)
 		}
@@ -565,8 +565,8 @@ func TestStep(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !r.fetch(false).Absent() || r.Number(r.partition()) != 5 {
-		t.Errorf("holds %v, number %d", r.fetch(false), r.Number(r.partition()))
+	if !r.fetch(false).Absent() || r.ReapNumber(r.partition()) != 5 {
+		t.Errorf("holds %v, number %d", r.fetch(false), r.ReapNumber(r.partition()))
 	}
 	if err := r.put(message.StoreRequest{Reap: 4}, rec); staleNumber(err) != 5 {
 		t.Error(err)

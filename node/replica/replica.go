@@ -36,7 +36,7 @@ type Replica struct {
 	view          func() ring.View
 	pendingView   func() ring.View
 	sync          bool
-	tracker       Standing
+	tracker       SyncTracker
 	scheduleCheck func(partition uint16, leaf uint8)
 	clock         *kv.Clock
 	log           *zap.Logger
@@ -45,7 +45,7 @@ type Replica struct {
 	homeEpochs    numberTable
 	homeBuckets   HomeBuckets
 	lastItems     lastItems
-	leases        message.Leases
+	leases        message.LeaseTable
 	acked         atomic.Uint64
 	reused        atomic.Uint64
 	abortedWrites atomic.Uint64
@@ -57,21 +57,21 @@ type Replica struct {
 
 // SyncTracker tracks whether this node's data is complete enough to count toward quorums. Its methods are
 // safe for concurrent use, and only BeforeUnsynced may block.
-type Standing interface {
+type SyncTracker interface {
 	// Registered reports whether the cluster has recorded this start of the node. Until then the node accepts
 	// no writes, and its replies do not count toward quorums.
 	Registered() bool
 	// InSync reports whether this node has merged everything that the given replicas of a partition hold.
 	// owners includes this node.
-	Standing(partition uint16, owners []kv.NodeID) bool
+	InSync(partition uint16, owners []kv.NodeID) bool
 	// IsSuspect reports whether the disk has lost data in a Merkle tree leaf, and the leaf has not yet been
 	// merged from all other replicas.
-	Doubted(partition uint16, leaf uint8) bool
+	IsSuspect(partition uint16, leaf uint8) bool
 	// SuspectCount returns the number of suspect leaves.
-	Doubts() int
+	SuspectCount() int
 	// MarkSuspect marks a leaf as having lost data. It must be called before anything in the leaf is
 	// repaired.
-	Doubt(partition uint16, leaf uint8)
+	MarkSuspect(partition uint16, leaf uint8)
 	// BeforeUnsynced must return nil before a write is acknowledged without a sync. It waits for the disk
 	// only once per process.
 	BeforeUnsynced() error
@@ -85,15 +85,15 @@ type Config struct {
 	View func() ring.View
 	// PendingView returns the view that repairs use. It includes the proposed layout, so that joining nodes
 	// can copy their data before that layout is active.
-	Ahead func() ring.View
+	PendingView func() ring.View
 	// Sync makes writes with the default durability reach the disk before they are acknowledged.
-	Sync     bool
-	Standing Standing
+	Sync    bool
+	Tracker SyncTracker
 	// ScheduleCheck schedules a check of the records and large values in a Merkle tree leaf, after one of its
 	// values was unreadable. It must not block.
-	Suspect func(partition uint16, leaf uint8)
+	ScheduleCheck func(partition uint16, leaf uint8)
 	// HomeBuckets tracks which buckets have homes. If it is nil, no bucket has them.
-	Homed HomeBuckets
+	HomeBuckets HomeBuckets
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -102,24 +102,24 @@ type Config struct {
 // New returns a replica for c.Store, and loads the reap numbers and home epochs from that store.
 func New(c Config) (*Replica, error) {
 	r := &Replica{
-		self: c.Self, store: c.Store, view: c.View, pendingView: c.Ahead, sync: c.Sync, tracker: c.Standing, scheduleCheck: c.Suspect,
-		homeBuckets: c.Homed, clock: c.Clock, log: c.Log,
+		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
+		homeBuckets: c.HomeBuckets, clock: c.Clock, log: c.Log,
 	}
 	if err := cmp.Or(r.reapNumbers.load(c.Store, reapPrefix), r.homeEpochs.load(c.Store, homePrefix)); err != nil {
 		return nil, err
 	}
 	if c.Store.Starts() > 1 {
-		r.leases.From = time.Now().Add(message.LeaseTime)
+		r.leases.NotBefore = time.Now().Add(message.LeaseTime)
 	}
 	return r, nil
 }
 
 // Lease grants or releases the lease on a key that this node owns.
 func (r *Replica) Lease(req message.LeaseRequest) error {
-	if _, err := r.checkFence(req.Fence.Digest); err != nil && !req.Ends {
+	if _, err := r.checkFence(req.Fence.Digest); err != nil && !req.Release {
 		return err
 	}
-	return r.leases.Answer(req, time.Now())
+	return r.leases.Handle(req, time.Now())
 }
 
 // ReusedDots returns how often, since this node started, it has received a write that carries one of its own
@@ -147,7 +147,7 @@ func clientError(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, storage.ErrBusy), errors.Is(err, storage.ErrShort):
+	case errors.Is(err, storage.ErrBusy), errors.Is(err, storage.ErrShortage):
 		return refuse(kv.CodeOverloaded, "try again later")
 	case errors.Is(err, storage.ErrDiskFull):
 		return refuse(kv.CodeDiskFull, "free some space on the node's disk")
@@ -195,7 +195,7 @@ func (r *Replica) slotsOf(v ring.View, key kv.Key, fallback bool) []kv.Slot {
 		return list
 	}
 	own := list[0]
-	for _, id := range r.store.KeptFor() {
+	for _, id := range r.store.FallbackTargets() {
 		list = append(list, kv.Slot{Target: id, Partition: own.Partition, Key: key})
 	}
 	return list

@@ -64,9 +64,9 @@ func (r *testReplica) open(o storage.Options) {
 	}
 	r.tb.Cleanup(func() { _ = store.Close() })
 	r.Replica, err = New(Config{
-		Self: self, Store: store, View: r.currentView, Ahead: func() ring.View { return r.view },
-		Sync: true, Standing: r.fake, Log: zap.NewNop(),
-		Suspect: func(partition uint16, leaf uint8) { r.suspects = append(r.suspects, [2]int{int(partition), int(leaf)}) },
+		Self: self, Store: store, View: r.currentView, PendingView: func() ring.View { return r.view },
+		Sync: true, Tracker: r.fake, Log: zap.NewNop(),
+		ScheduleCheck: func(partition uint16, leaf uint8) { r.suspects = append(r.suspects, [2]int{int(partition), int(leaf)}) },
 	})
 	if err != nil {
 		r.tb.Fatal(err)
@@ -134,8 +134,8 @@ func (r *testReplica) put(req message.StoreRequest, rec kv.Record) error {
 
 func (r *testReplica) fetch(fallback bool) kv.Record {
 	r.tb.Helper()
-	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, StandIn: fallback})
-	if err != nil || !got.Standing {
+	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Fallback: fallback})
+	if err != nil || !got.InSync {
 		r.tb.Fatal(got, err)
 	}
 	return got.Record
@@ -143,7 +143,7 @@ func (r *testReplica) fetch(fallback bool) kv.Record {
 
 // slotState is the input of a Decide function for a single slot.
 type slotState struct {
-	message.Held
+	message.SlotState
 
 	Record kv.Record
 }
@@ -151,13 +151,13 @@ type slotState struct {
 // decideOne adapts a function on one record to the Decide function of an AssignRequest.
 func decideOne(
 	slot kv.Slot, decide func(slotState) (kv.Record, []kv.Blob, error),
-) func(message.Held) ([]message.Made, error) {
-	return func(at message.Held) ([]message.Made, error) {
+) func(message.SlotState) ([]message.RecordChange, error) {
+	return func(at message.SlotState) ([]message.RecordChange, error) {
 		next, blobs, err := decide(slotState{at, at.Records[0]})
 		if err != nil {
 			return nil, err
 		}
-		return []message.Made{{Slot: slot, Record: next, Blobs: blobs}}, nil
+		return []message.RecordChange{{Slot: slot, Record: next, Blobs: blobs}}, nil
 	}
 }
 
@@ -360,11 +360,11 @@ func TestHints(t *testing.T) {
 	if _, err := r.Value(req); err == nil {
 		t.Error("a fallback copy's value was returned for a regular read")
 	}
-	req.StandIn = true
+	req.Fallback = true
 	if got, err := r.Value(req); err != nil || string(got) != big {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
-	held, hints, err := r.Holds(key)
+	held, hints, err := r.Inspect(key)
 	if err != nil || !slices.Equal(inlineValues(held), []string{"own"}) || len(hints) != 2 || len(hints[3].Live) != 2 {
 		t.Errorf("%v, %v, %v", held, hints, err)
 	}
@@ -516,7 +516,7 @@ func TestReusedDots(t *testing.T) {
 	if n := r.ReusedDots(); n != 1 {
 		t.Errorf("%d reused dots, want 1", n)
 	}
-	own, _, err := r.Holds(key)
+	own, _, err := r.Inspect(key)
 	if err != nil || own.Mine != (kv.Mine{}) || len(own.Live) != 2 {
 		t.Errorf("holds %+v, %v", own, err)
 	}

@@ -18,16 +18,16 @@ const (
 	maxScanTime    = 20 * time.Millisecond // approximate limit on the duration of one scan request
 )
 
-// News returns the recent changes to a bucket on this node. If there are none, it waits for up to req.Wait.
-func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.NewsReply, err error) {
+// Changes returns the recent changes to a bucket on this node. If there are none, it waits for up to req.Wait.
+func (r *Replica) Changes(ctx context.Context, req watch.ChangesRequest) (reply watch.ChangesReply, err error) {
 	if err := r.enableWatch(); err != nil {
 		return reply, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
-	reply.News, reply.Until, reply.Whole, err = r.store.News(ctx, req.Bucket, req.Since)
+	reply.Changes, reply.Until, reply.Complete, err = r.store.Changes(ctx, req.Bucket, req.Since)
 	reply.Floor = r.store.Floor()
-	if errors.Is(err, storage.ErrWatched) {
+	if errors.Is(err, storage.ErrTooManyWatches) {
 		return reply, &kv.Error{Code: kv.CodeOverloaded, Message: err.Error(), RetryAfter: time.Minute}
 	}
 	return reply, clientError(err)
@@ -39,7 +39,7 @@ func (r *Replica) enableWatch() error {
 	if !r.tracker.Registered() {
 		return errNotRegistered()
 	}
-	return clientError(r.store.Watched())
+	return clientError(r.store.EnableWatch())
 }
 
 // Now implements [watch.Store].
@@ -69,7 +69,7 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	for _, key := range keys {
 		slot := r.slotOf(key)
 		err := r.store.SubmitStep(storage.Step{
-			Frees: true, // rewriting a record needs no extra space
+			FreesSpace: true, // rewriting a record needs no extra space
 			Run: func(tx *storage.Tx) error {
 				record, err := tx.Get(slot)
 				if err == nil && !record.Absent() {
@@ -102,22 +102,22 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	if err := r.enableWatch(); err != nil {
 		return reply, err
 	}
-	reply.Next, reply.Until = req.Next, r.store.Moment()
-	if req.Begins {
-		reply.Memory.Floor, reply.Memory.Forgot = r.store.Memory()
+	reply.Next, reply.Until = req.Next, r.store.Sequence()
+	if req.WantHistory {
+		reply.History.Floor, reply.History.Forgot = r.store.RemovalHistory()
 	}
 	if req.Since == 0 && req.Next == 0 {
 		if news, ok := r.listSmallBucket(req); ok {
-			reply.News, reply.Next = news, watch.Leaf(r.view().Partitions()*merkle.Leaves)
+			reply.Changes, reply.Next = news, watch.Leaf(r.view().Partitions()*merkle.Leaves)
 			return reply, nil
 		}
 	}
 	emit := func(n kv.News) error {
-		reply.News = watch.AppendNews(reply.News, n)
+		reply.Changes = watch.AppendChange(reply.Changes, n)
 		return ctx.Err()
 	}
 	end := watch.Leaf(r.view().Partitions() * merkle.Leaves)
-	for began := time.Now(); reply.Next < end && len(reply.News) < maxScanChanges && time.Since(began) < maxScanTime; {
+	for began := time.Now(); reply.Next < end && len(reply.Changes) < maxScanChanges && time.Since(began) < maxScanTime; {
 		if reply.Next, err = r.scanLeaves(req, reply.Next, emit); err != nil {
 			return watch.ScanReply{}, clientError(err)
 		}
@@ -147,10 +147,10 @@ func (r *Replica) listSmallBucket(req watch.ScanRequest) (news []kv.News, ok boo
 // scanLeaves scans a few changed Merkle tree leaves of one partition, and returns the leaf at which to
 // continue.
 func (r *Replica) scanLeaves(req watch.ScanRequest, next watch.Leaf, emit func(kv.News) error) (watch.Leaf, error) {
-	partition, first := next.Place()
-	leaves := r.store.Changed(partition, first, req.Since)
+	partition, first := next.Split()
+	leaves := r.store.ChangedLeaves(partition, first, req.Since)
 	for _, leaf := range leaves[:min(len(leaves), leavesPerBatch)] {
-		if err := r.store.ScanNews(partition, leaf, req.Bucket, req.Prefix, req.Since, emit); err != nil {
+		if err := r.store.ScanChanges(partition, leaf, req.Bucket, req.Prefix, req.Since, emit); err != nil {
 			return next, err
 		}
 	}

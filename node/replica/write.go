@@ -47,7 +47,7 @@ type assignCall struct {
 }
 
 func (a *assignCall) submitStep() error {
-	return a.store.SubmitStep(storage.Step{Sync: a.sync, Size: a.req.Size, Frees: a.req.Removes, Run: a.run, Done: a.finish})
+	return a.store.SubmitStep(storage.Step{Sync: a.sync, Size: a.req.Size, FreesSpace: a.req.Removes, Run: a.run, Done: a.finish})
 }
 
 func (a *assignCall) run(tx *storage.Tx) error {
@@ -56,7 +56,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		return err
 	}
 	own := a.req.Slots[0]
-	if err := a.checkHomeEpoch(own, a.req.Home); err != nil {
+	if err := a.checkHomeEpoch(own, a.req.Epoch); err != nil {
 		return err
 	}
 	number, settled := a.reapNumbers.getKnown(own.Partition)
@@ -72,8 +72,8 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		}
 		a.held = append(a.held, record)
 	}
-	changes, err := a.req.Decide(message.Held{
-		Records: a.held, Session: a.currentSession(tx.Session()), Reap: number, Standing: a.isInSync(v, own) && !a.otherKeyIsSuspect(),
+	changes, err := a.req.Decide(message.SlotState{
+		Records: a.held, Session: a.currentSession(tx.Session()), Reap: number, InSync: a.isInSync(v, own) && !a.otherKeyIsSuspect(),
 	})
 	a.decided = err == nil && len(changes) > 0
 	for i := range changes {
@@ -84,7 +84,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		}
 		a.lastItems.noteWrite(m.Slot.Key, &m.Record)
 		tx.Put(m.Slot, storage.Change{
-			Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Same: old.Covers(m.Record), Quiet: m.Record.SameDataAs(old),
+			Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Unchanged: old.Covers(m.Record), Quiet: m.Record.SameDataAs(old),
 		})
 	}
 	return err
@@ -95,7 +95,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 func (a *assignCall) otherKeyIsSuspect() bool {
 	slots := a.req.Slots
 	for i := 1; i < len(slots); i++ {
-		if slots[i].Key.Name != slots[i-1].Key.Name && a.tracker.Doubted(slots[i].Partition, slots[i].Key.Leaf()) {
+		if slots[i].Key.Name != slots[i-1].Key.Name && a.tracker.IsSuspect(slots[i].Partition, slots[i].Key.Leaf()) {
 			return true
 		}
 	}
@@ -113,7 +113,7 @@ func (a *assignCall) finish(err error) {
 	}
 	if err != nil && a.decided {
 		a.abortedWrites.Add(1)
-		if a.req.Home != 0 {
+		if a.req.Epoch != 0 {
 			a.homeEpochs.invalidate(a.req.Slots[0].Partition)
 		}
 	}
@@ -138,7 +138,7 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s.req, s.reply = req, done
 	step, err := s.buildStep()
 	if err == nil {
-		err = r.submitForHome(s.parts[0].slot, req.Home, func() error { return r.store.SubmitStep(step) }, done)
+		err = r.submitForHome(s.parts[0].slot, req.Epoch, func() error { return r.store.SubmitStep(step) }, done)
 	}
 	if err != nil {
 		s.recycle()
@@ -154,7 +154,7 @@ type storeCall struct {
 	reply    func(error)
 	parts    []incomingRecord
 	inline   [1]incomingRecord // backing array of parts, since most requests have one record
-	conflict *message.BesideError
+	conflict *message.SiblingError
 
 	runFunc    func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
 	finishFunc func(error)             // the finish method, bound once to avoid an allocation per request
@@ -192,7 +192,7 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 	}
 	s.parts = append(s.inline[:0], incomingRecord{slotOf(v, s.req.Key, s.req.Target), incoming, s.req.Record})
 	size, removes := len(s.req.Record)+blobBytes(s.req.Blobs), incoming.Removes() && len(s.req.Blobs) == 0
-	if t := s.req.Together; t != nil {
+	if t := s.req.Extra; t != nil {
 		s.clock.Hear(t.Clock)
 		for _, more := range t.Records {
 			rec, err := kv.DecodeRecord(more.Record)
@@ -203,7 +203,7 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 			size, removes = size+len(more.Record), removes && rec.Removes()
 		}
 	}
-	return storage.Step{Sync: sync, Size: size, Frees: removes, Run: s.runFunc, Done: s.finishFunc}, nil
+	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
 func (s *storeCall) run(tx *storage.Tx) error {
@@ -211,7 +211,7 @@ func (s *storeCall) run(tx *storage.Tx) error {
 		return err
 	}
 	slot := s.parts[0].slot
-	if err := cmp.Or(s.checkHomeEpoch(slot, s.req.Home), s.reapNumbers.checkReap(slot.Partition, s.req.Reap)); err != nil {
+	if err := cmp.Or(s.checkHomeEpoch(slot, s.req.Epoch), s.reapNumbers.checkReap(slot.Partition, s.req.Reap)); err != nil {
 		return err
 	}
 	for _, p := range s.parts {
@@ -235,7 +235,7 @@ func (s *storeCall) finish(err error) {
 // checkExclusive records a conflict in s.conflict if the value of an exclusive (create-only) write has a
 // concurrent sibling or has been replaced.
 func (s *storeCall) checkExclusive(tx *storage.Tx) error {
-	if s.req.Together == nil || len(s.req.Together.Alone) == 0 {
+	if s.req.Extra == nil || len(s.req.Extra.ExclusiveDots) == 0 {
 		return nil
 	}
 	own := s.parts[0].slot
@@ -245,8 +245,8 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 		return err
 	}
 	over := key.Over(s.clock.Now())
-	conflict, all := &message.BesideError{First: true}, true
-	for _, d := range s.req.Together.Alone {
+	conflict, all := &message.SiblingError{Oldest: true}, true
+	for _, d := range s.req.Extra.ExclusiveDots {
 		alone, first := false, false // the result if no record holds the dot
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)
@@ -257,7 +257,7 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 				alone, first = rec.Alone(d, over)
 			}
 		}
-		all, conflict.First = all && alone, conflict.First && first
+		all, conflict.Oldest = all && alone, conflict.Oldest && first
 	}
 	if !all {
 		s.conflict = conflict
@@ -306,7 +306,7 @@ func (r *Replica) computeChange(
 		old.Mine = kv.Mine{}
 	}
 	if old.Covers(incoming) {
-		return storage.Change{Record: old, Same: true}, nil
+		return storage.Change{Record: old, Unchanged: true}, nil
 	}
 	c := storage.Change{Blobs: blobs}
 	if incoming.Covers(old) { // the common case: store the record as it arrived

@@ -34,18 +34,18 @@ func (c *client) checkAccess() error {
 			return err
 		}
 	}
-	if authenticated := c.visitor.Known() == nil; authenticated != c.authenticated {
+	if authenticated := c.visitor.Authenticate() == nil; authenticated != c.authenticated {
 		c.setAuthenticated(authenticated)
 	}
 	if c.authenticated && !c.leftPreAuth {
 		c.leftPreAuth = true
-		c.guest.Belongs()
+		c.guest.MarkAuthenticated()
 	}
 	return nil
 }
 
 func (c *client) startTLS() error {
-	if !tlsport.Begins(c.buf) {
+	if !tlsport.IsHandshake(c.buf) {
 		return nil
 	}
 	secured, err := c.server.TLS.Handshake(c.raw, bytes.Clone(c.buf), handshakeTimeout)
@@ -59,7 +59,7 @@ func (c *client) startTLS() error {
 // checkRemoteAccess returns an error unless clients on other machines may use this connection. That requires
 // authentication to be on, and TLS to protect the token.
 func (c *client) checkRemoteAccess() error {
-	if !c.server.Gate.Closed() {
+	if !c.server.Gate.AuthRequired() {
 		return proto.Error("DENIED authentication is off, so clients on other machines are refused: turn it on with " +
 			"starling access close, or connect from the node's own machine")
 	}
@@ -73,9 +73,9 @@ func (c *client) checkRemoteAccess() error {
 // previous one.
 func (c *client) authenticateWith(token []byte) error {
 	before := c.visitor
-	c.visitor.Show(token)
-	switch err := c.visitor.Known(); {
-	case access.Passes(err):
+	c.visitor.SetToken(token)
+	switch err := c.visitor.Authenticate(); {
+	case access.IsTransient(err):
 		c.visitor = before
 		return err
 	case err != nil:
@@ -92,7 +92,7 @@ func (c *client) authenticateWith(token []byte) error {
 
 // unauthenticatedError returns the error for a command that an unauthenticated client may not run.
 func (c *client) unauthenticatedError() error {
-	if err := c.visitor.Known(); access.Passes(err) || err != nil && c.visitor.Shows() {
+	if err := c.visitor.Authenticate(); access.IsTransient(err) || err != nil && c.visitor.HasToken() {
 		return err
 	}
 	return proto.Error("NOAUTH Authentication required.")
@@ -113,7 +113,7 @@ func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 	// The command needs no role. It still needs a valid token, and authentication may have been turned on
 	// since the client connected.
 	case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) == 0:
-		return c.client.visitor.Known()
+		return c.client.visitor.Authenticate()
 	}
 	return c.requireRole(needs, bucket)
 }
@@ -121,8 +121,8 @@ func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 // requireRole returns an error unless the client's token grants the role in the bucket. It records refusals
 // in the audit log.
 func (c *call) requireRole(needs access.Role, bucket string) error {
-	err := c.client.visitor.May(needs, bucket)
-	if err != nil && !access.Passes(err) {
+	err := c.client.visitor.Authorize(needs, bucket)
+	if err != nil && !access.IsTransient(err) {
 		c.server.Audit.Refused(c.client.visitor.Name(), c.client.raw.RemoteAddr(), "redis "+command.Lower(c.Args[0]), err)
 	}
 	return err

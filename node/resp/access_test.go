@@ -40,10 +40,10 @@ func (localConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0
 type fakeAccess struct {
 	mu      sync.Mutex
 	table   access.Table
-	hearing access.Hearing
+	hearing access.SyncState
 }
 
-func (c *fakeAccess) snapshot() (access.Table, access.Hearing) {
+func (c *fakeAccess) snapshot() (access.Table, access.SyncState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.table, c.hearing
@@ -52,7 +52,7 @@ func (c *fakeAccess) snapshot() (access.Table, access.Hearing) {
 func (c *fakeAccess) setAuthentication(closed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.table, c.hearing = c.table.Set(closed, 1, time.Now()), access.Heard
+	c.table, c.hearing = c.table.Set(closed, 1, time.Now()), access.Synced
 }
 
 // addToken creates a token with the given grant, unless it exists.
@@ -225,9 +225,9 @@ func TestCommandPermissions(t *testing.T) {
 		for i, g := range grants {
 			text := access.NewText([access.RandomBytes]byte{byte(i)})
 			auth.addToken(t, text, g)
-			c := &client{server: s, raw: localConn{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
-			c.visitor.Show([]byte(text))
-			if err := newTestCall(c, []byte(name)).authorizeCommand(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
+			c := &client{server: s, raw: localConn{}, bucket: s.Buckets[0], visitor: s.Gate.NewSession()}
+			c.visitor.SetToken([]byte(text))
+			if err := newTestCall(c, []byte(name)).authorizeCommand(cmd, c.bucket); (err == nil) != g.Allows(need, bucket) {
 				t.Errorf("%s with grant %v: unexpected authorization result %v", name, g, err)
 			}
 		}

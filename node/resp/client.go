@@ -21,7 +21,7 @@ type client struct {
 	conn         net.Conn // the socket, or the TLS connection on top of it
 	receivedData bool     // the first bytes have arrived, so it is known whether the client uses TLS
 	isLocal      bool     // the client connects from a loopback address
-	guest        *preauth.Guest
+	guest        *preauth.Entry
 	id           int64
 	connectedAt  time.Time
 
@@ -43,8 +43,8 @@ type client struct {
 
 	lastAcks atomic.Int32 // number of replicas that had acknowledged the last write, for WAIT
 
-	visitor            access.Visitor
-	hubVisitor         access.Visitor // copy of visitor for use by the hub; guarded by Hub.mu
+	visitor            access.Session
+	hubVisitor         access.Session // copy of visitor for use by the hub; guarded by Hub.mu
 	subscriptionBucket string         // bucket that was selected when the client last subscribed
 
 	authenticated  bool // the client has a valid token, or needs none
@@ -87,8 +87,8 @@ func (c *client) reset() {
 	c.replyMode = replyOn
 	c.setProtocol(false)
 	c.selectDatabase(0)
-	c.visitor = c.server.Gate.Visitor()
-	c.setAuthenticated(c.visitor.Known() == nil)
+	c.visitor = c.server.Gate.NewSession()
+	c.setAuthenticated(c.visitor.Authenticate() == nil)
 }
 
 // selectDatabase sets the database for the following commands.
@@ -130,8 +130,8 @@ func (c *client) serve() {
 // shutdown.
 func (c *client) Finish() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
 
-// Cut closes the connection immediately. The listener calls it when a graceful shutdown takes too long.
-func (c *client) Cut() { _ = c.raw.Close() }
+// Abort closes the connection immediately. The listener calls it when a graceful shutdown takes too long.
+func (c *client) Abort() { _ = c.raw.Close() }
 
 // releaseResources closes the connection and releases its transaction, subscriptions and memory.
 func (c *client) releaseResources() {
@@ -208,8 +208,8 @@ func (c *client) parseCommands() error {
 			return err
 		}
 		a := parsedCommand{err: c.parser.Rejection}
-		if a.err != nil && access.Passes(c.visitor.Known()) {
-			a.err = c.visitor.Known() // the node is still starting, so the command may be allowed shortly
+		if a.err != nil && access.IsTransient(c.visitor.Authenticate()) {
+			a.err = c.visitor.Authenticate() // the node is still starting, so the command may be allowed shortly
 		}
 		if a.err == nil {
 			first := len(c.argBuffer)

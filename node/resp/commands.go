@@ -35,7 +35,7 @@ func commandFamilies() []command.Family {
 }
 
 // NewRunner returns the executor of a node's procedures. It keeps compiled scripts in the given cache.
-func NewRunner(scripts *lua.Cache, lines *executor.Lines, clock *kv.Clock, log *zap.Logger) *executor.Runner {
+func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, log *zap.Logger) *executor.Runner {
 	return executor.New(command.NewTable(commandFamilies()), scripts, lines, clock, log)
 }
 
@@ -43,8 +43,8 @@ func NewRunner(scripts *lua.Cache, lines *executor.Lines, clock *kv.Clock, log *
 type (
 	// Runner runs commands as procedures at the home of their keys.
 	Runner = executor.Runner
-	// Programs forwards procedures to the home of their keys.
-	Programs = executor.Programs
+	// Procedures forwards procedures to the home of their keys.
+	Procedures = executor.Procedures
 	// Batch holds the pub/sub messages of one script or transaction.
 	Batch = executor.Batch
 	// Copier copies keys between buckets.

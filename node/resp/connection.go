@@ -139,7 +139,7 @@ func (c *call) applyHelloOptions() error {
 			return proto.Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
-	if err := c.client.visitor.Known(); access.Passes(err) { // the node has not loaded the cluster's access table yet
+	if err := c.client.visitor.Authenticate(); access.IsTransient(err) { // the node has not loaded the cluster's access table yet
 		return err
 	}
 	if !c.client.authenticated {

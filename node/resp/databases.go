@@ -117,10 +117,10 @@ func (c *call) noHomesError(what string) error {
 
 // BucketsWithoutHomes returns the existing database buckets that have no homes. It maps each name to the
 // reason why homes cannot be enabled, or to the empty string if they can.
-func (s Settings) Homeless(t bucket.Table) map[string]string {
+func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.allBuckets(t) {
-		if e, exists := t.Get(name); exists && !e.Deleted && !e.Homed {
+		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes {
 			all[name] = s.obstacleToHomes(name, e.Properties)
 		}
 	}

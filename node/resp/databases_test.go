@@ -20,7 +20,7 @@ func (fixedBuckets) Put(context.Context, string, bucket.Change) ([]string, error
 
 func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	t.Helper()
-	c.Policy, c.Default = bucket.LWW, 3
+	c.Policy, c.DefaultN = bucket.LWW, 3
 	table, err := bucket.Table{}.Put(name, c, 1, time.Now())
 	if err != nil {
 		t.Fatal(err)
@@ -77,7 +77,7 @@ func TestBucketsWithoutHomes(t *testing.T) {
 		if err != nil {
 			t.Fatal(name, err)
 		}
-		if got := settings.Homeless(tableWith(t, "redis-0", c.of)); !maps.Equal(got, c.want) {
+		if got := settings.BucketsWithoutHomes(tableWith(t, "redis-0", c.of)); !maps.Equal(got, c.want) {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
 		}
 	}

@@ -24,7 +24,7 @@ type Messages interface {
 	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
 	PublishBatches(ctx context.Context, batches []executor.Batch)
 	// SubscriberCounts calls [Hub.Audience] on the other nodes and returns the results of those that reply.
-	Audiences(ctx context.Context, args []byte) [][]byte
+	SubscriberCounts(ctx context.Context, args []byte) [][]byte
 }
 
 // Hub tracks the subscriptions of this node's clients and delivers messages to them. It is safe for
@@ -208,8 +208,8 @@ func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 // that has lost the permission to subscribe, because a subscriber may never send another command at which
 // that would be noticed. The caller must hold Hub.mu.
 func (c *client) mayReceive(bucket string) bool {
-	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.Sees(c.subscriptionBucket) {
-		return c.hubVisitor.Sees(bucket)
+	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.CanRead(c.subscriptionBucket) {
+		return c.hubVisitor.CanRead(bucket)
 	}
 	_ = c.raw.Close()
 	return false
@@ -311,7 +311,7 @@ func decodeSubscriberCounts(b []byte) (subscriberCounts, error) {
 // PUBSUB command selects. It counts only subscribers whose database the requesting client may read.
 func (c *call) countClusterSubscribers() (map[string]int64, error) {
 	all := []subscriberCounts{c.server.Hub.countSubscribers(c.Args[1:])}
-	for _, b := range c.server.Messages.Audiences(c.Ctx, executor.Procedure{Args: c.Args[1:]}.Encode()) {
+	for _, b := range c.server.Messages.SubscriberCounts(c.Ctx, executor.Procedure{Args: c.Args[1:]}.Encode()) {
 		if err := c.client.reserveMemory(len(b)); err != nil {
 			return nil, err
 		}
@@ -324,7 +324,7 @@ func (c *call) countClusterSubscribers() (map[string]int64, error) {
 	seen := map[string]int64{}
 	for _, a := range all {
 		for bucket, names := range a {
-			if !c.client.visitor.Sees(bucket) {
+			if !c.client.visitor.CanRead(bucket) {
 				continue
 			}
 			for name, n := range names {

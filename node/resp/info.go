@@ -220,7 +220,7 @@ func infoMemory() string {
 func (c *call) infoKeys() string {
 	var out strings.Builder
 	for db, name := range c.server.allBuckets(c.server.Properties.Table()) {
-		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.Sees(name) {
+		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.CanRead(name) {
 			continue
 		}
 		page, err := datatypes.ListKeys(&c.Call, name, nil, "", datatypes.MaxScanCount)

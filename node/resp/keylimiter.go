@@ -83,7 +83,7 @@ func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, attempt func(
 // withKeyPermit calls send once a permit for the key is free.
 func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	limiter, admitted := &c.server.keyLimiter, c.admitted
-	queue := limiter.joinQueue(key, c.server.Programs.ProgramsPerKey(), admitted, maxQueuedPerKey)
+	queue := limiter.joinQueue(key, c.server.Procedures.ProceduresPerKey(), admitted, maxQueuedPerKey)
 	if queue == nil {
 		return busyKeyError("too many scripts and commands are queued for the key")
 	}

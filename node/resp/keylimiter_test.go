@@ -14,9 +14,9 @@ import (
 )
 
 // limitedProcedures allows 16 concurrent procedures per key, and cannot run any.
-type limitedProcedures struct{ executor.Programs }
+type limitedProcedures struct{ executor.Procedures }
 
-func (limitedProcedures) ProgramsPerKey() int { return 16 }
+func (limitedProcedures) ProceduresPerKey() int { return 16 }
 
 // Commands that wait for a busy key give up their admission, and are refused immediately when the key's queue
 // is full.
@@ -24,7 +24,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
 		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
-		s.Programs = limitedProcedures{}
+		s.Procedures = limitedProcedures{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := newTestCall(&client{server: s})
@@ -46,7 +46,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if n := counted.Load(); int(n) != s.Programs.ProgramsPerKey() {
+		if n := counted.Load(); int(n) != s.Procedures.ProceduresPerKey() {
 			t.Errorf("%d commands on a busy key are admitted, want only those in flight", n)
 		}
 		if e, ok := errors.AsType[*kv.Error](run("busy", false, hang)); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
@@ -66,7 +66,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 // Pipelined commands keep their admission while they wait for a busy key, so only a few of them may wait.
 func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{Options: Options{Programs: limitedProcedures{}}, base: t.Context()}
+		s := &Server{Options: Options{Procedures: limitedProcedures{}}, base: t.Context()}
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32

@@ -100,14 +100,14 @@ type Buckets interface {
 type Options struct {
 	Settings // must be the result of [Settings.WithDefaults]
 
-	Gate     *access.Gate
-	Audit    *audit.Log
-	TLS      *tlsport.Port
-	Hub      *Hub
-	Messages Messages
-	Waits    *Waits
-	Watcher  keyspace.Watcher // nil disables keyspace notifications
-	Programs executor.Programs
+	Gate       *access.Gate
+	Audit      *audit.Log
+	TLS        *tlsport.Port
+	Hub        *Hub
+	Messages   Messages
+	Waits      *Waits
+	Watcher    keyspace.Watcher // nil disables keyspace notifications
+	Procedures executor.Procedures
 	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
 	HasOldMember func(context.Context) bool
 	Scripts      Scripts

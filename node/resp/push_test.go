@@ -20,20 +20,20 @@ import (
 // unaffected.
 func TestSlowSubscribersAreDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		open := func() (access.Table, access.Hearing) { return access.Table{}, access.Heard }
+		open := func() (access.Table, access.SyncState) { return access.Table{}, access.Synced }
 		s := &Server{
 			Options: Options{
 				Settings: Settings{HeldBytes: 4 << 20, Buckets: []string{"b"}}, Hub: NewHub(), Log: zap.NewNop(), Properties: fixedBuckets{},
 				Gate: access.NewGate(access.Config{Table: open, Now: time.Now}),
 			},
-			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))},
+			conns: listener.New[*client](zap.NewNop()), port: listener.Port{MaxConns: 100, PreAuth: preauth.New(100, new(preauth.KnownSources))},
 			workers: workerpool.New(),
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()
 			c = newClient(s, near)
 			c.isLocal = true
-			c.guest = s.conns.Enter(c, near, &s.port, false)
+			c.guest = s.conns.Add(c, near, &s.port, false)
 			s.Hub.setSubscribed(c, 0, channel, true)
 			return c, far
 		}

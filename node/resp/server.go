@@ -42,7 +42,7 @@ type Server struct {
 	base    context.Context //nolint:containedctx // the parent of all commands
 	conns   *listener.Conns[*client]
 	port    listener.Port
-	workers *workerpool.Crew // runs background work for the clients
+	workers *workerpool.Pool // runs background work for the clients
 }
 
 // New returns a server that has no listeners yet. The caller must call [Server.Close].
@@ -50,7 +50,7 @@ func New(o Options) *Server {
 	s := &Server{
 		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
-		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)},
+		conns:   listener.New[*client](o.Log), port: listener.Port{MaxConns: o.Connections, PreAuth: o.TLS.NewPool(o.Connections)},
 		workers: workerpool.New(),
 	}
 	s.base = s.conns.Base
@@ -74,7 +74,7 @@ func (s *Server) Serve(ln net.Listener) error { return s.conns.Serve(ln, s.accep
 // acceptClient starts serving a connection, or refuses it if there are too many.
 func (s *Server) acceptClient(conn net.Conn) {
 	c := newClient(s, conn)
-	if c.guest = s.conns.Enter(c, conn, &s.port, false); c.guest != nil {
+	if c.guest = s.conns.Add(c, conn, &s.port, false); c.guest != nil {
 		go c.serve()
 		return
 	}
@@ -86,7 +86,7 @@ func (s *Server) acceptClient(conn net.Conn) {
 // removeClient unregisters a client whose connection has ended.
 func (s *Server) removeClient(c *client) {
 	c.guest.Leave()
-	s.conns.Leave(c)
+	s.conns.Remove(c)
 }
 
 // sortedClients returns the connected clients, sorted by ID.

@@ -67,7 +67,7 @@ func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
 func (c *call) Options() coordinator.Options {
 	o := c.server.options
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
-	if e.N != 0 || e.Homed {
+	if e.N != 0 || e.HasHomes {
 		o.N = 0
 	}
 	if e.R != "" {
@@ -75,7 +75,7 @@ func (c *call) Options() coordinator.Options {
 	}
 	if e.W != "" {
 		o.W = coordinator.Count{}
-	} else if e.Homed {
+	} else if e.HasHomes {
 		o.W = c.server.writeQuorumWithHomes(&e)
 	}
 	return o
@@ -84,7 +84,7 @@ func (c *call) Options() coordinator.Options {
 // HasHomes implements [command.Session].
 func (c *call) HasHomes() bool {
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
-	return e.Homed
+	return e.HasHomes
 }
 
 // HasOldMember implements [command.Session].
@@ -103,20 +103,20 @@ func (c *call) Store() command.Store {
 }
 
 // Query implements [command.Storage].
-func (c *call) Query(query coordinator.Look) (coordinator.Looked, error) {
+func (c *call) Query(query coordinator.Query) (coordinator.QueryResult, error) {
 	if c.coroutine.CanBatch() {
 		return c.coroutine.Query(&query)
 	}
-	return c.Store().Look(c.Ctx, query)
+	return c.Store().Query(c.Ctx, query)
 }
 
 // Mutate implements [command.Storage]. It also records how many replicas acknowledged the write, for WAIT.
-func (c *call) Mutate(mutation coordinator.Edit) (result coordinator.Edited, err error) {
+func (c *call) Mutate(mutation coordinator.Mutation) (result coordinator.MutationResult, err error) {
 	// A batch does not check that all members can store long item names.
 	if c.coroutine.CanBatch() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
 		result, err = c.coroutine.Mutate(&mutation)
 	} else {
-		result, err = c.Store().Edit(c.Ctx, mutation)
+		result, err = c.Store().Mutate(c.Ctx, mutation)
 	}
 	if len(result.Acked) > 0 {
 		c.client.lastAcks.Store(int32(len(result.Acked)))
@@ -127,7 +127,7 @@ func (c *call) Mutate(mutation coordinator.Edit) (result coordinator.Edited, err
 // ClearItems implements [command.Storage].
 func (c *call) ClearItems(key kv.Key) (removed int, err error) {
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	return c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, all...)
+	return c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, all...)
 }
 
 // Parallel implements [command.Session]. The calls run concurrently, like the commands of a pipeline.
@@ -159,7 +159,7 @@ func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	p := executor.Procedure{RESP3: c.RESP3, Args: args}
 	err = c.withKeyPermit(key, func() (err error) {
 		reply, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
-			return c.server.Programs.Run(c.Ctx, coordinator.Program{Options: c.Options(), Key: key, Body: body})
+			return c.server.Procedures.Run(c.Ctx, coordinator.Procedure{Options: c.Options(), Key: key, Body: body})
 		})
 		return err
 	})

@@ -15,7 +15,7 @@ import (
 // Waits tracks blocked clients. It holds this node's own clients, wherever they are queued, and embeds the
 // queues of the keys whose home is this node. It is safe for concurrent use.
 type Waits struct {
-	executor.Lines
+	executor.WaitQueues
 
 	homes    Homes
 	attempts keyLimiter
@@ -36,10 +36,10 @@ type Waits struct {
 type Homes interface {
 	// Wake asks a node to let a blocked client try its command again. It does not block. It calls done after
 	// the client's attempt, or with an error if the outcome is unknown.
-	Call(to kv.NodeID, ticket uint64, done func(error))
+	Wake(to kv.NodeID, ticket uint64, done func(error))
 	// Heartbeat sends abandoned tickets to a home, and reports whether the home still knows this node's other
 	// tickets under the given visit number.
-	Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
+	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns the home of a key as far as this node knows. Its result can change only when the result
 	// of Reached changes.
 	HomeOf(key kv.Key) kv.NodeID
@@ -49,7 +49,7 @@ type Homes interface {
 // NewWaits returns a Waits without clients. [Waits.Connect] must be called before any client blocks.
 func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	w := &Waits{
-		Lines: executor.Lines{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
+		WaitQueues: executor.WaitQueues{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
 		visits: map[kv.NodeID]kv.HLC{}, abandoned: map[kv.NodeID][]uint64{}, retained: map[*waiter]time.Time{},
 		changed: make(chan struct{}, 1),
 	}
@@ -58,7 +58,7 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 			w.Called(t.Number, func() { done(nil) })
 			return
 		}
-		w.homes.Call(t.Node, t.Number, done)
+		w.homes.Wake(t.Node, t.Number, done)
 	}
 	return w
 }
@@ -407,10 +407,10 @@ func (w *Waits) collectHeartbeats(periodic, stopping bool) (all map[kv.NodeID]he
 func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) {
 	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
 	defer cancel()
-	ask := w.homes.Visit
+	ask := w.homes.Heartbeat
 	if home == w.Self {
 		ask = func(context.Context, kv.NodeID, kv.HLC, []uint64) (bool, error) {
-			return w.Visited(home, r.visit, r.gone), nil
+			return w.Heartbeat(home, r.visit, r.gone), nil
 		}
 	}
 	if exists, err := ask(ctx, home, r.visit, r.gone); exists && err == nil {

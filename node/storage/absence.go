@@ -161,11 +161,11 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 		return found, nil
 	}
 	err = r.s.checkLeaf(partition, leaf)
-	if !errors.Is(err, ErrLeaf) {
+	if !errors.Is(err, ErrLeafMismatch) {
 		return found, err
 	}
 	from, to := keys.LeafRange(partition, leaf)
-	if !r.s.tryRepair(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeaf) {
+	if !r.s.tryRepair(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeafMismatch) {
 		r.s.reportSuspect(partition, leaf, true)
 		if err := r.rebuildLeaf(partition, leaf); err != nil {
 			return entryState{}, err
@@ -175,7 +175,7 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 }
 
 func (s *Store) reportSuspect(partition uint16, leaf uint8, lost bool) {
-	if s.opts.Suspect != nil {
-		s.opts.Suspect(partition, leaf, lost)
+	if s.opts.OnSuspect != nil {
+		s.opts.OnSuspect(partition, leaf, lost)
 	}
 }

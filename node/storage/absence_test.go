@@ -54,7 +54,7 @@ func TestWriteOfALostKey(t *testing.T) {
 		for _, restarts := range []bool{false, true} {
 			var found suspicions
 			disk, o, slots := memory.New(), options(1), slotsInOneLeaf(n)
-			o.Suspect = found.note
+			o.OnSuspect = found.note
 			s, mint := open(t, disk, o), minter()
 			for _, at := range slots {
 				mustSubmit(t, s, at, true, put(mint, []byte("x"), replaceAll))
@@ -80,7 +80,7 @@ func TestWriteOfALostKey(t *testing.T) {
 				return put(mint, []byte("y"), replaceAll)(old, session)
 			})
 			noted := false
-			err := s.Damaged(func(_ uint16, leaf uint8) { noted = leaf == at.Key.Leaf() })
+			err := s.ScanDamagedLeaves(func(_ uint16, leaf uint8) { noted = leaf == at.Key.Leaf() })
 			if err != nil || !noted || found.lost != 1 {
 				t.Errorf("%d records, restarts %v: reported %+v, marked as damaged %v, %v", n, restarts, found, noted, err)
 			}
@@ -120,7 +120,7 @@ func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	o.Suspect = found.note
+	o.OnSuspect = found.note
 	s = open(t, disk, o)
 	mustSubmit(t, s, slots[1050], false, put(mint, []byte("x"), replaceAll))
 	if len(found.leaves) != 1 || found.lost != 0 {

@@ -102,7 +102,7 @@ func TestCacheGetsLastWriteOfCommit(t *testing.T) {
 	var hold sync.Mutex
 	copies := &countingCache{lossyCache: newLossyCache(0)}
 	o := optionsWithCache(copies)
-	o.Gather = func() {
+	o.BeforeRound = func() {
 		hold.Lock()
 		defer hold.Unlock()
 	}
@@ -194,11 +194,11 @@ func TestCacheHidesNoDamage(t *testing.T) {
 	mint := minter()
 	unlessThere := func(old kv.Record, session uint64) (storage.Change, error) {
 		if !old.Absent() {
-			return storage.Change{Same: true}, nil
+			return storage.Change{Unchanged: true}, nil
 		}
 		return put(mint, []byte("mended"), replaceAll)(old, session)
 	}
-	repair := storage.Update{Mend: true, Apply: unlessThere}
+	repair := storage.Update{Repair: true, Apply: unlessThere}
 	write := storage.Update{Apply: put(mint, []byte("written"), replaceAll)}
 	for _, tt := range []struct {
 		name    string
@@ -248,7 +248,7 @@ func damagedLeaf(t *testing.T, s *storage.Store, disk *memory.Disk) uint8 {
 		t.Fatal("nothing to damage")
 	}
 	for leaf := range 256 {
-		if err := s.CheckLeaf(3, uint8(leaf)); errors.Is(err, storage.ErrLeaf) {
+		if err := s.CheckLeaf(3, uint8(leaf)); errors.Is(err, storage.ErrLeafMismatch) {
 			return uint8(leaf)
 		}
 	}

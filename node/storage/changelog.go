@@ -52,7 +52,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	t.assigned = kv.FirstMoment(s.Starts())
 	t.committed.Store(uint64(t.assigned))
 	t.removed, t.logs = make(map[uint16]kv.Moment), make(map[string]*changeLog)
-	if !s.Takes(kv.SchemaTimes) {
+	if !s.HasSchema(kv.SchemaTimes) {
 		return nil
 	}
 	t.floor = t.assigned // the safe default, used if the stored history is unreadable
@@ -86,11 +86,11 @@ func decodeSeq(payload []byte) (kv.Moment, error) {
 }
 
 // Sequence returns the sequence number up to which all changes are committed and readable.
-func (s *Store) Moment() kv.Moment { return kv.Moment(s.changes.committed.Load()) }
+func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load()) }
 
 // EnableWatch makes the store assign sequence numbers to changes from now on. Only the first call waits for
 // the commit goroutine.
-func (s *Store) Watched() error { return s.Take(kv.SchemaTimes) }
+func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
 // raiseFloor advances the current sequence number to to, and records that removals before it are not tracked.
 func (r *round) raiseFloor(to kv.Moment) error {
@@ -116,7 +116,7 @@ func (r *round) nextSeq() kv.Moment {
 // assignSeq gives the change of a local record a sequence number. A quiet change leaves the record's old
 // number in place, and a deletion is added to the removal history.
 func (r *round) assignSeq(x *stagedSlot) {
-	if x.slot.Target != 0 || !r.s.Takes(kv.SchemaTimes) {
+	if x.slot.Target != 0 || !r.s.HasSchema(kv.SchemaTimes) {
 		return
 	}
 	was, now := x.old.record.Mine.At, &x.change.Record.Mine.At
@@ -204,7 +204,7 @@ func (s *Store) Floor() kv.Moment {
 
 // RemovalHistory returns the sequence number since which removals are tracked and, for each partition, the
 // highest sequence number of any record that was removed.
-func (s *Store) Memory() (floor kv.Moment, removed map[uint16]kv.Moment) {
+func (s *Store) RemovalHistory() (floor kv.Moment, removed map[uint16]kv.Moment) {
 	t := &s.changes
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -213,7 +213,7 @@ func (s *Store) Memory() (floor kv.Moment, removed map[uint16]kv.Moment) {
 
 // ChangedLeaves returns the leaves of a partition, starting at from, whose records may have changed after the
 // sequence number since. It does not read the disk.
-func (s *Store) Changed(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
+func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
 	t := &s.changes
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -243,7 +243,7 @@ func (t *changeTracker) newestOf(partition uint16, leaf uint8) kv.Moment {
 // ScanChanges calls fn for each record of a leaf that has changed after the sequence number since, and whose
 // key is in bucket and begins with prefix. A record without a sequence number counts as changed at
 // [Store.Floor].
-func (s *Store) ScanNews(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
+func (s *Store) ScanChanges(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
 	t := &s.changes
 	t.mu.RLock()
 	floor, newest := t.floor, t.newestOf(partition, leaf)
@@ -297,7 +297,7 @@ const (
 )
 
 // ErrTooManyWatches means that the limit on concurrently watched buckets has been reached.
-var ErrWatched = errors.New("too many buckets are being watched: close a watch and retry")
+var ErrTooManyWatches = errors.New("too many buckets are being watched: close a watch and retry")
 
 // changeLog holds the most recent changes in a watched bucket, ordered by sequence number.
 type changeLog struct {
@@ -326,13 +326,13 @@ func (r *changeLog) add(n kv.News) {
 //
 // complete is false if the in-memory log does not reach back to since. The caller must then use
 // [Store.ScanChanges].
-func (s *Store) News(ctx context.Context, bucket string, since kv.Moment) (changes []kv.News, until kv.Moment, complete bool, err error) {
+func (s *Store) Changes(ctx context.Context, bucket string, since kv.Moment) (changes []kv.News, until kv.Moment, complete bool, err error) {
 	for {
 		if err := s.startChangeLog(bucket); err != nil {
 			return nil, 0, false, err
 		}
 		if since == 0 {
-			return nil, s.Moment(), true, nil
+			return nil, s.Sequence(), true, nil
 		}
 		found, until, complete, wake := s.changes.changesAfter(bucket, &since, s.opts.Now())
 		if !complete || len(found) > 0 {
@@ -393,7 +393,7 @@ func (s *Store) startChangeLog(bucket string) error {
 			}
 		}
 		if len(t.logs) >= maxWatchedBuckets {
-			return false, ErrWatched
+			return false, ErrTooManyWatches
 		}
 		t.logs[bucket] = &changeLog{from: t.assigned, lastRead: now}
 		t.hasLogs.Store(true)

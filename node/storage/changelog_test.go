@@ -11,8 +11,8 @@ import (
 
 func changedSince(t *testing.T, s *storage.Store, since kv.Moment) (names string) {
 	t.Helper()
-	for _, leaf := range s.Changed(3, 0, since) {
-		err := s.ScanNews(3, leaf, "bucket", "", since, func(n kv.News) error {
+	for _, leaf := range s.ChangedLeaves(3, 0, since) {
+		err := s.ScanChanges(3, leaf, "bucket", "", since, func(n kv.News) error {
 			names += n.Key.Name
 			return nil
 		})
@@ -34,15 +34,15 @@ func TestSequenceNumbers(t *testing.T) {
 		})
 	}
 	put("a", "1", false)
-	if err := s.Watched(); err != nil {
+	if err := s.EnableWatch(); err != nil {
 		t.Fatal(err)
 	}
-	began := s.Moment()
+	began := s.Sequence()
 	if got := changedSince(t, s, 0) + changedSince(t, s, began); got != "a" {
 		t.Errorf("changes since 0 and since watching began: %q, want only the existing record, once", got)
 	}
 	put("b", "1", false)
-	first := s.Moment()
+	first := s.Sequence()
 	put("b", "2", true)
 	put("c", "1", false)
 	if got := changedSince(t, s, first); got != "c" {
@@ -52,7 +52,7 @@ func TestSequenceNumbers(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))
-	closed := s.Moment()
+	closed := s.Sequence()
 	put("a", "2", false)
 	if a, b := changedSince(t, s, closed), changedSince(t, s, first); a != "a" || len(b) != 2 {
 		t.Errorf("after a restart: %q and %q, want a, and a and c", a, b)
@@ -63,19 +63,19 @@ func TestSequenceNumbers(t *testing.T) {
 func TestRemovalHistory(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
-	if err := s.Watched(); err != nil {
+	if err := s.EnableWatch(); err != nil {
 		t.Fatal(err)
 	}
 	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) {
 		return storage.Change{Record: mustRecord("v")}, nil
 	})
-	changed := s.Moment()
+	changed := s.Sequence()
 	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil })
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))
-	if floor, removed := s.Memory(); removed[3] != changed || floor == 0 || floor > changed {
+	if floor, removed := s.RemovalHistory(); removed[3] != changed || floor == 0 || floor > changed {
 		t.Errorf("floor %d, removed %v, want %d in partition 3", floor, removed, changed)
 	}
 }
@@ -84,10 +84,10 @@ func TestRemovalHistory(t *testing.T) {
 // change.
 func TestChanges(t *testing.T) {
 	s := open(t, memory.New(), options(1))
-	if err := s.Watched(); err != nil {
+	if err := s.EnableWatch(); err != nil {
 		t.Fatal(err)
 	}
-	_, since, _, err := s.News(t.Context(), "bucket", 0)
+	_, since, _, err := s.Changes(t.Context(), "bucket", 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -106,7 +106,7 @@ func TestChanges(t *testing.T) {
 	}()
 	got := ""
 	for len(got) < 2 {
-		changes, until, complete, err := s.News(t.Context(), "bucket", since)
+		changes, until, complete, err := s.Changes(t.Context(), "bucket", since)
 		if err != nil || !complete {
 			t.Fatal(err, complete)
 		}
@@ -118,10 +118,10 @@ func TestChanges(t *testing.T) {
 	<-done
 	ended, end := context.WithCancel(t.Context())
 	end()
-	if changes, _, complete, err := s.News(ended, "bucket", since); got != "ab" || len(changes) > 0 || !complete || err != nil {
+	if changes, _, complete, err := s.Changes(ended, "bucket", since); got != "ab" || len(changes) > 0 || !complete || err != nil {
 		t.Errorf("got changes %q, then %v, %v, %v", got, changes, complete, err)
 	}
-	if _, _, complete, err := s.News(t.Context(), "bucket", 1); complete || err != nil {
+	if _, _, complete, err := s.Changes(t.Context(), "bucket", 1); complete || err != nil {
 		t.Errorf("changes since 1: complete = %v, %v; want incomplete", complete, err)
 	}
 }

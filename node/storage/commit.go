@@ -22,7 +22,7 @@ func (s *Store) commitLoop() {
 	r := &round{s: s, written: newRoundCache()}
 	r.tx.round = r
 	for s.queue.awaitTask() {
-		s.opts.Gather()
+		s.opts.BeforeRound()
 		tasks = s.queue.takeBatch(tasks[:0], s.opts.BatchLen, s.opts.BatchBytes)
 		s.committing.start()
 		r.commitTasks(tasks)
@@ -59,8 +59,8 @@ func (s *Store) rejectAll(tasks []task) {
 
 func (s *Store) completeTask(done func(error), err error) {
 	done(err)
-	if s.opts.Answered != nil {
-		s.opts.Answered()
+	if s.opts.AfterDone != nil {
+		s.opts.AfterDone()
 	}
 }
 
@@ -186,8 +186,8 @@ func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	switch {
 	case slot.Target != 0:
 		r.s.noteTarget(slot.Target)
-	case r.s.opts.Changed != nil && slot.Key != kv.Key{}:
-		r.s.opts.Changed(slot.Partition, slot.Key, state.record)
+	case r.s.opts.OnChange != nil && slot.Key != kv.Key{}:
+		r.s.opts.OnChange(slot.Partition, slot.Key, state.record)
 	}
 }
 
@@ -353,8 +353,8 @@ func (s *Store) handleCommitError(err error) error {
 	err = fmt.Errorf("%w: %w", ErrFailed, err)
 	s.counts.failed.Store(true)
 	s.queue.rejectWith(err)
-	if s.opts.Failed != nil {
-		s.opts.Failed(err)
+	if s.opts.OnFailure != nil {
+		s.opts.OnFailure(err)
 	}
 	return err
 }

@@ -30,7 +30,7 @@ func TestFailedCommitOrSyncStopsWrites(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			disk := memory.New()
 			o, failures := options(1), make(chan error, 4)
-			o.Failed = func(err error) { failures <- err }
+			o.OnFailure = func(err error) { failures <- err }
 			s, mint := open(t, disk, o), minter()
 			mustSubmit(t, s, slot("before"), true, put(mint, []byte("x"), replaceAll))
 			session := s.Session()

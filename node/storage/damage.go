@@ -19,10 +19,10 @@ func (s *Store) tryRepair(err error, from, to []byte) bool {
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
 
-// Patrol verifies some of the engine's files, if the engine supports that, so that each file is read once per
+// CheckFiles verifies some of the engine's files, if the engine supports that, so that each file is read once per
 // interval every. One goroutine must call it once a second. It calls lost for each Merkle leaf from which the
 // engine has lost records, no matter when the engine found the loss.
-func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error {
+func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error {
 	c, ok := s.engine.(engine.Checker)
 	if !ok {
 		return nil
@@ -38,7 +38,7 @@ func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uin
 	}
 	for _, r := range ranges {
 		for _, id := range s.leavesIn(r) {
-			if errors.Is(s.CheckLeaf(id.partition, id.leaf), ErrLeaf) {
+			if errors.Is(s.CheckLeaf(id.partition, id.leaf), ErrLeafMismatch) {
 				lost(id.partition, id.leaf)
 			}
 		}
@@ -85,7 +85,7 @@ func (s *Store) markLostLeaves(lost []engine.Range) error {
 	var b engine.Batch
 	for _, r := range lost {
 		for _, id := range s.leavesIn(r) {
-			if !treesToo && !errors.Is(s.checkLeaf(id.partition, id.leaf), ErrLeaf) {
+			if !treesToo && !errors.Is(s.checkLeaf(id.partition, id.leaf), ErrLeafMismatch) {
 				continue
 			}
 			key := damagedAddress(id.partition, id.leaf).Bytes()
@@ -137,7 +137,7 @@ func damagedAddress(partition uint16, leaf uint8) keys.Address {
 
 // ScanDamagedLeaves calls fn for each leaf that is marked as damaged. A leaf is marked when it is rebuilt
 // from its readable records, and stays marked across restarts until [Store.TrustLeaf] is called.
-func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
+func (s *Store) ScanDamagedLeaves(fn func(partition uint16, leaf uint8)) error {
 	from, to := keys.PrefixRange(append([]byte{byte(keys.SpaceStore)}, damagedPrefix...))
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
 	return scanEntries(s, from, to, identity, func(at keys.Address, _ []byte) error {
@@ -151,7 +151,7 @@ func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
 // TrustLeaf queues a task that removes the damage mark of a leaf. The task also deletes the leaf's records
 // that are still damaged, since no other replica had a replacement for them. If the task fails, the leaf is
 // still marked after a restart, which is harmless.
-func (s *Store) Trust(partition uint16, leaf uint8) error {
+func (s *Store) TrustLeaf(partition uint16, leaf uint8) error {
 	return s.queue.put(task{
 		run:  func(r *round) (bool, error) { return r.trustLeaf(partition, leaf) },
 		done: func(error) {},
@@ -234,7 +234,7 @@ func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {
 		return err == nil, err
 	}
-	r, err := s.OnDisk(slot)
+	r, err := s.GetUncached(slot)
 	switch {
 	case errors.Is(err, ErrCorrupt):
 		return true, nil // a damaged record is repaired together with its values

@@ -25,7 +25,7 @@ var (
 
 	// ErrLeafMismatch means that a leaf of the Merkle trees does not match its records, or that one of them
 	// is damaged. Only other replicas can tell what is missing.
-	ErrLeaf error = engine.DamageError("records do not match the Merkle tree")
+	ErrLeafMismatch error = engine.DamageError("records do not match the Merkle tree")
 )
 
 // Errors of the lower layers that a [Store] passes on. They are repeated here so that callers need only this package.
@@ -34,7 +34,7 @@ var (
 	ErrCorrupt  = engine.ErrCorrupt
 	ErrFormat   = engine.ErrFormat
 	ErrDiskFull = engine.ErrDiskFull
-	ErrShort    = engine.ErrShort
+	ErrShortage = engine.ErrShortage
 	ErrClosed   = engine.ErrClosed
 	ErrTooLarge = engine.ErrTooLarge
 	ErrBadKey   = keys.ErrBadKey

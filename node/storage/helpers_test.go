@@ -114,7 +114,7 @@ func replaceAll(r kv.Record) vclock.Clock { return r.Clock }
 
 func replaceNone(kv.Record) vclock.Clock { return nil }
 
-func noChange(kv.Record, uint64) (storage.Change, error) { return storage.Change{Same: true}, nil }
+func noChange(kv.Record, uint64) (storage.Change, error) { return storage.Change{Unchanged: true}, nil }
 
 func remove(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil }
 

@@ -17,8 +17,8 @@ import (
 type Missed = hints.Missed
 
 var (
-	_ hints.Store       = (*Store)(nil)
-	_ hints.KeptRecords = (*Store)(nil)
+	_ hints.Store         = (*Store)(nil)
+	_ hints.FallbackStore = (*Store)(nil)
 )
 
 // SubmitMissed queues a task that adds and then removes missed-write entries, without a sync. Each added
@@ -132,14 +132,14 @@ func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.S
 func (s *Store) DropHint(slot kv.Slot, digest uint64, done func(error)) error {
 	return s.Submit(Update{Slot: slot, Done: done, Apply: func(old kv.Record, _ uint64) (Change, error) {
 		differs := kv.Digest(slot.Key, kv.AppendRecord(nil, old)) != digest
-		return Change{Same: differs || old.Absent()}, nil
+		return Change{Unchanged: differs || old.Absent()}, nil
 	}})
 }
 
-// KeptFor returns the sorted ids of the nodes for which the store may hold hint records, excluding
+// FallbackTargets returns the sorted ids of the nodes for which the store may hold hint records, excluding
 // [kv.Quarantine]. It can include nodes whose records have all been deleted. It does not read the disk. The
 // caller must not modify the slice.
-func (s *Store) KeptFor() []kv.NodeID { return *s.targets.Load() }
+func (s *Store) FallbackTargets() []kv.NodeID { return *s.targets.Load() }
 
 // loadTargets initializes the list of nodes for which the store holds hint records.
 func (s *Store) loadTargets() error {
@@ -197,9 +197,9 @@ func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) e
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
-// ScanKept is like [Store.ScanHints] for one partition, and also passes each record's digest. Unless after is
+// ScanFallback is like [Store.ScanHints] for one partition, and also passes each record's digest. Unless after is
 // zero, it starts after that key.
-func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
+func (s *Store) ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
 	first, _ := keys.TargetRange(keys.SpaceHint, target)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))
 	if after != (kv.Key{}) {

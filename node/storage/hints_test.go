@@ -32,7 +32,7 @@ func (a *fakePeer) Connected(kv.NodeID) bool {
 	return a.up
 }
 
-func (a *fakePeer) Nudge(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
+func (a *fakePeer) RequestRepair(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	held := make([]bool, len(keys))
@@ -50,9 +50,9 @@ func (a *fakePeer) Digest() uint64 { return 1 }
 // startHintReplay runs the hint log and replayer of node 1 on a store, until stop is called.
 func startHintReplay(t *testing.T, s *storage.Store, a *fakePeer) (l *hints.Log, r *hints.Replayer, stop func()) {
 	t.Helper()
-	l = hints.NewLog(hints.LogConfig{Store: s, Mark: func(kv.NodeID, uint16) {}, Now: time.Now, Log: zap.NewNop()})
+	l = hints.NewLog(hints.LogConfig{Store: s, MarkDivergent: func(kv.NodeID, uint16) {}, Now: time.Now, Log: zap.NewNop()})
 	r = hints.NewReplayer(hints.ReplayConfig{
-		Self: 1, Hints: l, Store: s, Kept: s, Peers: a, Places: a, Now: time.Now,
+		Self: 1, Hints: l, Store: s, Fallback: s, Peers: a, Ownership: a, Now: time.Now,
 		Random: rand.New(rand.NewPCG(1, 1)).Uint64, Log: zap.NewNop(),
 	})
 	ctx, cancel := context.WithCancel(t.Context())
@@ -87,14 +87,14 @@ func TestHintsOverTheStore(t *testing.T) {
 		s = open(t, disk, options(2))
 		_, r, stop := startHintReplay(t, s, other)
 		time.Sleep(10 * time.Second)
-		if owed := r.Stats().Owed; len(owed) != 1 || owed[0].Missed.Count != n || owed[0].Kept.Count != n {
+		if owed := r.Stats().Backlogs; len(owed) != 1 || owed[0].Missed.Count != n || owed[0].Fallback.Count != n {
 			t.Errorf("wrong hint backlog after the restart: %+v", owed)
 		}
 		other.mu.Lock()
 		other.up = true
 		other.mu.Unlock()
 		time.Sleep(10 * time.Second)
-		if owed := r.Stats().Owed; len(owed) > 0 {
+		if owed := r.Stats().Backlogs; len(owed) > 0 {
 			t.Errorf("hints are still pending: %+v", owed)
 		}
 		stop()

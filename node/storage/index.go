@@ -14,7 +14,7 @@ import (
 // if it is missing.
 
 // ListEntry describes a key for which the node has a local record or local items.
-type Listed struct {
+type ListEntry struct {
 	Slot    kv.Slot
 	Record  kv.Record // main record; absent if the key has only items, or if the disk lost the record
 	Digest  uint64    // digest of Record
@@ -32,7 +32,7 @@ type Collection struct {
 // List returns up to limit keys of a bucket in bytewise order. It lists only names that begin with prefix and
 // sort after the name after. more reports whether further keys follow. A key that is created or removed
 // during the call may be missed. While the key index is being built, the error is an [IndexError].
-func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed, more bool, err error) {
+func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEntry, more bool, err error) {
 	if err := keys.CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
 		return nil, false, err
 	}
@@ -76,10 +76,10 @@ func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.S
 func skipPayload([]byte) (struct{}, error) { return struct{}{}, nil }
 
 // appendListEntry reads the record or item count that an index entry points to, and adds it to entries.
-func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
+func (s *Store) appendListEntry(entries *[]ListEntry, entry kv.Slot) error {
 	own := kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}
 	if n := len(*entries); n == 0 || (*entries)[n-1].Slot != own {
-		*entries = append(*entries, Listed{Slot: own})
+		*entries = append(*entries, ListEntry{Slot: own})
 	}
 	l := &(*entries)[len(*entries)-1]
 	if kind := entry.Key.Kind; kind != 0 {

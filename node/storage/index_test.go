@@ -26,13 +26,13 @@ func slotOf(k kv.Key) kv.Slot { return kv.Slot{Partition: uint16(k.Own().Hash() 
 // compareIndex checks that listing the key index gives the same result as scanning the records.
 func compareIndex(tb testing.TB, s *storage.Store) {
 	tb.Helper()
-	want := map[string][]storage.Listed{}
-	byKey := map[kv.Key]*storage.Listed{}
+	want := map[string][]storage.ListEntry{}
+	byKey := map[kv.Key]*storage.ListEntry{}
 	for partition := range uint16(3) {
 		err := s.ScanPartition(partition, func(k kv.Key, r kv.Record) error {
 			l := byKey[k.Own()]
 			if l == nil {
-				l = &storage.Listed{Slot: slotOf(k.Own())}
+				l = &storage.ListEntry{Slot: slotOf(k.Own())}
 				byKey[k.Own()] = l
 			}
 			digest := kv.Digest(k, kv.AppendRecord(nil, r))
@@ -58,7 +58,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 		want[l.Slot.Key.Bucket] = append(want[l.Slot.Key.Bucket], *l)
 	}
 	for _, bucket := range []string{"a", "b", "ab"} {
-		slices.SortFunc(want[bucket], func(a, b storage.Listed) int { return cmp.Compare(a.Slot.Key.Name, b.Slot.Key.Name) })
+		slices.SortFunc(want[bucket], func(a, b storage.ListEntry) int { return cmp.Compare(a.Slot.Key.Name, b.Slot.Key.Name) })
 		if got, want := formatEntries(listAll(tb, s, bucket, "", 3)), formatEntries(want[bucket]); got != want {
 			tb.Fatalf("bucket %s: the index lists\n%s\nthe records give\n%s", bucket, got, want)
 		}
@@ -107,7 +107,7 @@ func compareScores(tb testing.TB, s *storage.Store, own kv.Slot, exactly bool) {
 }
 
 // listAll lists a whole bucket in pages of the given size.
-func listAll(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (all []storage.Listed) {
+func listAll(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (all []storage.ListEntry) {
 	tb.Helper()
 	after := ""
 	for {
@@ -125,7 +125,7 @@ func listAll(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (
 	}
 }
 
-func formatEntries(keys []storage.Listed) string {
+func formatEntries(keys []storage.ListEntry) string {
 	var b strings.Builder
 	for _, l := range keys {
 		if l.Record.Absent() && l.Items == nil { // a crash lost only the record; listing removes the stale entry

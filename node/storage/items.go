@@ -52,7 +52,7 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 	if err := s.index.readyError(); err != nil {
 		return nil, err
 	}
-	rows := s.Takes(kv.SchemaLists)
+	rows := s.HasSchema(kv.SchemaLists)
 	key := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemSet, "")}).Bytes()
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -262,7 +262,7 @@ func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since 
 // from the collection's current XOR.
 
 // MaxSmallCollection is the largest number of item records in a collection that is cached as a whole.
-const MaxKept = 64
+const MaxSmallCollection = 64
 
 // Item is one element of a collection, with its record.
 type Item struct {
@@ -273,9 +273,9 @@ type Item struct {
 // SmallCollection returns all items of a collection in name order. own is the slot of the key's main record.
 // ok is false if the collection is too large, or if the result might be incomplete. Unless scan is set, the
 // items are read only from the cache. The Mine field of the returned records is zero.
-func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
+func (s *Store) SmallCollection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
 	summary, err := s.ItemsOf(own, kind)
-	if err != nil || summary.Records > MaxKept {
+	if err != nil || summary.Records > MaxSmallCollection {
 		return nil, false
 	}
 	if summary.Records == 0 {
@@ -361,7 +361,7 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 			return true, nil
 		}
 	}
-	if !tx.round.s.Takes(kv.SchemaItems) {
+	if !tx.round.s.HasSchema(kv.SchemaItems) {
 		return false, nil // the store has never held an item
 	}
 	for _, target := range append([]kv.NodeID{0, kv.Quarantine}, tx.HintTargets()...) {

@@ -34,11 +34,11 @@ func TestSmallCollection(t *testing.T) {
 			do = remove
 		}
 		mustSubmit(t, s, item, false, do)
-		if _, ok := s.Collection(own, kv.ItemSet, false); ok {
+		if _, ok := s.SmallCollection(own, kv.ItemSet, false); ok {
 			kept++
 		}
 		for _, scan := range []bool{true, false} { // the second call reads from the cache
-			got, ok := s.Collection(own, kv.ItemSet, scan)
+			got, ok := s.SmallCollection(own, kv.ItemSet, scan)
 			var want []storage.Item
 			err := s.ScanItems(own, kv.ItemSet, "", func(name string, r kv.Record) error {
 				want = append(want, storage.Item{Name: name, Record: r})
@@ -67,7 +67,7 @@ func TestLargeCollectionIsNotCached(t *testing.T) {
 		item.Key = own.Key.Of(kv.ItemSet, strconv.Itoa(i))
 		mustSubmit(t, s, item, false, put(mint, []byte("v"), replaceAll))
 	}
-	if got, ok := s.Collection(own, kv.ItemSet, true); ok {
+	if got, ok := s.SmallCollection(own, kv.ItemSet, true); ok {
 		t.Errorf("SmallCollection returned %d items of a large collection", len(got))
 	}
 }

@@ -116,13 +116,13 @@ func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
 	if s.trees.leafCount(partition, leaf) <= keyfilter.LargeLeaf {
 		// The trees are updated shortly after a commit becomes visible in the engine, so a mismatch may be
 		// transient. It is checked again below.
-		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeaf) {
+		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeafMismatch) {
 			return err
 		}
 	}
 	return s.leafChecks.runShared(leafID{partition, leaf}, func() error {
 		err := s.checkLeafConcurrently(partition, leaf)
-		if from, to := keys.LeafRange(partition, leaf); errors.Is(err, ErrLeaf) && s.tryRepair(ErrCorrupt, from, to) {
+		if from, to := keys.LeafRange(partition, leaf); errors.Is(err, ErrLeafMismatch) && s.tryRepair(ErrCorrupt, from, to) {
 			return s.checkLeafConcurrently(partition, leaf)
 		}
 		return err
@@ -312,13 +312,13 @@ func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	name := fmt.Sprintf("leaf %d of partition %d", leaf, partition)
 	switch {
 	case errors.Is(r.err, ErrCorrupt) || errors.Is(r.err, ErrFormat):
-		return fmt.Errorf("%s: %w: %w", name, ErrLeaf, r.err)
+		return fmt.Errorf("%s: %w: %w", name, ErrLeafMismatch, r.err)
 	case r.err != nil:
 		return fmt.Errorf("%s: %w", name, r.err)
 	case len(r.damage.keys) > 0:
-		return fmt.Errorf("%s: %w: %w", name, ErrLeaf, r.damage.err())
+		return fmt.Errorf("%s: %w: %w", name, ErrLeafMismatch, r.damage.err())
 	case !maps.Equal(r.got, r.want):
-		return fmt.Errorf("%s: %w: by n_max, the tree has %v but the records give %v", name, ErrLeaf, r.want, r.got)
+		return fmt.Errorf("%s: %w: by n_max, the tree has %v but the records give %v", name, ErrLeafMismatch, r.want, r.got)
 	}
 	return nil
 }

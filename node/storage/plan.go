@@ -27,7 +27,7 @@ type Change struct {
 	Quiet bool
 	// Unchanged says that the stored record is already correct, so nothing is written. Record and Blobs are
 	// ignored.
-	Same bool
+	Unchanged bool
 }
 
 // MissingBlobError lists the large values that a record refers to but that are neither supplied nor already

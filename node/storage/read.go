@@ -28,7 +28,7 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 
 // GetIfChanged returns the record in slot and its [kv.Digest]. If the digest equals known, it skips decoding
 // and returns a zero record. If there is no record, both results are zero.
-func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
+func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
 	}
@@ -48,7 +48,7 @@ func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint6
 
 // GetUncached is like [Store.Get], but bypasses the record cache. Checks for damage use it, because a cached
 // record may briefly refer to large values that a commit has already deleted.
-func (s *Store) OnDisk(slot kv.Slot) (kv.Record, error) {
+func (s *Store) GetUncached(slot kv.Slot) (kv.Record, error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}

@@ -14,7 +14,7 @@ import (
 // writes, but the disk keeps replaced data until the snapshot is released. It is safe for concurrent use.
 type Snapshot struct {
 	store  *Store
-	engine engine.EngineSnapshot
+	engine engine.Snapshot
 }
 
 // Snapshot returns a snapshot, together with the Merkle trees of the given partitions at the same point in

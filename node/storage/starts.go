@@ -35,7 +35,7 @@ func (s *Store) RaiseStarts(to uint64) error {
 	}
 	err := s.runTask(task{sync: true, run: func(r *round) (bool, error) {
 		s.index.mark.starts, s.index.unsaved = max(to, s.index.mark.starts), true
-		if s.Takes(kv.SchemaTimes) {
+		if s.HasSchema(kv.SchemaTimes) {
 			if err := r.raiseFloor(kv.FirstMoment(to) + 1); err != nil {
 				return false, err
 			}
@@ -87,13 +87,13 @@ func (s *Store) countStart() error {
 
 // HasSchema reports whether the store's schema version is at least schema. A store starts with the oldest
 // version, and releases refuse to open a store whose version they do not know.
-func (s *Store) Takes(schema kv.Schema) bool { return s.schema.Load() >= uint64(schema) }
+func (s *Store) HasSchema(schema kv.Schema) bool { return s.schema.Load() >= uint64(schema) }
 
 // RaiseSchema durably raises the store's schema version to at least schema, and waits for the commit
 // goroutine to do so. The store also raises the version automatically before it writes the first record that
 // requires it.
-func (s *Store) Take(schema kv.Schema) error {
-	if s.Takes(schema) {
+func (s *Store) RaiseSchema(schema kv.Schema) error {
+	if s.HasSchema(schema) {
 		return nil
 	}
 	return s.runTask(task{sync: true, run: func(r *round) (bool, error) { return true, r.raiseSchema(schema) }})
@@ -102,17 +102,17 @@ func (s *Store) Take(schema kv.Schema) error {
 // ensureSchema raises the schema version if the change c requires it. Older releases then refuse to open the
 // store, instead of misreading the record.
 func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
-	if r.s.Takes(kv.SchemaLatest) || c.Same {
+	if r.s.HasSchema(kv.SchemaLatest) || c.Unchanged {
 		return nil
 	}
-	if needs := c.Record.Schema(slot.Key); !r.s.Takes(needs) {
+	if needs := c.Record.Schema(slot.Key); !r.s.HasSchema(needs) {
 		return r.raiseSchema(needs)
 	}
 	return nil
 }
 
 func (r *round) raiseSchema(schema kv.Schema) error {
-	if schema >= kv.SchemaTimes && !r.s.Takes(kv.SchemaTimes) { // earlier changes have no sequence numbers
+	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) { // earlier changes have no sequence numbers
 		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
 			return err
 		}

@@ -77,7 +77,7 @@ func (s *Store) Stats() Stats {
 
 // Size returns the approximate disk usage in bytes, or 0 if the engine does not report it.
 func (s *Store) Size() uint64 {
-	if sized, ok := s.engine.(engine.Sized); ok {
+	if sized, ok := s.engine.(engine.Sizer); ok {
 		return sized.Size()
 	}
 	return 0
@@ -85,7 +85,7 @@ func (s *Store) Size() uint64 {
 
 // Tables returns the approximate number of files that the engine keeps open, or 0 if it does not report that.
 func (s *Store) Tables() int {
-	if sized, ok := s.engine.(engine.Sized); ok {
+	if sized, ok := s.engine.(engine.Sizer); ok {
 		return sized.Tables()
 	}
 	return 0

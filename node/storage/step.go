@@ -23,7 +23,7 @@ type Step struct {
 
 	// FreesSpace marks a step that eventually frees disk space, such as a delete. Such a step is still
 	// accepted when the disk is too full for other writes.
-	Frees bool
+	FreesSpace bool
 
 	// Run reads and changes data through the Tx, which it must not retain. The commit goroutine calls it at
 	// most once, after all steps submitted earlier, and not at all if the store has failed. Run must not
@@ -43,7 +43,7 @@ type Step struct {
 
 // SubmitStep queues a step and returns immediately. Steps are applied in the order of their submission. If it
 // returns [ErrBusy], [ErrDiskFull], [ErrShortage], [ErrFailed] or [ErrClosed], the step was not queued.
-func (s *Store) SubmitStep(step Step) error { return s.submitFor(step, purposeOf(step.Frees)) }
+func (s *Store) SubmitStep(step Step) error { return s.submitFor(step, purposeOf(step.FreesSpace)) }
 
 func (s *Store) submitFor(step Step, u watermark.Purpose) error {
 	if err := s.space.Admit(u); err != nil {
@@ -93,11 +93,11 @@ type stagedSlot struct {
 }
 
 // isKnown reports whether the step has read or overwritten the slot, and so knows its content.
-func (x *stagedSlot) isKnown() bool { return x.read || x.changed && !x.change.Same }
+func (x *stagedSlot) isKnown() bool { return x.read || x.changed && !x.change.Unchanged }
 
 // currentRecord returns the record including the step's change. The result is valid only if isKnown is true.
 func (x *stagedSlot) currentRecord() kv.Record {
-	if x.changed && !x.change.Same {
+	if x.changed && !x.change.Unchanged {
 		return x.change.Record
 	}
 	return x.old.record
@@ -121,7 +121,7 @@ func (tx *Tx) Get(slot kv.Slot) (kv.Record, error) { return tx.get(slot, false) 
 // GetForRepair is like Get, but treats a damaged record as absent, so that the step can replace it with data
 // from other replicas. Versions that only this disk held are lost. The record's Merkle leaf is rebuilt in the
 // same commit.
-func (tx *Tx) GetMended(slot kv.Slot) (kv.Record, error) { return tx.get(slot, true) }
+func (tx *Tx) GetForRepair(slot kv.Slot) (kv.Record, error) { return tx.get(slot, true) }
 
 func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
 	i := tx.findSlot(slot)
@@ -147,7 +147,7 @@ func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
 
 // Meta returns the metadata value stored under name, including the changes made by this step, or nil if there
 // is none. The caller must not modify the bytes.
-func (tx *Tx) Fact(name string) ([]byte, error) {
+func (tx *Tx) Meta(name string) ([]byte, error) {
 	x, err := tx.stageMeta(name)
 	if err != nil {
 		return nil, err
@@ -176,7 +176,7 @@ func (tx *Tx) stageMeta(name string) (*stagedMeta, error) {
 
 // HintTargets returns the sorted ids of the nodes for which the store may hold hint records as of this step,
 // excluding [kv.Quarantine]. It never omits a node that has some.
-func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.KeptFor() }
+func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.FallbackTargets() }
 
 // Put changes the record in slot. If a step changes a slot more than once, only the last change is stored,
 // but it may refer to blobs that earlier changes supplied.
@@ -193,7 +193,7 @@ func (tx *Tx) Put(slot kv.Slot, c Change) {
 }
 
 // SetMeta stores a metadata value under name, or deletes the entry if value is nil.
-func (tx *Tx) SetFact(name string, value []byte) {
+func (tx *Tx) SetMeta(name string, value []byte) {
 	x, err := tx.stageMeta(name)
 	if err == nil {
 		err = keys.CheckMetaName(name)
@@ -278,7 +278,7 @@ func (r *round) applyStep(run func(*Tx) error) (wrote bool, err error) {
 		return false, err
 	}
 	for i := range tx.slots {
-		if x := &tx.slots[i]; x.changed && !x.change.Same {
+		if x := &tx.slots[i]; x.changed && !x.change.Unchanged {
 			r.recordWrite(x.slot, x.key, x.next)
 			r.queueChange(x)
 		}
@@ -301,7 +301,7 @@ func (tx *Tx) buildPlan() (changes bool, err error) {
 	for i := range tx.slots {
 		x := &tx.slots[i]
 		switch {
-		case x.changed && !x.change.Same:
+		case x.changed && !x.change.Unchanged:
 			if err := tx.planSlot(x); err != nil {
 				return false, err
 			}
@@ -341,7 +341,7 @@ func (tx *Tx) prepareCommit() error {
 	r := tx.round
 	for i := range tx.slots {
 		x := &tx.slots[i]
-		if !x.changed || x.change.Same {
+		if !x.changed || x.change.Unchanged {
 			continue
 		}
 		if err := keys.CheckKey(x.slot.Key); err != nil {
@@ -364,13 +364,13 @@ type Update struct {
 	Slot kv.Slot
 
 	// Sync, Size, FreesSpace and Done have the same meaning as in [Step].
-	Sync  bool
-	Size  int
-	Frees bool
-	Done  func(error)
+	Sync       bool
+	Size       int
+	FreesSpace bool
+	Done       func(error)
 
 	// Repair treats a damaged record as absent; see [Tx.GetForRepair].
-	Mend bool
+	Repair bool
 
 	// Apply computes the change from the old record, under the same rules as [Step.Run]. session is the value
 	// of [Store.Session]. Apply is not called for a damaged record unless Repair is set.
@@ -382,8 +382,8 @@ func (s *Store) Submit(u Update) error {
 	if err := keys.CheckKey(u.Slot.Key); err != nil {
 		return err
 	}
-	return s.SubmitStep(Step{Sync: u.Sync, Size: u.Size, Frees: u.Frees, Done: u.Done, Run: func(tx *Tx) error {
-		old, err := tx.get(u.Slot, u.Mend)
+	return s.SubmitStep(Step{Sync: u.Sync, Size: u.Size, FreesSpace: u.FreesSpace, Done: u.Done, Run: func(tx *Tx) error {
+		old, err := tx.get(u.Slot, u.Repair)
 		if err != nil {
 			return err
 		}
@@ -403,13 +403,13 @@ func (s *Store) SubmitMeta(name string, apply func(old []byte) ([]byte, error), 
 		return err
 	}
 	return s.submitFor(Step{Sync: sync, Done: done, Run: func(tx *Tx) error {
-		old, err := tx.Fact(name)
+		old, err := tx.Meta(name)
 		if err != nil {
 			return err
 		}
 		next, err := apply(old)
 		if err == nil {
-			tx.SetFact(name, next)
+			tx.SetMeta(name, next)
 		}
 		return err
 	}}, watermark.ForMetadata)

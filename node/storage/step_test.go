@@ -30,7 +30,7 @@ func TestStepIsAtomic(t *testing.T) {
 			}
 			tx.Put(at, c)
 		}
-		tx.SetFact("fact", []byte("1"))
+		tx.SetMeta("fact", []byte("1"))
 		return nil
 	}
 	before := s.Stats().Commits

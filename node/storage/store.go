@@ -34,7 +34,7 @@ type Options struct {
 	// MetaWater is the free space below which the store refuses even to open or to write metadata. It
 	// defaults to half of LowWater. Updates that free space are accepted down to a quarter of the way from
 	// MetaWater to LowWater.
-	FactWater uint64
+	MetaWater uint64
 	// The free space is measured again after SpaceEvery has passed (default 250 ms) or SpaceBytes have been
 	// written (default 16 MiB).
 	SpaceEvery time.Duration
@@ -49,21 +49,21 @@ type Options struct {
 	// BeforeRound is called by the commit goroutine before it takes the waiting updates for a round. The
 	// default is [runtime.Gosched], which lets the callers of the previous round submit their next updates
 	// first. Under load that makes rounds several times larger, and otherwise it costs nothing.
-	Gather func()
+	BeforeRound func()
 	// OnChange, if set, is called by the commit goroutine for each changed local record, before the change is
 	// committed.
-	Changed func(partition uint16, key kv.Key, r kv.Record)
+	OnChange func(partition uint16, key kv.Key, r kv.Record)
 	// AfterDone, if set, is called by the commit goroutine after it completes each update. The simulation
 	// uses it to let the woken goroutines run first.
-	Answered func()
+	AfterDone func()
 	// OnFailure, if set, is called once by the commit goroutine when a disk error stops all writes until the
 	// store is reopened.
-	Failed func(error)
+	OnFailure func(error)
 	// OnSuspect, if set, is called when a write finds no record in a slot that may have had one. The callee
 	// should soon verify the leaf with [Store.CheckLeaf]. If lost is true, the disk has certainly lost
 	// records, and reads of the leaf are incomplete until it has been repaired from other replicas. The
 	// commit goroutine calls OnSuspect before the write is applied, so it must not block.
-	Suspect func(partition uint16, leaf uint8, lost bool)
+	OnSuspect func(partition uint16, leaf uint8, lost bool)
 	// A checkpoint of the Merkle trees begins after JournalLen journal entries (default 32768; one per
 	// transaction) or JournalBytes of them (default 8 MiB). Open replays up to three times that much.
 	JournalLen, JournalBytes int
@@ -72,23 +72,23 @@ type Options struct {
 	Cache engine.Cache
 	// WarmBytes is the amount of Cache to fill from disk in the background after Open. If it is 0, only reads
 	// and writes fill the cache.
-	Warm int
+	WarmBytes int
 	// Overloaded, if set, reports whether the machine is overloaded, in which case cache warming and indexing
 	// slow down. It must not block.
-	Strained func() bool
+	Overloaded func() bool
 }
 
 func (o Options) withDefaults() Options {
 	o.HighWater = cmp.Or(o.HighWater, o.LowWater+o.LowWater/10)
-	o.FactWater = cmp.Or(o.FactWater, o.LowWater/2)
+	o.MetaWater = cmp.Or(o.MetaWater, o.LowWater/2)
 	o.SpaceEvery = cmp.Or(o.SpaceEvery, 250*time.Millisecond)
 	o.SpaceBytes = cmp.Or(o.SpaceBytes, 16<<20)
 	o.QueueLen = cmp.Or(o.QueueLen, 8192)
 	o.QueueBytes = cmp.Or(o.QueueBytes, 64<<20)
 	o.BatchLen = cmp.Or(o.BatchLen, 2048)
 	o.BatchBytes = cmp.Or(o.BatchBytes, 8<<20)
-	if o.Gather == nil {
-		o.Gather = runtime.Gosched
+	if o.BeforeRound == nil {
+		o.BeforeRound = runtime.Gosched
 	}
 	o.JournalLen = cmp.Or(o.JournalLen, 32<<10)
 	o.JournalBytes = cmp.Or(o.JournalBytes, 8<<20)
@@ -167,14 +167,14 @@ func open(eng engine.Engine, o Options) (*Store, error) {
 		cache:  readcache.Coherent{Backend: o.Cache},
 		done:   make(chan struct{}),
 	}
-	s.warmer = warmer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, remaining: o.Warm}
+	s.warmer = warmer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, remaining: o.WarmBytes}
 	s.index = indexer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, wake: make(chan struct{}, 1)}
 	s.asyncSync.engine, _ = eng.(engine.Syncer)
 	space := watermark.Config{
-		Free: o.Free, Now: o.Now, Interval: o.SpaceEvery, Bytes: o.SpaceBytes, Low: o.LowWater, High: o.HighWater, Meta: o.FactWater,
+		Free: o.Free, Now: o.Now, Interval: o.SpaceEvery, Bytes: o.SpaceBytes, Low: o.LowWater, High: o.HighWater, Meta: o.MetaWater,
 	}
 	if w, ok := eng.(engine.Waiter); ok {
-		space.Shortage = w.Short
+		space.Shortage = w.Shortage
 	}
 	s.space = watermark.NewGuard(space)
 	if err := s.space.Admit(watermark.ForMetadata); err != nil {
@@ -235,13 +235,13 @@ func (s *Store) newSession() {
 
 // Recover calls fn with the state in which the engine found its write-ahead log. A loss is reported again at
 // every start until fn has returned nil.
-func (s *Store) Recover(fn func(engine.End) error) error {
+func (s *Store) Recover(fn func(engine.LogState) error) error {
 	r, ok := s.engine.(engine.Replayer)
 	if !ok {
-		return fn(engine.EndWhole)
+		return fn(engine.LogIntact)
 	}
-	if err := fn(r.End()); err != nil {
+	if err := fn(r.LogState()); err != nil {
 		return err
 	}
-	return r.ForgetEnd()
+	return r.ClearLogState()
 }

@@ -209,7 +209,7 @@ func blockCommits(tb testing.TB, s *storage.Store) (release func()) {
 	err := s.Submit(storage.Update{Slot: slot("held"), Done: func(error) {}, Apply: func(kv.Record, uint64) (storage.Change, error) {
 		close(began)
 		<-end
-		return storage.Change{Same: true}, nil
+		return storage.Change{Unchanged: true}, nil
 	}})
 	if err != nil {
 		tb.Fatal(err)

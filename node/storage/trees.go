@@ -55,7 +55,7 @@ func (s *Store) Trees(partition uint16) []TreeRoot {
 }
 
 // MaxN returns the largest replication factor (n_max) of any local record. It does not read the disk.
-func (s *Store) Widest() (limit uint8) {
+func (s *Store) MaxN() (limit uint8) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	for _, list := range s.trees.partitions {

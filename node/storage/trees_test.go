@@ -89,7 +89,7 @@ func (l workload) touch(results chan<- error) error {
 		other.Partition = 1 - at.Partition
 		change, rest := l.change(), l.change()
 		return l.s.SubmitStep(storage.Step{Sync: sync, Done: done, Run: func(tx *storage.Tx) error {
-			tx.SetFact("fact", []byte{1})
+			tx.SetMeta("fact", []byte{1})
 			return putBoth(tx, at, change, other, rest)
 		}})
 	case 3:
@@ -428,7 +428,7 @@ func TestRepair(t *testing.T) {
 	}
 	for n := range 20 {
 		key := damageRecord(t, s, disk, 7*n)
-		wantError(t, "check", s.CheckLeaf(3, key.Leaf()), storage.ErrLeaf)
+		wantError(t, "check", s.CheckLeaf(3, key.Leaf()), storage.ErrLeafMismatch)
 		at := kv.Slot{Partition: 3, Key: key}
 		repaired := mustRecord("mended")
 		replace := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
@@ -444,7 +444,7 @@ func TestRepair(t *testing.T) {
 			func() error { return s.RebuildLeaf(3, key.Leaf(), done) },
 			func() error { return s.RebuildLeaf(3, key.Leaf(), done) },
 			func() error {
-				return s.Submit(storage.Update{Slot: at, Sync: true, Mend: true, Done: done, Apply: replace})
+				return s.Submit(storage.Update{Slot: at, Sync: true, Repair: true, Done: done, Apply: replace})
 			},
 			func() error { return s.RebuildLeaf(3, key.Leaf(), done) },
 		}
@@ -479,7 +479,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 			return s.RebuildLeaf(at.Partition, at.Key.Leaf(), done)
 		}},
 		{"repaired", func(s *storage.Store, at kv.Slot, done func(error)) error {
-			return s.Submit(storage.Update{Slot: at, Mend: true, Done: done, Apply: func(kv.Record, uint64) (storage.Change, error) {
+			return s.Submit(storage.Update{Slot: at, Repair: true, Done: done, Apply: func(kv.Record, uint64) (storage.Change, error) {
 				return storage.Change{Record: mustRecord("mended")}, nil
 			}})
 		}},
@@ -503,7 +503,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 			disk.Crash(memory.LoseAll)
 			s = open(t, disk, options(2))
 			wantDamaged(t, s, key.Leaf())
-			if err := s.Trust(3, key.Leaf()); err != nil {
+			if err := s.TrustLeaf(3, key.Leaf()); err != nil {
 				t.Fatal(err)
 			}
 			mustSubmit(t, s, slot("sync"), true, put(mint, []byte("y"), replaceAll))
@@ -517,7 +517,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 func wantDamaged(t *testing.T, s *storage.Store, want ...uint8) {
 	t.Helper()
 	var got []uint8
-	err := s.Damaged(func(partition uint16, leaf uint8) {
+	err := s.ScanDamagedLeaves(func(partition uint16, leaf uint8) {
 		if partition != 3 {
 			t.Errorf("a leaf of partition %d is damaged", partition)
 		}
@@ -536,8 +536,8 @@ func TestRepairWithoutChange(t *testing.T) {
 	damageRecord(t, s, disk, 0)
 	disk.Flip("h", 0, 99)
 	for at, want := range map[kv.Slot]error{slot("0"): storage.ErrCorrupt, hint(7, "key"): nil} {
-		change := storage.Change{Same: at.Target == 0, Record: mustRecord("y")}
-		repair := storage.Update{Slot: at, Mend: true, Apply: func(kv.Record, uint64) (storage.Change, error) { return change, nil }}
+		change := storage.Change{Unchanged: at.Target == 0, Record: mustRecord("y")}
+		repair := storage.Update{Slot: at, Repair: true, Apply: func(kv.Record, uint64) (storage.Change, error) { return change, nil }}
 		done := make(chan error, 1)
 		repair.Done = func(err error) { done <- err }
 		if err := s.Submit(repair); err != nil {
@@ -568,7 +568,7 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))
-	wantError(t, "check", s.CheckLeaf(3, at.Key.Leaf()), storage.ErrLeaf)
+	wantError(t, "check", s.CheckLeaf(3, at.Key.Leaf()), storage.ErrLeafMismatch)
 	done := make(chan error, 1)
 	if err := s.RebuildLeaf(3, at.Key.Leaf(), func(err error) { done <- err }); err != nil {
 		t.Fatal(err)

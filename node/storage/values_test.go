@@ -351,7 +351,7 @@ func TestDamagedRecordRejectsUpdate(t *testing.T) {
 	disk.Flip("r", 0, 99)
 	err := submit(s, at, true, func(kv.Record, uint64) (storage.Change, error) {
 		t.Error("Apply was called")
-		return storage.Change{Same: true}, nil
+		return storage.Change{Unchanged: true}, nil
 	})
 	wantError(t, "update", err, storage.ErrCorrupt)
 	if st := s.Stats(); st.State != storage.StateOK {

@@ -113,7 +113,7 @@ func (b *backgroundJob) stop() {
 // pauseBetweenSteps sleeps to leave the machine to other work. It returns false if the job has been stopped.
 func (b *backgroundJob) pauseBetweenSteps() bool {
 	pause := stepPause
-	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Strained != nil && b.s.opts.Strained() {
+	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Overloaded != nil && b.s.opts.Overloaded() {
 		pause = busyStepPause
 	}
 	timer := time.NewTimer(pause)

@@ -40,7 +40,7 @@ func filledDisk(t *testing.T, records int, at func(int) kv.Slot) *memory.Disk {
 
 func optionsWithWarming(room int) storage.Options {
 	o := optionsWithCache(newLossyCache(0))
-	o.Warm = room
+	o.WarmBytes = room
 	return o
 }
 

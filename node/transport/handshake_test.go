@@ -82,12 +82,12 @@ func TestRecheckPeersEndsConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	b.Review()
+	b.RecheckPeers()
 	if !a.Connected(2) {
 		t.Error("RecheckPeers closed the connection of an admitted node")
 	}
 	gone.Store(true)
-	b.Review()
+	b.RecheckPeers()
 	eventually(t, func() bool { return !a.Connected(2) })
 	refused, ok := errors.AsType[*transport.HandshakeError](a.Reachable(ctx, 2))
 	if !ok || refused.Reason != transport.ReasonGone {

@@ -37,17 +37,17 @@ type Hello struct {
 	// Process distinguishes the processes of one node, even if they run on copies of the same data directory.
 	Process uint64
 	// Generation orders the data directories that a node has had; see package recovery.
-	Tenure uint64
+	Generation uint64
 }
 
 // Peer returns the sender identity for the requests on a connection that began with h.
 func (h Hello) Peer() Peer {
-	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Generation: h.Tenure}
+	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Generation: h.Generation}
 }
 
 // toHello returns the fields of the original hello that a Peer retains.
 func (p Peer) toHello() Hello {
-	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Tenure: p.Generation}
+	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Generation: p.Generation}
 }
 
 // wireHello is a [Hello] together with the fields that only the handshake needs.
@@ -83,7 +83,7 @@ func (h wireHello) encode() []byte {
 	dst = binary.BigEndian.AppendUint64(dst, h.link)
 	dst = append(dst, h.lane)
 	dst = wire.AppendBytes(dst, h.nonce[:])
-	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, h.Process), h.Tenure)
+	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, h.Process), h.Generation)
 	if h.newest >= protocolTLS {
 		for _, name := range h.secrets {
 			dst = binary.BigEndian.AppendUint32(dst, name)
@@ -113,7 +113,7 @@ func decodeHello(b []byte) (wireHello, error) {
 	h.link = r.Uint64()
 	h.lane = r.Byte()
 	readFixed(r, h.nonce[:])
-	h.Process, h.Tenure = r.Uint64(), r.Uint64()
+	h.Process, h.Generation = r.Uint64(), r.Uint64()
 	for i := range h.secrets {
 		if h.newest >= protocolTLS {
 			h.secrets[i] = r.Uint32()

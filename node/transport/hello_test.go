@@ -26,7 +26,7 @@ func drawHello(t *rapid.T) wireHello {
 	h.link = rapid.Uint64().Draw(t, "link")
 	h.lane = rapid.Byte().Draw(t, "lane")
 	h.Process = rapid.Uint64().Draw(t, "process")
-	h.Tenure = rapid.Uint64().Draw(t, "tenure")
+	h.Generation = rapid.Uint64().Draw(t, "tenure")
 	if h.newest >= protocolTLS {
 		h.secrets[0], h.secrets[3] = rapid.Uint32().Draw(t, "first secret"), rapid.Uint32().Draw(t, "last secret")
 	}

@@ -56,7 +56,7 @@ func (r *Request) Refuse(reason string) {
 func (r *Request) markAnswered() bool {
 	first := !r.answered.Swap(true)
 	if first {
-		r.ctx.End()
+		r.ctx.Cancel()
 	}
 	return first
 }

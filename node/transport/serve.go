@@ -49,7 +49,7 @@ func (t *TCP) acceptLoop() {
 
 // startHandshake adds an accepted connection to the pre-auth pool and runs its handshake in a new goroutine.
 func (t *TCP) startHandshake(raw net.Conn) {
-	guest := t.preAuth.Enter(raw)
+	guest := t.preAuth.Add(raw)
 	t.running.Go(func() {
 		defer guest.Leave()
 		t.acceptConn(raw, guest)
@@ -58,7 +58,7 @@ func (t *TCP) startHandshake(raw net.Conn) {
 
 // acceptConn runs the handshake on an accepted connection, and then attaches the connection to its link or
 // hands it over as a stream.
-func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Guest) {
+func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Entry) {
 	var s socket
 	var remote Hello
 	var id laneID
@@ -79,7 +79,7 @@ func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Guest) {
 		t.log.Log(level, "connection not accepted", zap.Stringer("from", raw.RemoteAddr()), zap.Error(err))
 		return
 	}
-	guest.Belongs()
+	guest.MarkAuthenticated()
 	if t.offerStream(id, s) {
 		return
 	}
@@ -214,7 +214,7 @@ func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 		return t.serveRequest(l, f)
 	case kindCancel:
 		if req := l.requests.get(f.id); req != nil {
-			req.ctx.End()
+			req.ctx.Cancel()
 		}
 		return nil
 	default:

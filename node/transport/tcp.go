@@ -43,9 +43,9 @@ type TCP struct {
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
-	preAuth    *preauth.Lobby // accepted connections that have not authenticated yet
-	sweepWake  chan struct{}  // wakes sweepLoop
-	logLimiter *rate.Limiter  // limits the log lines for rejected connections, which anyone can cause
+	preAuth    *preauth.Pool // accepted connections that have not authenticated yet
+	sweepWake  chan struct{} // wakes sweepLoop
+	logLimiter *rate.Limiter // limits the log lines for rejected connections, which anyone can cause
 	randMu     sync.Mutex
 
 	mu       sync.Mutex
@@ -70,7 +70,7 @@ func NewTCP(opts Options) (*TCP, error) {
 		links:      make(map[*link]struct{}),
 		accepted:   make(map[linkKey]*link),
 	}
-	t.preAuth = t.port.Lobby(maxHandshakes)
+	t.preAuth = t.port.NewPool(maxHandshakes)
 	t.handshaker = handshaker{local: opts.Local, admit: t.admitPeer, secrets: opts.Secrets, newest: newestProtocol}
 	if opts.Plain {
 		t.handshaker.newest = protocolTLS - 1
@@ -181,7 +181,7 @@ func (t *TCP) Connected(to kv.NodeID) bool {
 
 // AddressChanged returns a node's current address, and whether the live link to that node was dialed to a
 // different address. If so, the link does not prove that the node is reachable at its new address.
-func (t *TCP) Moved(to kv.NodeID) (addr string, moved bool) {
+func (t *TCP) AddressChanged(to kv.NodeID) (addr string, moved bool) {
 	addr, known := t.opts.Resolve(to)
 	stored, ok := t.peers.Load(to)
 	if !known || !ok {
@@ -195,7 +195,7 @@ func (t *TCP) Moved(to kv.NodeID) (addr string, moved bool) {
 
 // HasInbound reports whether a node has an open connection to this node. That does not imply that this node
 // can connect to it.
-func (t *TCP) Calls(from kv.NodeID) bool {
+func (t *TCP) HasInbound(from kv.NodeID) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for key := range t.accepted {
@@ -223,7 +223,7 @@ func (t *TCP) getPeer(id kv.NodeID) (*peer, error) {
 
 // RecheckPeers calls [Options.Admit] again for every connected node, and closes the links of the nodes that
 // it rejects.
-func (t *TCP) Review() {
+func (t *TCP) RecheckPeers() {
 	if t.opts.Admit == nil {
 		return
 	}

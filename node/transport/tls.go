@@ -75,7 +75,7 @@ func (t *TCP) serverTLS(raw net.Conn) (s socket, binding []byte, err error) {
 	if _, err := io.ReadFull(raw, first); err != nil {
 		return s, nil, wrapTimeout(fmt.Errorf("handshake: %w", err))
 	}
-	if !tlsport.Begins(first) || t.opts.Plain {
+	if !tlsport.IsHandshake(first) || t.opts.Plain {
 		return s, nil, nil
 	}
 	secured, err := t.port.Handshake(raw, first, t.opts.HandshakeTimeout)

@@ -37,7 +37,7 @@ const (
 	// of the nodes used instead. Its count of late calls then starts at lateAfterProbation. A node that loses
 	// one call in ten passes about once in 1500 probes.
 	ProbeEvery         = 32
-	Probation          = 48
+	ProbationProbes    = 48
 	lateAfterProbation = 2.5
 	probeTolerance     = 2.0
 	// remoteZoneFactor is how much faster a node in another zone must seem before it is preferred to one in this zone.
@@ -100,7 +100,7 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 	e.goodProbes++
 	e.slowestProbe = max(e.slowestProbe, d)
-	if e.goodProbes == Probation {
+	if e.goodProbes == ProbationProbes {
 		e.p98 = min(e.p98, float64(max(e.slowestProbe, minEstimate)))
 		e.avoided, e.late = false, lateAfterProbation
 	}
@@ -190,7 +190,7 @@ func (e *estimate) computeRank(class int) (group int, cost float64) {
 
 // NoteSkipped records that a read calls the nodes in asked and skips the nodes in others. It returns a
 // skipped node that is due for a latency probe, or zero.
-func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
+func (l *Latencies) NoteSkipped(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var slowest float64

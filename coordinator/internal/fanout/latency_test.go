@@ -77,7 +77,7 @@ func TestEstimateOfCancelledCalls(t *testing.T) {
 // chooseNodes sorts ids for a read that calls the first k of them, and returns the node to probe, or zero.
 func (l *Latencies) chooseNodes(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.Sort(ids, class)
-	return l.PassOver(ids[k:], ids[:k], class)
+	return l.NoteSkipped(ids[k:], ids[:k], class)
 }
 
 // A node that was slow is eventually tried again, because its latency estimate shrinks each time a read skips
@@ -157,7 +157,7 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 		if asked > 0 || probes < 50_000/ProbeEvery-1 || probes > 50_000/ProbeEvery+1 {
 			t.Errorf("%s: %d of 50,000 reads called the node, %d probes", name, asked, probes)
 		}
-		simulateReads(l, (Probation+1)*ProbeEvery, healthy)
+		simulateReads(l, (ProbationProbes+1)*ProbeEvery, healthy)
 		if got := l.snapshot()[1]; got > 4*time.Millisecond {
 			t.Errorf("%s: after its recovery the node's estimate is still %v", name, got)
 		}

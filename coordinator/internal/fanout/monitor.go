@@ -272,7 +272,7 @@ func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 func (p *Pool) StopAvoiding(id kv.NodeID) { p.avoided.Delete(id) }
 
 // IsAvoided reports whether [Pool.Avoid] is still in effect for a node.
-func (p *Pool) Avoids(id kv.NodeID) bool {
+func (p *Pool) IsAvoided(id kv.NodeID) bool {
 	at, ok := p.avoided.Load(id)
 	if !ok {
 		return false
@@ -287,12 +287,12 @@ func (p *Pool) Avoids(id kv.NodeID) bool {
 
 // AvoidsAnyOwner reports whether [Pool.Avoid] is in effect for any replica of the plan.
 func (p *Pool) AvoidsAnyOwner(pl quorum.Plan) bool {
-	return slices.ContainsFunc(pl.Owners(pl.N), p.Avoids)
+	return slices.ContainsFunc(pl.Owners(pl.N), p.IsAvoided)
 }
 
 // IsDownOrAvoided reports whether a node is unreachable or has recently failed, so that other replicas are
 // tried before it.
-func (p *Pool) Away(id kv.NodeID) bool { return p.IsUnreachable(id) || p.Avoids(id) }
+func (p *Pool) IsDownOrAvoided(id kv.NodeID) bool { return p.IsUnreachable(id) || p.IsAvoided(id) }
 
 // IsUnreachable reports whether gossip believes another node to be dead, or there is no connection to it.
 func (p *Pool) IsUnreachable(id kv.NodeID) bool {

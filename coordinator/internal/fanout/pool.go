@@ -43,22 +43,22 @@ type Config struct {
 	Clock *kv.Clock
 	// RequireItems returns nil if all members can store items (the entries of sets, hashes and sorted sets),
 	// and otherwise an error that names the remedy.
-	Typed func(context.Context) error
+	RequireItems func(context.Context) error
 	// RequireLists returns nil if all members can store lists and streams, and otherwise an error that names
 	// the remedy.
-	Rows func(context.Context) error
+	RequireLists func(context.Context) error
 	// RequireUpgrade returns nil if all members run release 0.4 or later, and otherwise an error that names
 	// the remedy. It guards long item names, atomic changes of more than [kv.MaxPendingWritesOld] records,
 	// and replies after one round of replication.
-	Large func(context.Context) error
+	RequireUpgrade func(context.Context) error
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
 	// OnResume is called whenever a request that has waited at its key's home resumes, with the request's
 	// position in the order of arrival. The simulation uses it to order requests that resume at the same
 	// instant.
-	Turn func(place uint64)
-	Log  *zap.Logger
+	OnResume func(place uint64)
+	Log      *zap.Logger
 }
 
 // Pool holds what all requests of one node share: the configuration, goroutines, timers and measurements of peers.
@@ -78,7 +78,7 @@ type Pool struct {
 
 	monitors monitors
 	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
-	workers  *workerpool.Crew
+	workers  *workerpool.Pool
 	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
 	Lifetime context.Context // canceled by Close; parent context of work that outlives its request
@@ -176,7 +176,7 @@ func (p *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.
 		at = sooner
 	}
 	limited := &deadline.Context{Parent: ctx, Also: p.Lifetime, At: at}
-	return limited, limited.End
+	return limited, limited.Cancel
 }
 
 // ErrClosed is the error of a call that was not started because the pool is closed.
@@ -189,29 +189,29 @@ type Counters struct {
 
 // Stats counts events since the coordinator was started.
 type Stats struct {
-	Hedges    uint64 // extra replicas called because another was late, within the hedge budget
-	Probes    uint64 // calls that checked whether an avoided node is still slow, within the hedge budget
-	Rescues   uint64 // extra nodes called, regardless of the budget, because another was silent for long
-	Forwards  uint64 // writes forwarded to a replica that coordinates them
-	Restarts  uint64 // requests restarted because a peer knew newer layouts
-	Behind    uint64 // replies to reads that lacked data which other replicas hold
-	Unreached uint64 // requests that timed out or did not reach r or w replicas
-	Siblings  uint64 // writes that left SiblingsWarn siblings or more
-	Homes     uint64 // times that this node became the home of a partition
+	Hedges         uint64 // extra replicas called because another was late, within the hedge budget
+	Probes         uint64 // calls that checked whether an avoided node is still slow, within the hedge budget
+	Rescues        uint64 // extra nodes called, regardless of the budget, because another was silent for long
+	Forwards       uint64 // writes forwarded to a replica that coordinates them
+	Restarts       uint64 // requests restarted because a peer knew newer layouts
+	StaleReplies   uint64 // replies to reads that lacked data which other replicas hold
+	QuorumFailures uint64 // requests that timed out or did not reach r or w replicas
+	Siblings       uint64 // writes that left SiblingsWarn siblings or more
+	Homes          uint64 // times that this node became the home of a partition
 }
 
 // Stats returns the counts so far.
 func (p *Pool) Stats() Stats {
 	return Stats{
-		Hedges:    p.Counters.Hedges.Load(),
-		Probes:    p.Counters.Probes.Load(),
-		Rescues:   p.Counters.Rescues.Load(),
-		Forwards:  p.Counters.Forwards.Load(),
-		Restarts:  p.Counters.restarts.Load(),
-		Behind:    p.Counters.StaleReplies.Load(),
-		Unreached: p.Counters.quorumFailures.Load(),
-		Siblings:  p.Counters.ManySiblings.Load(),
-		Homes:     p.Counters.Homes.Load(),
+		Hedges:         p.Counters.Hedges.Load(),
+		Probes:         p.Counters.Probes.Load(),
+		Rescues:        p.Counters.Rescues.Load(),
+		Forwards:       p.Counters.Forwards.Load(),
+		Restarts:       p.Counters.restarts.Load(),
+		StaleReplies:   p.Counters.StaleReplies.Load(),
+		QuorumFailures: p.Counters.quorumFailures.Load(),
+		Siblings:       p.Counters.ManySiblings.Load(),
+		Homes:          p.Counters.Homes.Load(),
 	}
 }
 
@@ -312,9 +312,9 @@ func (p *Pool) WhatIf(period whatif.Period) whatif.Buckets {
 // noRepairs ignores all reports of stale replicas.
 type noRepairs struct{}
 
-func (noRepairs) Missed(kv.NodeID, uint16, kv.Key) {}
+func (noRepairs) ReportMissed(kv.NodeID, uint16, kv.Key) {}
 
-func (noRepairs) Behind(kv.Key, int) {}
+func (noRepairs) ReportStale(kv.Key, int) {}
 
 // The errors of a request that waits in the queue for its key's lock.
 var (

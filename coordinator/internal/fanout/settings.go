@@ -136,19 +136,19 @@ func (p *Pool) bindZone(count quorum.Count) quorum.Count {
 
 // CheckItemSupport returns nil if all members can store items, the entries of collections.
 func (p *Pool) CheckItemSupport(ctx context.Context) error {
-	if p.Typed == nil {
+	if p.RequireItems == nil {
 		return nil
 	}
-	return p.Typed(ctx)
+	return p.RequireItems(ctx)
 }
 
 // CheckLongNames refuses operations on collection items with long names until all members can store such
 // names.
 func (p *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
-	if p.Large == nil || !hasLongNames(ops) {
+	if p.RequireUpgrade == nil || !hasLongNames(ops) {
 		return nil
 	}
-	return p.Large(ctx)
+	return p.RequireUpgrade(ctx)
 }
 
 func hasLongNames(ops []message.Op) bool {

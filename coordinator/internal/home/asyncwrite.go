@@ -22,7 +22,7 @@ type asyncWrite struct {
 	homeRequest
 
 	req     message.ForwardRequest
-	done    func(message.PutDone, error)
+	done    func(message.PutResult, error)
 	ctx     deadline.Context
 	write   write.Replication
 	timer   *time.Timer
@@ -32,8 +32,8 @@ type asyncWrite struct {
 
 // TryServeForward starts a write that another node has forwarded, and does not wait. It calls done once, on
 // any goroutine. If it returns false, it has done nothing, and the caller must use [Sequencer.ServeForward].
-func (sq *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool {
-	if req.Trip == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
+func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardRequest, done func(message.PutResult, error)) bool {
+	if req.Retry == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
 	}
 	v := sq.Cluster.View()
@@ -42,7 +42,7 @@ func (sq *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardReques
 		return false
 	}
 	b, err := sq.BucketOf(req.Put.Key)
-	if pl = pl.WithWidths(req.Widths); err != nil || !b.Homed || !sq.AllConnected(pl) {
+	if pl = pl.WithFactors(req.Factors); err != nil || !b.HasHomes || !sq.AllConnected(pl) {
 		return false
 	}
 	w := &asyncWrite{homeRequest: homeRequest{Sequencer: sq, pl: pl, key: req.Put.Key.Own()}, req: req, done: done, begun: time.Now()}
@@ -67,7 +67,7 @@ func (sq *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardReques
 // isFirstOwner reports whether this node is the key's home as long as all replicas are up.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := pl.View.Owners(pl.Partition, pl.N)
-	return len(owners) > 0 && owners[0] == sq.Self && !pl.IsDown(sq.Self) && !sq.Avoids(sq.Self)
+	return len(owners) > 0 && owners[0] == sq.Self && !pl.IsDown(sq.Self) && !sq.IsAvoided(sq.Self)
 }
 
 // tryLock takes a shared lock on the key. It fails if this node is not the home yet, or would have to wait.
@@ -76,7 +76,7 @@ func (w *asyncWrite) tryLock() (ok bool) {
 		return false
 	}
 	p := w.pl.Partition
-	if w.term = w.homes.findTerm(p, w.Local.HomeNumber(uint16(p))); w.term == nil || !w.BeginWork() {
+	if w.term = w.homes.findTerm(p, w.Local.HomeEpoch(uint16(p))); w.term == nil || !w.BeginWork() {
 		w.homes.unlock(w.locks)
 		return false
 	}
@@ -106,20 +106,20 @@ func (w *asyncWrite) awaitInGoroutine() {
 	case err == nil:
 		w.sendReply(w.awaitOutcome(&w.ctx, &w.write))
 	case errors.Is(err, write.ErrSlowDisk):
-		w.sendReply(message.PutDone{}, err)
+		w.sendReply(message.PutResult{}, err)
 	default: // nothing was written, so the ordinary path can retry
-		w.sendReply(message.PutDone{}, write.ErrNeedsLock)
+		w.sendReply(message.PutResult{}, write.ErrNeedsLock)
 	}
 }
 
 // sendReply sends the reply. If the mutation has done nothing and can be retried, it starts again on the ordinary path.
-func (w *asyncWrite) sendReply(done message.PutDone, err error) {
+func (w *asyncWrite) sendReply(done message.PutResult, err error) {
 	defer w.EndWork()
 	err = w.handleError(err)
 	w.homes.unlock(w.locks)
-	w.ctx.End()
+	w.ctx.Cancel()
 	if errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errDeposed) || errors.Is(err, errTakeOver) {
-		w.done(w.Forwarded(w.ctx.Parent, w.req))
+		w.done(w.ServeForward(w.ctx.Parent, w.req))
 		return
 	}
 	w.done(done, message.FinishError(err, w.req.Put, w.pl.RepliesNeeded(w.req.Put.W)))

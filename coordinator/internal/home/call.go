@@ -26,10 +26,10 @@ type homeCall[T any] struct {
 	isFirst bool // the client chose the id, and says that this is its first attempt
 	homed   bool // the bucket has homes
 	// send starts an attempt at a replica. It blocks only if the replica is this node.
-	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.Trip, done func(T, error))
+	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.RetryInfo, done func(T, error))
 	// sendNow starts an attempt at this node if that is possible without blocking, and reports whether it did. It may
 	// be nil.
-	sendNow func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.Trip, done func(T, error)) bool
+	sendNow func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.RetryInfo, done func(T, error)) bool
 
 	started  bool        // sendFirst has sent the first attempt, and run has not been called yet
 	view     uint64      // the digest of the view under which the attempts are made
@@ -83,7 +83,7 @@ func findFinalReply[T any](attempts []attemptState[T], homed bool) int {
 // sendFirst sends the first attempt.
 func (c *homeCall[T]) sendFirst(ctx context.Context, pl quorum.Plan) {
 	c.inDoubt = c.inDoubt || c.openAttempts() > 0 // attempts under an older view may still run
-	if c.Turn != nil {
+	if c.OnResume != nil {
 		c.arrival = c.homes.arrivals.Add(1)
 	}
 	c.owners, c.attempts, c.lastErr, c.view = c.homeOrder(pl), nil, quorum.ErrTakenDown, pl.View.Digest()
@@ -129,8 +129,8 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 
 // noteResume lets the simulation order the requests that fail over to another replica at the same instant.
 func (c *homeCall[T]) noteResume() {
-	if c.Turn != nil {
-		c.Turn(c.arrival)
+	if c.OnResume != nil {
+		c.OnResume(c.arrival)
 	}
 }
 
@@ -306,16 +306,16 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	if (to != c.Self || c.homed) && c.id.IsZero() {
 		c.id, c.issued = c.ids.issueID(c.Now()), true
 	}
-	retry := message.Trip{
-		Again:  clientRetry || c.inDoubt || c.openAttempts() > 0,
-		Anyway: len(c.attempts) > c.first || c.AvoidsAnyOwner(pl), Since: c.ids.oldestOpen(),
+	retry := message.RetryInfo{
+		MayHaveRun: clientRetry || c.inDoubt || c.openAttempts() > 0,
+		NoRedirect: len(c.attempts) > c.first || c.AvoidsAnyOwner(pl), EndedBefore: c.ids.oldestOpen(),
 	}
 	c.latest, c.attempts = len(c.attempts), append(c.attempts, attemptState[T]{owner: to, begun: time.Now()})
 	c.sendAttempt(ctx, pl, to, retry)
 }
 
 // sendAttempt sends the attempt that was added last.
-func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.Trip) {
+func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
 	waits := c.homed && c.openAttempts() == 0 && !c.started // a home does not fail over from itself, so the call may block
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {
@@ -338,9 +338,9 @@ func (c *homeCall[T]) releaseID() {
 // chooseHome returns the node that is to execute a request which another node has sent here. That is an
 // earlier replica in the layout if this node can reach one and the sender has not tried it, and otherwise
 // this node.
-func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.Trip) kv.NodeID {
-	if first := sq.homeOrder(pl); !retry.Anyway && len(first) > 0 {
-		retry.Anyway = true
+func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.NodeID {
+	if first := sq.homeOrder(pl); !retry.NoRedirect && len(first) > 0 {
+		retry.NoRedirect = true
 		return first[0]
 	}
 	return sq.Self
@@ -351,7 +351,7 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.Trip) kv.NodeID {
 func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
 	last := func(id kv.NodeID) int {
-		if sq.Away(id) {
+		if sq.IsDownOrAvoided(id) {
 			return 1
 		}
 		return 0
@@ -376,7 +376,7 @@ func (sq *Sequencer) HomeOf(key kv.Key) kv.NodeID {
 	if err != nil {
 		return 0
 	}
-	pl, err := quorum.NewPlan(sq.Cluster.View(), key, b.Wide(sq.Defaults.N))
+	pl, err := quorum.NewPlan(sq.Cluster.View(), key, b.NOrDefault(sq.Defaults.N))
 	if err != nil {
 		return 0
 	}

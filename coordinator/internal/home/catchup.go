@@ -23,7 +23,7 @@ func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 	if running := hr.homes.catchUps.findJob(hr.catchUpID()); running != nil {
 		return true, running.wait(ctx, hr)
 	}
-	found, err := hr.readQuorum(ctx, &message.Under{Counts: message.ItemKinds})
+	found, err := hr.readQuorum(ctx, &message.ItemQuery{Counts: message.ItemKinds})
 	if err != nil {
 		return false, err
 	}
@@ -32,7 +32,7 @@ func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 		differing = message.ItemKinds
 	}
 	if mayHaveIncrements(&found) {
-		page, err := hr.readQuorum(ctx, &message.Under{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
+		page, err := hr.readQuorum(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
 		if err != nil {
 			return false, err
 		}
@@ -162,7 +162,7 @@ var errStillCopying = &kv.Error{
 }
 
 // readPage is [homeRequest.readQuorum] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
-func (hr *homeRequest) readPage(ctx context.Context, query *message.Under) (read.Result, error) {
+func (hr *homeRequest) readPage(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
 	if hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return read.Result{}, errDeposed
 	}
@@ -222,13 +222,13 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 // copyRecent copies the items of a kind that the replicas have stored most recently, and reports whether a quorum then
 // holds the same items. Reading all items of a long queue would block it for seconds.
 func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matches bool, err error) {
-	found, err := hr.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
+	found, err := hr.readPage(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
 	if err != nil {
 		return false, err
 	}
 	names, _, _ := found.ListNames(0)
 	for batch := range slices.Chunk(itemsOf(kind, names), recentBatchSize) {
-		found, err := hr.readPage(ctx, &message.Under{Items: batch})
+		found, err := hr.readPage(ctx, &message.ItemQuery{Items: batch})
 		if err == nil {
 			err = hr.copyDiffering(ctx, &found, batch, func(i int) read.Result { return found.RecordAt(i + 1) })
 		}
@@ -236,11 +236,11 @@ func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matche
 			return false, err
 		}
 	}
-	if found, err = hr.readPage(ctx, &message.Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, hr.Self) {
+	if found, err = hr.readPage(ctx, &message.ItemQuery{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, hr.Self) {
 		return err == nil, err
 	}
 	// A replica that is far behind may have replied first, so compare with all replicas.
-	q := hr.quorumRequest(&message.Under{Counts: []kv.ItemKind{kind}})
+	q := hr.quorumRequest(&message.ItemQuery{Counts: []kv.ItemKind{kind}})
 	q.Need, q.Hedge, q.AwaitAll = quorum.All, message.HedgeAll, true
 	q.Timeout = func(context.Context) time.Duration { return fanout.WatchDelay }
 	found, err = hr.Collect(ctx, hr.pl, q)
@@ -273,7 +273,7 @@ func (hr *homeRequest) copyDiffering(ctx context.Context, found *read.Result, it
 // forEachPage reads the items of a kind from a quorum, and calls do for each page.
 func (hr *homeRequest) forEachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
 	for from, more := "", true; more; {
-		found, err := hr.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
+		found, err := hr.readPage(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
 		if err != nil {
 			return err
 		}
@@ -333,12 +333,12 @@ func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
 // quorumMatches reports whether a quorum holds the same items as the node id. f must have counted exactly one kind.
 func quorumMatches(f *read.Result, id kv.NodeID) bool {
 	counted := func(r read.Reply) bool {
-		return r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Counts) == 1 && r.Under.Counts[0].Known
+		return r.Err == nil && r.InSync && r.ItemResult != nil && len(r.ItemResult.Counts) == 1 && r.ItemResult.Counts[0].Known
 	}
 	own := slices.IndexFunc(f.Replies, func(r read.Reply) bool { return r.From == id && counted(r) })
 	t := f.Plan.NewTally(quorum.Quorum)
 	for _, r := range f.Replies {
-		if own >= 0 && counted(r) && r.Under.Counts[0].Alike(f.Replies[own].Under.Counts[0].Items) {
+		if own >= 0 && counted(r) && r.ItemResult.Counts[0].Alike(f.Replies[own].ItemResult.Counts[0].Items) {
 			t.Yes(r.From)
 		}
 	}
@@ -347,7 +347,7 @@ func quorumMatches(f *read.Result, id kv.NodeID) bool {
 
 // resultOfItem returns the part of f that concerns one item of its first range.
 func resultOfItem(f *read.Result, name string) read.Result {
-	return f.Project(func(h *message.Found) kv.Record { return h.Pages[0].FindRecord(name) })
+	return f.Project(func(h *message.ItemResult) kv.Record { return h.Pages[0].FindRecord(name) })
 }
 
 // A new home need not catch up with a key whose Merkle leaf is the same on a quorum that includes the home. It compares
@@ -393,15 +393,15 @@ func (hr *homeRequest) findEqualLeaves(ctx context.Context) (equal leafSet) {
 	}
 	ctx, cancel := hr.WithTimeout(ctx, fanout.HomeDiskTimeout)
 	defer cancel()
-	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(&message.Under{Leaves: uint8(hr.pl.N)}))
+	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(&message.ItemQuery{Leaves: uint8(hr.pl.N)}))
 	if err != nil {
 		return equal
 	}
 	var all [][]merkle.Node
 	hasOwn := false
 	for _, r := range found.Replies {
-		if r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Leaves) == merkle.Leaves {
-			all, hasOwn = append(all, r.Under.Leaves), hasOwn || r.From == hr.Self
+		if r.Err == nil && r.InSync && r.ItemResult != nil && len(r.ItemResult.Leaves) == merkle.Leaves {
+			all, hasOwn = append(all, r.ItemResult.Leaves), hasOwn || r.From == hr.Self
 		}
 	}
 	for leaf := 0; hasOwn && leaf < merkle.Leaves; leaf++ {

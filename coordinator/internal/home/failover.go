@@ -123,7 +123,7 @@ func asBusy(err error) error {
 // the sender does not fail over. It leaves the error unchanged if the cause is a hanging disk.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
-	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.Avoids(sq.Self) {
+	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.IsAvoided(sq.Self) {
 		return err
 	}
 	if e != fanout.ErrQueueFull && sq.StoreStall() >= fanout.HomeDiskTimeout {

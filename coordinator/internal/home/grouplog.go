@@ -46,7 +46,7 @@ type logStep struct {
 	isTakeover  bool     // the step recommits an earlier home's log record, and is never refused for its size or the state of the log
 	// decide returns the records that the step changes. It is called in the store's serial order, and again
 	// in a later round if the changes do not fit.
-	decide func(message.Held) ([]message.Made, error)
+	decide func(message.SlotState) ([]message.RecordChange, error)
 
 	mu       sync.Mutex // held during decide
 	accepted bool       // the changes are in the log record
@@ -75,7 +75,7 @@ func (s *logStep) markDropped() (accepted bool) {
 func (s *logStep) sharesRoundWith(o *logStep) bool {
 	a, b := &s.home.pl, &o.home.pl
 	return s.opts.W == o.opts.W && s.opts.Durability == o.opts.Durability &&
-		a.View.Digest() == b.View.Digest() && a.N == b.N && a.Widths == b.Widths
+		a.View.Digest() == b.View.Digest() && a.N == b.N && a.Factors == b.Factors
 }
 
 const (
@@ -257,7 +257,7 @@ func (l *groupLog) applyPending() {
 	var rep *write.Replication
 	err := l.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
-		rep, err = r.submitRound(ctx, pl.WithWidths(l.last.home.pl.Widths), l.last.opts)
+		rep, err = r.submitRound(ctx, pl.WithFactors(l.last.home.pl.Factors), l.last.opts)
 		return err
 	})
 	if err == nil {
@@ -332,9 +332,9 @@ func (l *groupLog) applyLocally() bool {
 	}
 	done := make(chan error, 1)
 	err := l.Local.Assign(message.AssignRequest{
-		Slots: slots, Fence: pl.View.Digest(), Home: l.term.epoch, Redundant: true, Size: storedBytes(writes), Removes: true,
-		Decide: func(at message.Held) ([]message.Made, error) {
-			made := make([]message.Made, len(writes))
+		Slots: slots, Fence: pl.View.Digest(), Epoch: l.term.epoch, Redundant: true, Size: storedBytes(writes), Removes: true,
+		Decide: func(at message.SlotState) ([]message.RecordChange, error) {
+			made := make([]message.RecordChange, len(writes))
 			for i := range writes {
 				made[i] = applyWrite(&writes[i], slots[i], at.Records[i])
 			}
@@ -369,7 +369,7 @@ const upgradeCheckInterval = 5 * time.Second
 // allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
 func (sq *Sequencer) allUpgraded() bool {
 	u := &sq.homes.upgrade
-	if sq.Large == nil || u.passed.Load() {
+	if sq.RequireUpgrade == nil || u.passed.Load() {
 		return true
 	}
 	u.mu.Lock()
@@ -379,7 +379,7 @@ func (sq *Sequencer) allUpgraded() bool {
 		sq.Spawn(func() {
 			ctx, cancel := sq.WithTimeout(sq.Lifetime, upgradeCheckInterval)
 			defer cancel()
-			if sq.Large(ctx) == nil {
+			if sq.RequireUpgrade(ctx) == nil {
 				u.passed.Store(true)
 			}
 		})

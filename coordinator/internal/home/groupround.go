@@ -101,7 +101,7 @@ func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
 }
 
 // Decide returns the records that the round stores. It is called in the store's serial order.
-func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Made, error) {
+func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]message.RecordChange, error) {
 	hr := homeRequestOf(rep)
 	// After a failed round has ended the term, the log record may list writes that this groupLog does not
 	// know, so it must not be rewritten. Applying committed writes is always safe.
@@ -110,7 +110,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Ma
 	}
 	r.records = slices.Clone(at.Records)
 	r.records[0] = r.records[0].WithoutAttachments()
-	made := make([]message.Made, 1, 1+len(r.applies))
+	made := make([]message.RecordChange, 1, 1+len(r.applies))
 	for i := range r.applies {
 		w := &r.applies[i]
 		at := r.index[w.Key]
@@ -133,15 +133,15 @@ func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Ma
 	})
 	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: rep.NewActor, Stamp: rep.Clock.Stamp()}
 	log, attached := rep.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
-	made[0] = message.Made{
+	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
 	return made, nil
 }
 
 // applyWrite returns the data record that results from applying a committed write to the stored record.
-func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.Made {
-	m := message.Made{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
+func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.RecordChange {
+	m := message.RecordChange{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
 	if !w.Record.Covers(stored) { // a repair has extended the clock, or raised n
 		m.Record = w.Record.Merge(stored)
 		m.Encoded = kv.AppendRecord(nil, m.Record)
@@ -150,7 +150,7 @@ func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.Made
 }
 
 // decideStep refuses a step, defers it to the next round, or adds its changes to this one.
-func (r *logRound) decideStep(s *logStep, at message.Held) {
+func (r *logRound) decideStep(s *logStep, at message.SlotState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dropped {
@@ -180,7 +180,7 @@ func (r *logRound) decideStep(s *logStep, at message.Held) {
 
 // runStep returns the writes of a step, computed from the records as the round's earlier steps have left
 // them.
-func (r *logRound) runStep(s *logStep, at message.Held) ([]kv.PendingWrite, error) {
+func (r *logRound) runStep(s *logStep, at message.SlotState) ([]kv.PendingWrite, error) {
 	if !s.isTakeover {
 		if err := s.home.CheckLog(r.records[0]); err != nil {
 			return nil, err

@@ -22,7 +22,7 @@ type Runner interface {
 	// stop after any procedure but must execute the first, and it returns one reply for each that it has
 	// executed. If its error matches [message.ErrChanged], it may be called again for the same procedures, so
 	// it must have no effects except through t.
-	Run(ctx context.Context, t *Turn, bodies [][]byte) (replies [][]byte, err error)
+	Run(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error)
 }
 
 // maxRuns bounds how often a procedure is run again because of concurrent writes to its key.
@@ -30,7 +30,7 @@ const maxRuns = 50
 
 // Run runs a procedure at a replica of its key, and returns the procedure's reply. All nodes try the same replica first,
 // and that replica runs the procedures on a key one at a time. The error is a [kv.Error].
-func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, err error) {
+func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte, err error) {
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}
@@ -39,7 +39,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 		return nil, err
 	}
 	if p.N != 0 { // an explicit n counts only the first n replicas
-		b.Widths = 0
+		b.Factors = 0
 	}
 	if p.Options, err = sq.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
@@ -47,15 +47,15 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 	if err := sq.CheckItemSupport(ctx); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, delay: fanout.OwnerDelay, homed: b.Homed}
-	if b.Homed {
+	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, delay: fanout.OwnerDelay, homed: b.HasHomes}
+	if b.HasHomes {
 		c.delay = fanout.HomeDelay
 	}
 	defer c.releaseID()
-	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.Trip, done func([]byte, error)) {
+	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
 		p := p
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
-		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Program: p, Trip: &retry}, done)
+		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry}, done)
 	}
 	// A large atomic change may take longer than the timeout. While the home works on one, the procedure is
 	// sent again under its id. It is sent once more afterwards, because the change may have ended just as an
@@ -63,10 +63,10 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.WithTimeout(ctx, p.Timeout)
 		err = sq.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
-			reply, err = c.run(attempt, pl.WithWidths(b.Widths))
+			reply, err = c.run(attempt, pl.WithFactors(b.Factors))
 			return err
 		})
-		if again = err != nil && b.Homed && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
+		if again = err != nil && b.HasHomes && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
 			wasLarge := large
 			large = sq.homeHasLargeStep(ctx, p.Key)
 			again = large || wasLarge
@@ -79,7 +79,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 // ProceduresPerKey returns how many procedures on one key this node should have in flight. A higher number
 // makes the home's batches larger. But the key's record must be able to keep the replies to the procedures of
 // all members, because any of them may be retried.
-func (sq *Sequencer) ProgramsPerKey() int {
+func (sq *Sequencer) ProceduresPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
 }
@@ -105,7 +105,7 @@ func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.No
 }
 
 // ServeRun runs a procedure that another node has sent to this one.
-func (sq *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, error) {
+func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error) {
 	if sq.Lifetime.Err() != nil {
 		return nil, fanout.ErrShuttingDown
 	}
@@ -113,7 +113,7 @@ func (sq *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, e
 	if v.Digest() != req.Fence.Digest {
 		return nil, &message.StaleViewError{View: v}
 	}
-	pl, err := quorum.NewPlan(v, req.Program.Key, req.Program.N)
+	pl, err := quorum.NewPlan(v, req.Procedure.Key, req.Procedure.N)
 	if err != nil {
 		return nil, err
 	}
@@ -123,20 +123,20 @@ func (sq *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, e
 	sq.Clock.Hear(req.Clock)
 	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	b, err := sq.BucketOf(req.Program.Key)
+	b, err := sq.BucketOf(req.Procedure.Key)
 	if err != nil {
 		return nil, err
 	}
-	pl, to := pl.WithWidths(b.Widths), sq.Self
-	if b.Homed && req.Trip != nil {
-		to = sq.chooseHome(pl, req.Trip)
+	pl, to := pl.WithFactors(b.Factors), sq.Self
+	if b.HasHomes && req.Retry != nil {
+		to = sq.chooseHome(pl, req.Retry)
 	}
 	reply, err := callHome(ctx, sq, to, func(done func([]byte, error)) { sq.sendProcedure(ctx, pl, to, req, done) })
-	return reply, message.FinishError(err, message.Put{Options: req.Program.Options, Key: req.Program.Key}, 0)
+	return reply, message.FinishError(err, message.Put{Options: req.Procedure.Options, Key: req.Procedure.Key}, 0)
 }
 
 func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest) (reply []byte, err error) {
-	p := req.Program
+	p := req.Procedure
 	if sq.runner == nil {
 		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node does not run scripts or other procedures"}
 	}
@@ -144,11 +144,11 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if err != nil {
 		return nil, err
 	}
-	if b.Homed {
+	if b.HasHomes {
 		return sq.queueProcedure(ctx, pl, req, b)
 	}
 	err = sq.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *lease.Lease) error {
-		t := &Turn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
+		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
 		for range maxRuns {
 			reply, err = t.runOnce(ctx, p.Body)
 			if !errors.Is(err, message.ErrChanged) {
@@ -170,7 +170,7 @@ const maxBatch = kv.MaxAnswers / 2
 
 // queuedProcedure is a procedure that waits at the home of its key.
 type queuedProcedure struct {
-	message.Program
+	message.Procedure
 
 	since   kv.WriteID // the sender's requests with earlier ids have ended
 	isRetry bool
@@ -257,9 +257,9 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 
 // queueProcedure runs a procedure as the home of its key, after the procedures that came before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
-	q := &queuedProcedure{Program: req.Program, next: make(chan struct{})}
-	if req.Trip != nil {
-		q.since, q.isRetry = req.Trip.Since, req.Trip.Again
+	q := &queuedProcedure{Procedure: req.Procedure, next: make(chan struct{})}
+	if req.Retry != nil {
+		q.since, q.isRetry = req.Retry.EndedBefore, req.Retry.MayHaveRun
 	}
 	sq.homes.senders.noteRequest(q.ID)
 	first, err := sq.homes.procedures.joinQueue(q)
@@ -338,7 +338,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 			return err
 		}
 	}
-	t := &Turn{Sequencer: hr.Sequencer, Options: all[0].Options, Key: hr.key, home: hr, bucket: b, procedures: fresh}
+	t := &Txn{Sequencer: hr.Sequencer, Options: all[0].Options, Key: hr.key, home: hr, bucket: b, procedures: fresh}
 	if t.Options.LocalOnly = true; len(fresh[0].Body) > applyBytes {
 		hr.markLarge()
 	}

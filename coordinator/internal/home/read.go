@@ -15,11 +15,11 @@ import (
 
 // readAtHome reads a key's own record, and the items that query names, at the key's home. It is a
 // [read.HomeReader].
-func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.Under) (read.Result, error) {
+func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (read.Result, error) {
 	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true}
 	defer c.releaseID()
-	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.Trip, done func(read.Reply, error)) {
-		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, Under: query}, Trip: retry}
+	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(read.Reply, error)) {
+		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, ItemQuery: query}, Retry: retry}
 		sq.sendExact(ctx, pl, to, req, func(got message.FetchReply, err error) {
 			done(read.Reply{FetchReply: got, From: to, Owner: to}, err)
 		})
@@ -41,7 +41,7 @@ func (sq *Sequencer) sendExact(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error),
 ) {
 	if to == sq.Self {
-		done(sq.readAsHome(ctx, pl, req.Key, req.Under))
+		done(sq.readAsHome(ctx, pl, req.Key, req.ItemQuery))
 		return
 	}
 	fanout.CallAsync(pl, func(f message.Fence, done func(message.FetchReply, error)) {
@@ -51,7 +51,7 @@ func (sq *Sequencer) sendExact(
 }
 
 // ServeExact serves a read that another node has sent to this node as the key's home.
-func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
+func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
 	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return got, &message.StaleViewError{View: v}
@@ -60,7 +60,7 @@ func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got
 	if err != nil {
 		return got, err
 	}
-	pl, err := quorum.NewPlan(v, req.Key, b.Wide(sq.Defaults.N))
+	pl, err := quorum.NewPlan(v, req.Key, b.NOrDefault(sq.Defaults.N))
 	if err != nil {
 		return got, err
 	}
@@ -69,8 +69,10 @@ func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got
 	}
 	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	to := sq.chooseHome(pl, &req.Trip)
-	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) { sq.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
+	to := sq.chooseHome(pl, &req.Retry)
+	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) {
+		sq.sendExact(ctx, pl.WithFactors(b.Factors), to, req, done)
+	})
 }
 
 // readItems reads items directly from this node's store. ok is false if a full read is necessary: hr is nil,
@@ -99,7 +101,7 @@ const maxBatchedReads = 128
 // readBatch is a set of reads of one key that arrived before the first of them got the lock.
 type readBatch struct {
 	id      readBatchID
-	queries []*message.Under // guarded by readBatches.mu while the batch is open
+	queries []*message.ItemQuery // guarded by readBatches.mu while the batch is open
 
 	done    chan struct{} // closed once the fields below are set
 	replies []message.FetchReply
@@ -123,7 +125,7 @@ type readBatches struct {
 }
 
 // joinBatch adds a read to a batch, and returns its index there. The read with index 0 must run the batch.
-func (r *readBatches) joinBatch(id readBatchID, query *message.Under) (b *readBatch, index int) {
+func (r *readBatches) joinBatch(id readBatchID, query *message.ItemQuery) (b *readBatch, index int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if b = r.open[id]; b == nil || len(b.queries) == maxBatchedReads {
@@ -148,7 +150,7 @@ func (r *readBatches) sealBatch(b *readBatch) {
 }
 
 // readAsHome reads a key as its home. The reply shows every acknowledged write, and only committed ones.
-func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.Under) (message.FetchReply, error) {
+func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (message.FetchReply, error) {
 	b, index := sq.homes.reads.joinBatch(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, query)
 	if index == 0 {
 		b.err = sq.runAsHome(ctx, pl, key, true, func(hr *homeRequest) error { return hr.readAll(ctx, b) })
@@ -163,8 +165,8 @@ func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 	case <-ctx.Done():
 		return message.FetchReply{}, sq.markBusy(fanout.ErrQueueTimeout)
 	}
-	if sq.Turn != nil {
-		sq.Turn(arrival)
+	if sq.OnResume != nil {
+		sq.OnResume(arrival)
 	}
 	if b.expired && ctx.Err() == nil {
 		return sq.readAsHome(ctx, pl, key, query)
@@ -233,7 +235,7 @@ func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) 
 		case a.Err != nil:
 			tally.No(a.From, a.Err)
 			continue
-		case slices.Contains(a.Value.Behind, uint16(pl.Partition)):
+		case slices.Contains(a.Value.OutOfSync, uint16(pl.Partition)):
 			tally.No(a.From, quorum.ErrNotInSync)
 		default:
 			tally.Yes(a.From)

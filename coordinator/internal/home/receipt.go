@@ -29,10 +29,10 @@ const exclusiveReceipt = "exclusive"
 const MaxReceiptBytes = 64 << 10
 
 // withReceipt returns ops plus a write of the procedure's receipt, which holds the reply and names the changed records.
-func (t *Turn) withReceipt(ops []message.Op) []message.Op {
+func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
 	keys := in.RecordKeys()
-	b := wire.AppendBytes(nil, slices.Concat(t.Answers...))
+	b := wire.AppendBytes(nil, slices.Concat(t.Replies...))
 	b = binary.AppendUvarint(b, uint64(len(keys)-1))
 	for _, k := range keys[1:] {
 		b = message.AppendItem(b, message.Item{Kind: k.Kind, Name: k.Item})
@@ -52,7 +52,7 @@ func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 // repeatFromReceipt returns the stored reply of a procedure that has already run, once enough replicas have
 // its changes. If the procedure wrote an exclusive value, a concurrent writer may still contest it, so this
 // attempt competes as a retry of any exclusive write does.
-func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byte, error) {
+func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)
 	reply := rd.Bytes(MaxReceiptBytes)

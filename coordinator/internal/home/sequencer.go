@@ -136,7 +136,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 // joinTerm sets hr.term to this node's current term as the home of the key's partition, and begins a term if
 // there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
-	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeNumber(uint16(hr.pl.Partition))); hr.term != nil {
+	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition))); hr.term != nil {
 		return nil
 	}
 	if err := hr.checkNoLargeStep(ctx); err != nil {
@@ -151,8 +151,8 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 
 // noteResume lets the simulation order the requests that are woken at the same instant.
 func (hr *homeRequest) noteResume() {
-	if hr.Turn != nil {
-		hr.Turn(hr.arrival)
+	if hr.OnResume != nil {
+		hr.OnResume(hr.arrival)
 	}
 }
 
@@ -211,7 +211,7 @@ func (hr *homeRequest) handleError(err error) error {
 		return err
 	}
 	if later, ok := errors.AsType[*message.StaleHomeError](err); ok && message.NotRun(err) {
-		if err := hr.Local.RaiseHome(hr.Lifetime, uint16(hr.pl.Partition), later.Number); err != nil {
+		if err := hr.Local.RaiseHomeEpoch(hr.Lifetime, uint16(hr.pl.Partition), later.Epoch); err != nil {
 			return message.NotStarted(err)
 		}
 		return errDeposed
@@ -235,7 +235,7 @@ func (hr *homeRequest) markRivalError(err error) error {
 
 // readQuorum reads the key's record, and the items that query names, from a quorum. The replicas that reply
 // refuse homes with earlier epochs from then on.
-func (hr *homeRequest) readQuorum(ctx context.Context, query *message.Under) (read.Result, error) {
+func (hr *homeRequest) readQuorum(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
 	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(query))
 	if err != nil {
 		return found, message.NotStarted(err)
@@ -244,7 +244,7 @@ func (hr *homeRequest) readQuorum(ctx context.Context, query *message.Under) (re
 	return found, nil
 }
 
-func (hr *homeRequest) quorumRequest(query *message.Under) read.Request {
+func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
 	return read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
 }
 

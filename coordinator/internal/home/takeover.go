@@ -77,7 +77,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	}
 	err = hr.commitStep(ctx, &logStep{
 		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, onlyRemoves: true, isTakeover: true,
-		decide: func(at message.Held) ([]message.Made, error) {
+		decide: func(at message.SlotState) ([]message.RecordChange, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
 				return nil, errDeposed // a repair has replaced the log record: start again
 			}
@@ -149,8 +149,8 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 // Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If a data record has
 // a later home than the log record, that home never saw the writes, so they were never committed and all are dropped. If
 // a data record is newer than its pending write, that write is obsolete.
-func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.Made {
-	made := []message.Made{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
+func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.RecordChange {
+	made := []message.RecordChange{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
 	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {
 		return made
 	}
@@ -160,7 +160,7 @@ func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite)
 		}
 		record := w.Record.Reissued(hr.epoch, hr.term.nextStep())
 		record.Mine = held[1+i].Mine
-		made = append(made, message.Made{Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs})
+		made = append(made, message.RecordChange{Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs})
 	}
 	return made
 }

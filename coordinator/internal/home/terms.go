@@ -72,7 +72,7 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 // none, or knows of a later home.
 func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
-	knownEpoch := sq.Local.HomeNumber(uint16(p))
+	knownEpoch := sq.Local.HomeEpoch(uint16(p))
 	if t := h.findTerm(p, knownEpoch); t != nil {
 		return t, nil
 	}
@@ -116,11 +116,11 @@ func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 // beginTerm makes this node the home of a partition. The lower 32 bits of the new epoch are random, so that
 // no other node takes the same epoch.
 func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
-	if t := h.findTerm(p, sq.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun a term
+	if t := h.findTerm(p, sq.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
 	}
-	next := (sq.Local.HomeNumber(uint16(p))>>32+1)<<32 | sq.Random()&math.MaxUint32
-	if err := sq.Local.RaiseHome(ctx, uint16(p), next); err != nil {
+	next := (sq.Local.HomeEpoch(uint16(p))>>32+1)<<32 | sq.Random()&math.MaxUint32
+	if err := sq.Local.RaiseHomeEpoch(ctx, uint16(p), next); err != nil {
 		return nil, err
 	}
 	t := &term{partition: p, epoch: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
@@ -179,7 +179,7 @@ func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
 // is not the home, or has not written in its term yet. A home catches up before it writes, so a quorum refuses
 // all earlier epochs by then.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
-	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeNumber(partition))
+	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {
 		return 0
 	}

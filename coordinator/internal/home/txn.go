@@ -23,7 +23,7 @@ import (
 
 // Txn is the transaction of a batch of procedures. It gives them exclusive access to a key, at the key's home
 // or under a lease.
-type Turn struct {
+type Txn struct {
 	*Sequencer
 	message.Options
 	Key kv.Key
@@ -31,7 +31,7 @@ type Turn struct {
 	Acked int
 	// Replies are the procedures' replies. Set them before [Txn.Mutate], which stores them with the changes.
 	// The reply of a procedure that has changed nothing may be nil, unless [Txn.IsRetry] holds for it.
-	Answers [][]byte
+	Replies [][]byte
 	// Effects are the procedures' side effects outside the store, in the order of Replies; nil for a
 	// procedure without any. They are carried out only if [Txn.AtHome] holds.
 	Effects []Effect
@@ -42,9 +42,9 @@ type Turn struct {
 	unverified []unverifiedKey // keys that were read before this node had caught up with them: see [Txn.verifyKeys]
 
 	lease     *lease.Lease
-	id        kv.WriteID   // the procedure's id; zero if no other replica is asked to run it
-	writeID   kv.WriteID   // write id of the changes: equal to id, unless an earlier run's exclusive write was withdrawn
-	firstRead *read.Looked // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
+	id        kv.WriteID        // the procedure's id; zero if no other replica is asked to run it
+	writeID   kv.WriteID        // write id of the changes: equal to id, unless an earlier run's exclusive write was withdrawn
+	firstRead *read.QueryResult // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
 
 	writes     bool              // the transaction has begun to write
 	openedSums []message.ItemSum // checksums of the key's items, by kind, when the procedure began
@@ -57,16 +57,16 @@ type Turn struct {
 type Effect func() (finish func(context.Context))
 
 // KeyState is the state of a key when a procedure begins.
-type Opened struct {
+type KeyState struct {
 	Own   kv.Record
 	Kinds []kv.ItemKind // kinds of collections in which the key has items
 	// Items holds the items that the procedure used in its previous run.
-	Items map[message.Item]kv.Record
-	TTL   time.Duration // the bucket's default TTL; 0 if it has none
-	Home  bool          // the procedure runs at the key's home, so no other request writes the key
+	Items  map[message.Item]kv.Record
+	TTL    time.Duration // the bucket's default TTL; 0 if it has none
+	AtHome bool          // the procedure runs at the key's home, so no other request writes the key
 }
 
-func recordsOf(all []read.Shown) []kv.Record {
+func recordsOf(all []read.Entry) []kv.Record {
 	records := make([]kv.Record, len(all))
 	for i := range all {
 		records[i] = *all[i].Record
@@ -76,7 +76,7 @@ func recordsOf(all []read.Shown) []kv.Record {
 
 // At returns the transaction for another key of the same group. If this node has not caught up with that key,
 // the procedure reads the local copy, which is verified before anything is stored or returned.
-func (t *Turn) At(key kv.Key) (*Turn, error) {
+func (t *Txn) At(key kv.Key) (*Txn, error) {
 	if key == t.Key {
 		return t, nil
 	}
@@ -100,7 +100,7 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 
 // verifyKeys concurrently merges from a quorum all keys that the procedure has read from an unverified local
 // copy. It returns an error if the procedure has read outdated data, and must run again.
-func (t *Turn) verifyKeys(ctx context.Context) error {
+func (t *Txn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
 	for i, k := range t.unverified {
@@ -118,13 +118,13 @@ func (t *Turn) verifyKeys(ctx context.Context) error {
 }
 
 // MutateAll changes several keys of the group atomically. It may be called only once.
-func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
+func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	t.writes = true
 	var all []message.Op
 	for _, ch := range changes {
-		if err := (write.Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).ValidateOps(); err != nil {
+		if err := (write.Mutation{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).ValidateOps(); err != nil {
 			return err
 		}
 		all = append(all, ch.Ops...)
@@ -144,14 +144,14 @@ func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
 // The home's own store has every change of this term, but may lack keys that it has not caught up with. A
 // quorum has those keys. So the home merges its own names with a quorum's, and where they differ it catches
 // up and reads its own store.
-func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err error) {
+func (t *Txn) List(ctx context.Context, l list.List) (page list.ListResult, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
 	}
 	pl := t.home.pl
 	lists, err := t.home.fetchNames(ctx, message.ListRequest{
 		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.N, pl.MaxN), Limit: cmp.Or(l.Limit, message.MaxList),
-		At: t.Clock.Now(), Latest: t.bucket.Policy() == bucket.LWW,
+		At: t.Clock.Now(), LastWriteWins: t.bucket.Policy() == bucket.LWW,
 	})
 	if err != nil {
 		return page, err
@@ -160,7 +160,7 @@ func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err err
 	for _, m := range names {
 		if !m.Agreed {
 			if m.Presence, err = t.readPresence(ctx, kv.Key{Bucket: t.Key.Bucket, Name: m.Name}); err != nil {
-				return list.Listed{}, err
+				return list.ListResult{}, err
 			}
 		}
 		if !m.IsAbsent() {
@@ -175,17 +175,17 @@ func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err err
 
 // readPresence catches up with a key of the group, and returns which kinds of data the key holds in the
 // home's store.
-func (t *Turn) readPresence(ctx context.Context, key kv.Key) (message.Presence, error) {
+func (t *Txn) readPresence(ctx context.Context, key kv.Key) (message.Presence, error) {
 	if err := t.home.catchUpWith(ctx, key); err != nil {
 		return message.Presence{}, err
 	}
-	kinds, err := t.Stands(ctx, t.Options, key)
+	kinds, err := t.KindsOf(ctx, t.Options, key)
 	return message.PresenceOf(kinds), err
 }
 
 // checkStorable refuses operations that some member cannot store yet, and operations on lists and streams in
 // a bucket without homes.
-func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
+func (t *Txn) checkStorable(ctx context.Context, ops []message.Op) error {
 	if err := t.CheckLongNames(ctx, ops); err != nil {
 		return err
 	}
@@ -194,14 +194,14 @@ func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
 		return nil
 	case t.home == nil:
 		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", t.Key.Bucket)
-	case t.Rows == nil:
+	case t.RequireLists == nil:
 		return nil
 	}
-	return t.Rows(ctx)
+	return t.RequireLists(ctx)
 }
 
 // startEffects starts the effects of the procedures, in the order in which the procedures ran.
-func (t *Turn) startEffects() {
+func (t *Txn) startEffects() {
 	for i, effect := range t.Effects {
 		if effect != nil {
 			t.procedures[i].finish = effect()
@@ -211,47 +211,47 @@ func (t *Turn) startEffects() {
 
 // IsRetry reports whether an earlier attempt at the i-th procedure may still arrive. The procedure's reply
 // must then be stored even if it changes nothing, or that attempt would run on a different state.
-func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
+func (t *Txn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
 // confirmUnchanged confirms the replies of procedures that together have changed nothing. It stores the reply of a retry,
 // because the first attempt may still arrive. It also stores the replies of procedures whose changes cancel out, such as
 // a push and a pop: another client has seen the change, so a retry must not make it again.
-func (t *Turn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
+func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
 	}
 	kept := make([][]byte, len(replies))
-	copy(kept, t.Answers)
+	copy(kept, t.Replies)
 	for i, a := range replies {
 		if t.IsRetry(i) && kept[i] == nil {
 			kept[i] = a
 		}
 	}
-	if t.Answers = kept; !slices.ContainsFunc(kept, func(a []byte) bool { return a != nil }) {
+	if t.Replies = kept; !slices.ContainsFunc(kept, func(a []byte) bool { return a != nil }) {
 		return t.home.confirmEpoch(ctx)
 	}
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
 // mutateAtHome stores the changes that procedures have made to the transaction's key.
-func (t *Turn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
-	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
+func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
+	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
 	}
-	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: expiry}}, nil)
+	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: expiry}}, nil)
 }
 
 // storeAtHome stores a mutation of the key, or of several keys of its group, along with the replies of the procedures that
 // may be retried.
-func (t *Turn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
+func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.ApplyBucket(&t.bucket)
 	if err != nil {
 		return err
 	}
-	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Trip: &message.Trip{}}, t.home, &t.bucket)
+	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Retry: &message.RetryInfo{}}, t.home, &t.bucket)
 	in.GroupChanges = changes
-	for i, reply := range t.Answers {
+	for i, reply := range t.Replies {
 		if q := t.procedures[i]; !q.ID.IsZero() && reply != nil {
 			in.Replies = append(in.Replies, kv.Answer{ID: q.ID, Data: reply})
 		}
@@ -268,10 +268,10 @@ func (t *Turn) storeAtHome(ctx context.Context, p message.Put, changes []write.C
 }
 
 // AtHome reports whether the procedures run at the home of their key, and not under a lease.
-func (t *Turn) AtHome() bool { return t.home != nil }
+func (t *Txn) AtHome() bool { return t.home != nil }
 
 // classifyError sets the outcome of a procedure's error. If the procedure has not begun to write, nothing was applied.
-func (t *Turn) classifyError(err error) error {
+func (t *Txn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
 	}
@@ -286,13 +286,13 @@ func (t *Turn) classifyError(err error) error {
 }
 
 // runOnce runs the procedure, or returns its stored reply if it has already run.
-func (t *Turn) runOnce(ctx context.Context, body []byte) (reply []byte, err error) {
+func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error) {
 	if !t.id.IsZero() {
 		got, err := t.readKey(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if kept := got.Items[len(got.Items)-1]; kept.There {
+		if kept := got.Items[len(got.Items)-1]; kept.Exists {
 			return t.repeatFromReceipt(ctx, kept)
 		}
 		t.firstRead = &got
@@ -305,22 +305,22 @@ func (t *Turn) runOnce(ctx context.Context, body []byte) (reply []byte, err erro
 }
 
 // newAttempt returns a fresh transaction for a procedure that must run again.
-func (t *Turn) newAttempt() *Turn {
-	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
+func (t *Txn) newAttempt() *Txn {
+	return &Txn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
 }
 
 // readKey makes the first read of a procedure: the key's record, the items of its previous run, and its receipt.
-func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
-	q := read.Look{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
+func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
+	q := read.Query{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
 		q.Items = append(slices.Clip(t.usedItems), receiptOf(t.Key, t.id))
 	}
-	return t.Sequencer.Look(ctx, q)
+	return t.Sequencer.Query(ctx, q)
 }
 
 // Open returns the state of the key. Like all records that a [Txn] returns, the key's own record contains its
 // value inline, however large.
-func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
+func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	b, err := t.BucketOf(t.Key)
@@ -336,43 +336,43 @@ func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 		got = &l
 	}
 	t.openedSums = got.Sums
-	o = Opened{Own: *got.Own.Record, TTL: b.TTL, Home: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.usedItems))}
+	o = KeyState{Own: *got.Own.Record, TTL: b.TTL, AtHome: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.usedItems))}
 	for i, at := range t.usedItems {
 		o.Items[at] = *got.Items[i].Record
 	}
-	o.Kinds, err = t.ListKinds(ctx, read.Look{Options: t.Options, Key: t.Key}, got.Counts)
+	o.Kinds, err = t.ListKinds(ctx, read.Query{Options: t.Options, Key: t.Key}, got.Counts)
 	return o, err
 }
 
 // renewDeadline gives each call of a large procedure a timeout of its own. Otherwise the procedure might
 // never reach its commit on a busy node, however often it is sent.
-func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+func (t *Txn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if t.home == nil || !t.home.rootRequest().large {
 		return ctx, func() {}
 	}
 	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
 }
 
-// Look is [read.Reader.Look] for the transaction's key.
-func (t *Turn) Look(ctx context.Context, q read.Look) (read.Looked, error) {
+// Query is [read.Reader.Query] for the transaction's key.
+func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	q.Options, q.Key = t.Options, t.Key
-	return t.Sequencer.Look(ctx, q)
+	return t.Sequencer.Query(ctx, q)
 }
 
 // Items returns the records of the given items of the key.
-func (t *Turn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
+func (t *Txn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
 	if records, ok := t.home.readItems(items); ok {
 		return records, nil
 	}
-	got, err := t.Look(ctx, read.Look{Items: items, WithRecords: true})
+	got, err := t.Query(ctx, read.Query{Items: items, WithRecords: true})
 	return recordsOf(got.Items), err
 }
 
 // Range returns the first page of a range of items.
-func (t *Turn) Range(ctx context.Context, r message.Range) (p message.Page, err error) {
-	got, err := t.Look(ctx, read.Look{Ranges: []message.Range{r}, WithRecords: true})
+func (t *Txn) Range(ctx context.Context, r message.Range) (p message.Page, err error) {
+	got, err := t.Query(ctx, read.Query{Ranges: []message.Range{r}, WithRecords: true})
 	if err != nil {
 		return p, err
 	}
@@ -388,22 +388,22 @@ func (t *Turn) Range(ctx context.Context, r message.Range) (p message.Page, err 
 }
 
 // ByScore is [read.Reader.ByScore] for the key.
-func (t *Turn) ByScore(ctx context.Context, q kv.Scores) (found []read.Scored, more bool, err error) {
+func (t *Txn) ByScore(ctx context.Context, q kv.Scores) (found []read.ScoredMember, more bool, err error) {
 	if t.home != nil && q.Limit == message.MaxRange && q.After != nil {
 		t.home.markLarge()
 	}
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	return t.Sequencer.ByScore(ctx, read.ByScore{Options: t.Options, Scores: q, Key: t.Key})
+	return t.Sequencer.ByScore(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
 }
 
 // CountScores is [read.Reader.CountScores] for the key.
-func (t *Turn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
-	return t.Sequencer.CountScores(ctx, read.ByScore{Options: t.Options, Scores: q, Key: t.Key})
+func (t *Txn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
+	return t.Sequencer.CountScores(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
 }
 
 // Count is [read.Reader.Count] for the key.
-func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
@@ -411,7 +411,7 @@ func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 
 // Mutate changes the key atomically. If the key no longer matches what the procedure has read, the error
 // matches [message.ErrChanged]. Mutate may be called only once.
-func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen) error {
+func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	if err := t.checkStorable(ctx, ops); err != nil {
@@ -419,10 +419,10 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen)
 	}
 	t.writes = true
 	if t.home != nil {
-		return t.mutateAtHome(ctx, ops, readSet.Ends)
+		return t.mutateAtHome(ctx, ops, readSet.Expiry)
 	}
 	t.rememberItems(ops, &readSet)
-	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
+	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
 		return err
 	}
 	b, err := t.BucketOf(t.Key)
@@ -432,7 +432,7 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen)
 	if !t.id.IsZero() {
 		ops, readSet.Stamps = t.withReceipt(ops), append(slices.Clip(readSet.Stamps), 0)
 	}
-	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, Seen: &readSet, OpenedSums: t.openedSums}.ApplyBucket(&b)
+	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, ReadSet: &readSet, InitialSums: t.openedSums}.ApplyBucket(&b)
 	if err != nil {
 		return err
 	}
@@ -452,7 +452,7 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen)
 // wasWithdrawn reports whether err says that the procedure's exclusive value lost against a concurrent writer
 // and was withdrawn. Records remember the write id of that value, so wasWithdrawn then picks a new id for the
 // next run.
-func (t *Turn) wasWithdrawn(err error) bool {
+func (t *Txn) wasWithdrawn(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
 		return false
@@ -464,13 +464,13 @@ func (t *Turn) wasWithdrawn(err error) bool {
 }
 
 // storeUnderLease stores a mutation on the replicas, with this node as its coordinator.
-func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
+func (t *Txn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
 	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
 		if !pl.Owns(t.Self) {
 			return message.ErrNotOwner
 		}
-		done, err := t.Coordinate(ctx, pl.WithWidths(b.Widths), message.ForwardRequest{Put: p, Fresh: true})
+		done, err := t.Coordinate(ctx, pl.WithFactors(b.Factors), message.ForwardRequest{Put: p, Fresh: true})
 		t.Acked = len(done.Acked)
 		return err
 	})
@@ -478,21 +478,21 @@ func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Pu
 
 // Confirm checks that the reads of a procedure which has changed nothing were all valid at one moment. Otherwise the
 // error matches [message.ErrChanged].
-func (t *Turn) Confirm(ctx context.Context, readSet message.Seen) error {
+func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
 	if t.home != nil { // the home has locked the key, and confirms its epoch at the end
 		return nil
 	}
 	t.rememberItems(nil, &readSet)
 	names := readSet.ItemsRead()
-	got, err := t.Look(ctx, read.Look{Items: names, NoValues: true, Counts: message.ItemKinds})
+	got, err := t.Query(ctx, read.Query{Items: names, NoValues: true, Counts: message.ItemKinds})
 	if err != nil {
 		return err
 	}
-	if got.Ends != readSet.Ends {
+	if got.Expiry != readSet.Expiry {
 		return message.ErrChanged
 	}
 	at := 0
-	for _, r := range readSet.Read {
+	for _, r := range readSet.Reads {
 		entry := &got.Own
 		if r.Item.Kind != 0 {
 			entry = &got.Items[at]
@@ -507,7 +507,7 @@ func (t *Turn) Confirm(ctx context.Context, readSet message.Seen) error {
 
 // rememberItems records which items a procedure has used. If it must run again, it reads all of them together at the
 // start.
-func (t *Turn) rememberItems(ops []message.Op, readSet *message.Seen) {
+func (t *Txn) rememberItems(ops []message.Op, readSet *message.ReadSet) {
 	t.usedItems = readSet.ItemsRead()
 	for i := range ops {
 		if ops[i].Item.Kind != 0 {
@@ -519,14 +519,14 @@ func (t *Turn) rememberItems(ops []message.Op, readSet *message.Seen) {
 
 // State returns a hash of the key and all its items, which differs after every change. It may also change
 // without a write, for example when the key gets another home. The transaction must run at the key's home.
-func (t *Turn) State(ctx context.Context) (uint64, error) {
-	got, err := t.Look(ctx, read.Look{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
+func (t *Txn) State(ctx context.Context) (uint64, error) {
+	got, err := t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
 		return 0, err
 	}
 	own := got.Own.Record.WithoutAttachments()
 	own.Home = nil // ignore the version, which trimming the log or a takeover changes without changing data
-	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Over)), own)
+	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Cutoff)), own)
 	for _, s := range got.Sums {
 		if !s.Known {
 			return 0, &kv.Error{
@@ -548,7 +548,7 @@ type unverifiedKey struct {
 
 // readOwnSums returns this node's own record of the key, and the checksums of its items.
 func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
-	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.Under{Counts: message.ItemKinds}})
+	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}})
 }
 
 // isStale catches up with the key, and reports whether the procedure may have read outdated data. It also compares with

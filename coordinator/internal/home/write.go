@@ -14,55 +14,55 @@ import (
 )
 
 // BeginWrite sends a write to the home of its key, and does not wait. The caller must call [Write.Finish].
-func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Widths) *Write {
+func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Factors) *Write {
 	w := sq.newHomeWrite(p, factors)
-	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.Trip, done func(message.PutDone, error)) bool {
-		return w.ForwardedNow(ctx, w.buildRequest(pl, id, retry), done)
+	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) bool {
+		return w.TryServeForward(ctx, w.buildRequest(pl, id, retry), done)
 	}
 	w.started = true
-	w.sendFirst(ctx, pl.WithWidths(factors))
+	w.sendFirst(ctx, pl.WithFactors(factors))
 	return w
 }
 
 // ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key,
 // or a fallback node for one.
-func (sq *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error) {
+func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error) {
 	if sq.Lifetime.Err() != nil {
-		return message.PutDone{}, fanout.ErrShuttingDown
+		return message.PutResult{}, fanout.ErrShuttingDown
 	}
 	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
-		return message.PutDone{}, &message.StaleViewError{View: v}
+		return message.PutResult{}, &message.StaleViewError{View: v}
 	}
 	pl, err := quorum.NewPlan(v, req.Put.Key, req.Put.N)
 	if err != nil {
-		return message.PutDone{}, err
+		return message.PutResult{}, err
 	}
-	if req.StandInFor == 0 && !pl.Owns(sq.Self) || req.StandInFor != 0 && !pl.Owns(req.StandInFor) {
-		return message.PutDone{}, message.ErrNotOwner
+	if req.FallbackFor == 0 && !pl.Owns(sq.Self) || req.FallbackFor != 0 && !pl.Owns(req.FallbackFor) {
+		return message.PutResult{}, message.ErrNotOwner
 	}
 	if err := pl.CheckCount("w", req.Put.W); err != nil {
-		return message.PutDone{}, err
+		return message.PutResult{}, err
 	}
-	pl = pl.WithWidths(req.Widths)
+	pl = pl.WithFactors(req.Factors)
 	sq.Clock.Hear(req.Clock)
 	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
 	b, err := sq.BucketOf(req.Put.Key)
 	if err != nil {
-		return message.PutDone{}, err
+		return message.PutResult{}, err
 	}
-	var done message.PutDone
+	var done message.PutResult
 	switch {
-	case !b.Homed && req.Trip != nil:
+	case !b.HasHomes && req.Retry != nil:
 		return done, errNotHomedYet
-	case !b.Homed:
+	case !b.HasHomes:
 		done, err = sq.Coordinate(ctx, pl, req)
-	case req.Trip == nil: // the sender has not learned yet that the bucket has homes
+	case req.Retry == nil: // the sender has not learned yet that the bucket has homes
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
-		home := sq.chooseHome(pl, req.Trip)
-		done, err = callHome(ctx, sq, home, func(done func(message.PutDone, error)) { sq.sendWrite(ctx, pl, home, &req, done) })
+		home := sq.chooseHome(pl, req.Retry)
+		done, err = callHome(ctx, sq, home, func(done func(message.PutResult, error)) { sq.sendWrite(ctx, pl, home, &req, done) })
 	}
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
@@ -75,39 +75,39 @@ var errNotHomedYet = &kv.Error{
 }
 
 // PutAtHome sends a validated write to the home of its key, and waits for the reply.
-func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutDone, err error) {
+func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutResult, err error) {
 	if err := p.CheckHome(&b, sq.Defaults.N); err != nil {
 		return done, err
 	}
 	ctx, cancel := sq.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	return sq.newHomeWrite(p, b.Widths).Finish(ctx)
+	return sq.newHomeWrite(p, b.Factors).Finish(ctx)
 }
 
 // Write is a write on its way to the home of its key.
 type Write struct {
-	homeCall[message.PutDone]
+	homeCall[message.PutResult]
 
 	put     message.Put
-	factors bucket.Widths
+	factors bucket.Factors
 }
 
-func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Widths) *Write {
+func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Factors) *Write {
 	w := &Write{
-		homeCall: homeCall[message.PutDone]{Sequencer: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
+		homeCall: homeCall[message.PutResult]{Sequencer: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
 		put:      p, factors: factors,
 	}
-	w.isFirst = p.First
-	w.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.Trip, done func(message.PutDone, error)) {
+	w.isFirst = p.FirstAttempt
+	w.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) {
 		req := w.buildRequest(pl, id, retry)
 		sq.sendWrite(ctx, pl, to, &req, done)
 	}
 	return w
 }
 
-func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.Trip) message.ForwardRequest {
+func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.RetryInfo) message.ForwardRequest {
 	req := message.ForwardRequest{
-		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.Again, Widths: pl.Widths, Clock: w.Clock.Now(), Trip: &retry,
+		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.MayHaveRun, Factors: pl.Factors, Clock: w.Clock.Now(), Retry: &retry,
 	}
 	req.Put.WriteID = id
 	return req
@@ -116,7 +116,7 @@ func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.Trip) 
 // Peek waits for the first reply, and leaves it for [Write.Finish]. It reports whether the write has
 // succeeded, in which case Finish will not block. If alarm fires first, Peek sets *late. While *late is set,
 // Peek does not wait.
-func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutDone, ok bool) {
+func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult, ok bool) {
 	if w.calls.Open == 0 || *late && len(w.calls.Results) == 0 {
 		return done, false
 	}
@@ -131,11 +131,11 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutDone, 
 }
 
 // Finish waits until a home has replied, or none is left to try.
-func (w *Write) Finish(ctx context.Context) (done message.PutDone, err error) {
+func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) {
 	defer w.releaseID()
 	var need int
 	err = w.RunWithPlan(ctx, w.put.Key, w.put.N, func(pl quorum.Plan) error {
-		pl = pl.WithWidths(w.factors)
+		pl = pl.WithFactors(w.factors)
 		need = pl.RepliesNeeded(w.put.W)
 		done, err = w.run(ctx, pl)
 		return err
@@ -147,7 +147,7 @@ func (w *Write) Finish(ctx context.Context) (done message.PutDone, err error) {
 }
 
 func (sq *Sequencer) sendWrite(
-	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
+	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error),
 ) {
 	if to == sq.Self {
 		done(sq.writeAsHome(ctx, pl, req))
@@ -157,7 +157,7 @@ func (sq *Sequencer) sendWrite(
 }
 
 // writeAsHome executes a write as the home of its key.
-func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutDone, err error) {
+func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutResult, err error) {
 	b, err := sq.BucketOf(req.Put.Key)
 	if err != nil {
 		return done, err
@@ -173,7 +173,7 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 }
 
 // applyWrite executes one write and returns its reply.
-func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done message.PutDone, err error) {
+func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done message.PutResult, err error) {
 	if len(in.Ops) > message.MaxOps {
 		if err := hr.checkStepSize(ctx, &in); err != nil {
 			return done, err
@@ -205,13 +205,13 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 	for i := range rep.Slots {
 		st.keys[i] = rep.Slots[i].Key
 	}
-	st.decide = func(at message.Held) ([]message.Made, error) {
+	st.decide = func(at message.SlotState) ([]message.RecordChange, error) {
 		rep.Assignment = write.Assignment{}
 		err := rep.MakeChanges(at)
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		if message.ConsequenceOf(err) == message.Doubtful { // the step was not accepted: errors after acceptance are of type kv.Error
+		if message.ConsequenceOf(err) == message.InDoubt { // the step was not accepted: errors after acceptance are of type kv.Error
 			return message.MarkNotRun(err)
 		}
 		return err
@@ -222,7 +222,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 
 // awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write changed nothing,
 // it confirms the epoch instead.
-func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutDone, err error) {
+func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutResult, err error) {
 	if rep.Logged && len(rep.Changes) > 0 {
 		return rep.BuildReply(), nil
 	}
@@ -246,7 +246,7 @@ func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err 
 	if !hr.exclusive || !again || !isKV || e.Code != kv.CodePrecondition || e == write.ErrRefusedBefore {
 		return hr.confirmUnchanged(ctx, err)
 	}
-	in.Ops, in.Premise = []message.Op{{Verb: message.VerbResend}}, message.PremiseNone
+	in.Ops, in.Precondition = []message.Op{{Verb: message.VerbResend}}, message.PreconditionNone
 	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.RefusalReply}}
 	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
@@ -289,7 +289,7 @@ var errOwnDisk = &kv.Error{
 // CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the
 // given record. It is called in the store's serial order.
 func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
-	if in.Premise == message.PremiseNone || in.PreRead != nil {
+	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
 	}
 	cutoff := own.Over(hr.Clock.Now())
@@ -300,17 +300,17 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 	if own.Shows(cutoff) {
 		kinds = append(kinds, 0)
 	}
-	if (len(kinds) == 0 || in.Premise == message.PremiseSome) && !hr.TryLock() {
+	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {
 		return write.ErrNeedsLock // a concurrent request may add another kind, or remove the last item
 	}
 	in.KindsBefore = kinds
-	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, kinds)
+	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, kinds)
 }
 
 // requestAtHome returns the request with which the home of a key executes a forwarded write.
 func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
 	in := write.NewRequest(r, hr.pl, b)
-	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Trip.Since
+	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Retry.EndedBefore
 	if len(in.Ops) > 0 {
 		in.ReplyID, in.WriteID = in.WriteID, kv.WriteID{}
 	}
@@ -342,7 +342,7 @@ func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
 // checkNoReceipts reads the receipts from a quorum, and returns [write.ErrAttemptedWithoutHome] if one of
 // them exists. With askAll it reads every replica, and also returns that error if a replica does not reply.
 func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
-	q := hr.quorumRequest(&message.Under{Items: receipts})
+	q := hr.quorumRequest(&message.ItemQuery{Items: receipts})
 	if q.AwaitAll = true; askAll {
 		q.Need = quorum.All
 	}
@@ -368,10 +368,10 @@ func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error
 		return errStepTooLarge
 	}
 	// An operation changes at most an item and the record of its key.
-	if sq.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
+	if sq.RequireUpgrade == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
 		return nil
 	}
-	return sq.Large(ctx)
+	return sq.RequireUpgrade(ctx)
 }
 
 // minRecordBytes is a lower bound on the bytes that one record adds to an atomic change.

@@ -1,7 +1,7 @@
 // Package lease lets only one procedure, such as a script, change a key at a time. It serves buckets without
 // homes, where no single replica orders the writes of a key.
 //
-// A replica grants the lease of a key to one node at a time (see [message.Leases]). A node that has the lease
+// A replica grants the lease of a key to one node at a time (see [message.LeaseTable]). A node that has the lease
 // from a quorum may run its procedures. Any two quorums share a replica, so the next holder finds the changes
 // of the previous one, provided that those were stored in time.
 //

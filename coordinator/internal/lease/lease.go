@@ -164,7 +164,7 @@ func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) 
 		var l *Lease
 		// The request's own n is ignored: all nodes must request the lease from the same replicas.
 		err := m.RunWithPlan(ctx, key, cmp.Or(b.N, m.Defaults.N), func(pl quorum.Plan) (err error) {
-			l, err = m.requestOnce(ctx, pl.WithWidths(b.Widths), key)
+			l, err = m.requestOnce(ctx, pl.WithFactors(b.Factors), key)
 			return err
 		})
 		if !errors.Is(err, message.ErrLeased) {
@@ -249,7 +249,7 @@ func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, relea
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := fanout.Call(l.pl, func(f message.Fence) (struct{}, error) {
-		return struct{}{}, m.Replicas.Lease(ctx, to, message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Ends: release})
+		return struct{}{}, m.Replicas.Lease(ctx, to, message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Release: release})
 	})
 	return err
 }

@@ -39,7 +39,7 @@ type List struct {
 }
 
 // ListResult is one page of a bucket's keys.
-type Listed struct {
+type ListResult struct {
 	Keys []ListedKey
 	// Next is the After for the next page, or empty on the last page. A page with few or no keys may still have a
 	// successor.
@@ -62,28 +62,28 @@ const (
 
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
-func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
+func (ls *Lister) List(ctx context.Context, l List) (ListResult, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
 	if l.N != 0 { // an explicit n counts only the first n replicas
-		b.Widths = 0
+		b.Factors = 0
 	}
 	if err == nil {
 		l.Options, err = ls.ResolveOptions(key, l.Options)
 	}
 	if err != nil {
-		return Listed{}, message.WithoutOutcome(err)
+		return ListResult{}, message.WithoutOutcome(err)
 	}
 	if l.Limit = cmp.Or(l.Limit, message.MaxList); l.Limit < 1 || l.Limit > message.MaxList {
-		return Listed{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
+		return ListResult{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
 	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
-		return Listed{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
+		return ListResult{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
 	ctx, cancel := ls.WithTimeout(ctx, l.Timeout)
 	defer cancel()
-	out := Listed{Next: l.After}
+	out := ListResult{Next: l.After}
 	for {
 		var more bool
 		err := ls.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
@@ -95,7 +95,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
 		})
 		switch {
 		case err != nil:
-			return Listed{}, ls.CountFailure(message.WithoutOutcome(err))
+			return ListResult{}, ls.CountFailure(message.WithoutOutcome(err))
 		case !more:
 			out.Next = ""
 			return out, nil
@@ -107,7 +107,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
 
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
 // follow.
-func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
+func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *ListResult) (more bool, err error) {
 	// The log record is read first: a pending write that leaves it meanwhile is then in the replicas' lists.
 	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {
@@ -123,7 +123,7 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	for len(names) > 0 {
 		batch := names[:min(len(names), readAhead)]
 		names = names[len(batch):]
-		if err := ls.readDiffering(ctx, l, batch, b.Homed); err != nil {
+		if err := ls.readDiffering(ctx, l, batch, b.HasHomes); err != nil {
 			return false, err
 		}
 		for i, m := range batch {
@@ -151,7 +151,7 @@ func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buc
 		return message.ListReply{}, nil
 	}
 	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
-	found, err := ls.Collect(ctx, p.WithWidths(b.Widths), read.Request{Key: log, Need: l.R})
+	found, err := ls.Collect(ctx, p.WithFactors(b.Factors), read.Request{Key: log, Need: l.R})
 	if err != nil {
 		return message.ListReply{}, err
 	}
@@ -183,12 +183,12 @@ func namesPerNode(p quorum.Plan, l List) int {
 func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
 	locality := ls.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
-		return quorum.NewPartitionPlan(p.View, at, l.N).WithWidths(b.Widths)
+		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(b.Factors)
 	}
 	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { ls.Latencies.Sort(ids, locality.Class) })
 	req := message.ListRequest{
 		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.Clock.Now(),
-		Latest: b.Policy() == bucket.LWW,
+		LastWriteWins: b.Policy() == bucket.LWW,
 	}
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.Pool, len(covered.nodes))
 	var lists []NodeList
@@ -216,7 +216,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 			if stale := message.NewerView(p, a.Err); stale != nil {
 				return nil, nil, stale
 			}
-			covered.recordReply(a.From, a.Value.Behind, a.Err)
+			covered.recordReply(a.From, a.Value.OutOfSync, a.Err)
 			if a.Err == nil {
 				lists = append(lists, NodeList{a.Value, a.From})
 			}
@@ -265,7 +265,7 @@ func (ls *Lister) readPresence(ctx context.Context, o message.Options, key kv.Ke
 	if s.Values = len(got.Values); err != nil || !items {
 		return s, err
 	}
-	kinds, err := ls.Stands(ctx, o, key)
+	kinds, err := ls.KindsOf(ctx, o, key)
 	for _, kind := range kinds {
 		if kind == 0 {
 			s.Values = max(s.Values, 1)

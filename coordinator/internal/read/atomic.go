@@ -14,7 +14,7 @@ import (
 // ReadsAtomically reports whether a read with the options o must show all of a multi-record change or nothing
 // of it. That holds for quorum reads in linearizable buckets.
 func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
-	return b.Homed && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
+	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
 // settleRead returns found, unless the read must be atomic and a multi-record change was in flight. In that
@@ -28,7 +28,7 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 	// A home of release 0.3 returns no items. While such a node exists, changes are acknowledged only after a
 	// quorum has applied them, so the quorum's result is not stale. The quorum's result is also used, if no
 	// write is pending, when a full disk keeps the home from taking over.
-	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
+	if err == nil && atHome.Replies[0].ItemResult == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err
@@ -41,12 +41,12 @@ func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
 		r := &res.Replies[i]
-		if r.Err != nil || r.Under == nil {
+		if r.Err != nil || r.ItemResult == nil {
 			continue
 		}
-		log, ok := r.Under.LogSummary(len(res.Items))
+		log, ok := r.ItemResult.LogSummary(len(res.Items))
 		if !ok { // only the value in the log record was read, or the replica runs release 0.3
-			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.Under.Pages) == 0 && res.Merged.Shows(0)
+			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {
 			first = r
@@ -64,8 +64,8 @@ func (res *Result) IsSettled(key kv.Key) bool {
 func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
 	for i := range res.Replies {
-		if r := &res.Replies[i]; r.Err == nil && r.Under != nil {
-			log, ok := r.Under.LogSummary(len(res.Items))
+		if r := &res.Replies[i]; r.Err == nil && r.ItemResult != nil {
+			log, ok := r.ItemResult.LogSummary(len(res.Items))
 			if !ok || len(log.Pending()) > 0 {
 				return false
 			}
@@ -76,5 +76,5 @@ func (res *Result) hasIdleLog() bool {
 }
 
 func (r *Reply) hasSameData(o *Reply) bool {
-	return r.Reap == o.Reap && message.SameRecord(r.Record, o.Record) && r.Under.HasSameData(o.Under)
+	return r.Reap == o.Reap && message.SameRecord(r.Record, o.Record) && r.ItemResult.HasSameData(o.ItemResult)
 }

@@ -82,7 +82,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	}
 	c := rd.acquireCollector(ctx)
 	asked := c.start(p, q, owners)
-	if suspect := rd.Latencies.PassOver(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
+	if suspect := rd.Latencies.NoteSkipped(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
 		rd.Probe(p, q.Key, suspect) //nolint:contextcheck // no request waits for a probe
 	}
 	rd.HedgeBudget.Earn(c.Tally.Need())
@@ -184,11 +184,11 @@ func (c *collector) sendFetch(a fetchCall, begun time.Time) {
 
 func (c *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequest {
 	req := message.FetchRequest{
-		Fence: f, Key: c.Key, StandIn: c.WithHints || a.node != a.owner, Reap: c.Reap,
-		Under: c.ItemQuery.ForNode(a.node == c.Self), Home: c.Epoch,
+		Fence: f, Key: c.Key, Fallback: c.WithHints || a.node != a.owner, Reap: c.Reap,
+		ItemQuery: c.ItemQuery.ForNode(a.node == c.Self), Epoch: c.Epoch,
 	}
 	if c.hasOwn.Load() {
-		req.Known = req.DigestToOffer(&c.own)
+		req.KnownDigest = req.DigestToOffer(&c.own)
 	}
 	return req
 }

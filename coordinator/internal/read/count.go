@@ -12,13 +12,13 @@ import (
 // FillKinds sets found.Kinds to the kinds of data that a key holds. found must come from a read that counted
 // the items of all kinds. If further reads are needed, they use the options o.
 func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
-	pr := &presenter{Reader: rd, ctx: ctx, query: Look{Key: key, NoValues: true}, found: *found}
+	pr := &presenter{Reader: rd, ctx: ctx, query: Query{Key: key, NoValues: true}, found: *found}
 	got, err := pr.presentOwn()
 	if err != nil {
 		return err
 	}
-	found.Kinds, err = rd.ListKinds(ctx, Look{Options: o, Key: key}, pr.countKinds(message.ItemKinds))
-	if got.Own.There {
+	found.Kinds, err = rd.ListKinds(ctx, Query{Options: o, Key: key}, pr.countKinds(message.ItemKinds))
+	if got.Own.Exists {
 		found.Kinds = append(found.Kinds, 0)
 	}
 	return err
@@ -35,7 +35,7 @@ const (
 // Count returns how many items of a kind a key has. The error is a [kv.Error].
 func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	for try, tries := 0, countTries; try < tries; try++ {
-		got, err := rd.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
+		got, err := rd.Query(ctx, Query{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
 		if err != nil {
 			return 0, err
 		}
@@ -52,9 +52,9 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 			return 0, message.WithoutOutcome(err)
 		}
 	}
-	q := Look{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
+	q := Query{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
 	for {
-		got, err := rd.Look(ctx, q)
+		got, err := rd.Query(ctx, q)
 		if err != nil {
 			return 0, err
 		}
@@ -69,9 +69,9 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 // KindCount is the number of a key's visible items of one kind, such as hash fields. It is an estimate unless
 // Known is set.
 type KindCount struct {
-	visible uint64
-	Known   bool
-	Some    bool // every replica that replied has at least one such item
+	visible  uint64
+	Known    bool
+	NonEmpty bool // every replica that replied has at least one such item
 }
 
 // countKinds returns the counts of the requested kinds.
@@ -79,7 +79,7 @@ func (pr *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	all := make([]KindCount, len(kinds))
 	for i := range all {
 		all[i].visible, all[i].Known = pr.countKind(i)
-		all[i].Some = pr.allShowKind(i)
+		all[i].NonEmpty = pr.allShowKind(i)
 	}
 	return all
 }
@@ -89,13 +89,13 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 	var first *message.ItemCount
 	for at := range pr.found.Replies {
 		r := &pr.found.Replies[at]
-		if r.Err != nil || !r.Standing || r.Under == nil {
+		if r.Err != nil || !r.InSync || r.ItemResult == nil {
 			continue
 		}
-		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
+		if i >= len(r.ItemResult.Counts) || !r.ItemResult.Counts[i].Known {
 			return 0, false
 		}
-		count := &r.Under.Counts[i]
+		count := &r.ItemResult.Counts[i]
 		if first == nil {
 			first = count
 		}
@@ -113,26 +113,26 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 // even if the replicas differ.
 func (pr *presenter) allShowKind(i int) bool {
 	return !slices.ContainsFunc(pr.found.Replies, func(r Reply) bool {
-		if r.Err != nil || !r.Standing || r.Under == nil {
+		if r.Err != nil || !r.InSync || r.ItemResult == nil {
 			return false
 		}
-		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
+		if i >= len(r.ItemResult.Counts) || !r.ItemResult.Counts[i].Known {
 			return true
 		}
-		n, known := r.Under.Counts[i].Count(pr.cutoff)
+		n, known := r.ItemResult.Counts[i].Count(pr.cutoff)
 		return !known || n == 0
 	})
 }
 
 // KindsOf returns the kinds of data that a key holds: kind 0 if it has a value, and each kind of collection
 // in which it has items.
-func (rd *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
-	q := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
-	got, err := rd.Look(ctx, q)
+func (rd *Reader) KindsOf(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
+	q := Query{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
+	got, err := rd.Query(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	if got.Own.There {
+	if got.Own.Exists {
 		kinds = append(kinds, 0)
 	}
 	items, err := rd.ListKinds(ctx, q, got.Counts)
@@ -141,19 +141,19 @@ func (rd *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (ki
 
 // ListKinds returns the kinds of which a key has items. If the replicas disagree on the count of a kind, it reads that
 // kind's first item.
-func (rd *Reader) ListKinds(ctx context.Context, q Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
-	first := Look{Options: q.Options, Key: q.Key, NoValues: true}
+func (rd *Reader) ListKinds(ctx context.Context, q Query, counts []KindCount) (kinds []kv.ItemKind, err error) {
+	first := Query{Options: q.Options, Key: q.Key, NoValues: true}
 	for i, n := range counts {
-		if !n.Known && !n.Some {
+		if !n.Known && !n.NonEmpty {
 			first.Ranges = append(first.Ranges, message.Range{Kind: message.ItemKinds[i], Limit: 1})
-		} else if n.Some || n.visible > 0 {
+		} else if n.NonEmpty || n.visible > 0 {
 			kinds = append(kinds, message.ItemKinds[i])
 		}
 	}
 	if len(first.Ranges) == 0 {
 		return kinds, nil
 	}
-	got, err := rd.Look(ctx, first)
+	got, err := rd.Query(ctx, first)
 	if err != nil {
 		return nil, err
 	}

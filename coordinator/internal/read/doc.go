@@ -1,7 +1,7 @@
 // Package read reads a key's value and items (the entries of its collections) from its replicas, and merges
 // their replies.
 //
-// [Reader.Collect] is the quorum read on which the rest builds: [Reader.Get] for values, and [Reader.Look]
+// [Reader.Collect] is the quorum read on which the rest builds: [Reader.Get] for values, and [Reader.Query]
 // for items, counts and scores. A state machine without I/O decides which nodes to call, and a collector
 // makes the calls.
 //

@@ -74,7 +74,7 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 func (rd *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
 	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
 		return rd.Replicas.Value(ctx, from.ID, message.ValueRequest{
-			Fence: f, Key: key, StandIn: from.fallback,
+			Fence: f, Key: key, Fallback: from.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})
 	})

@@ -32,7 +32,7 @@ type Get struct {
 	NoValues bool
 	// Memory, if not nil, must grant the memory for all values before large ones are fetched. It is not used
 	// after Get has returned.
-	Room Room
+	Memory MemoryBudget
 
 	policy  bucket.Policy
 	inGroup bool // the bucket has homes, and another key's log record commits this key's writes
@@ -40,14 +40,14 @@ type Get struct {
 }
 
 // MemoryBudget bounds the memory that replies to clients may use.
-type Room interface {
+type MemoryBudget interface {
 	// Reserve grows the reservation of one reply to a total of the given bytes. Its error ends the read.
 	Reserve(bytes int) error
 }
 
 // SharingBudget is a [MemoryBudget] that lets concurrent requests use one copy of a large value.
-type SharingRoom interface {
-	Room
+type SharingBudget interface {
+	MemoryBudget
 	// Share returns the bytes of v. It uses the copy of another request if there is one, and otherwise calls
 	// fetch. The caller must not change the bytes.
 	Share(ctx context.Context, key kv.Key, v kv.Version, fetch func() ([]byte, error)) ([]byte, error)
@@ -60,29 +60,29 @@ type Value struct {
 }
 
 // GetResult is the result of a [Get]. Values is empty if the key has no value.
-type Got struct {
+type GetResult struct {
 	Values []Value
 	// Deleted says that the record holds a tombstone, possibly as a sibling of Values.
 	Deleted bool
 	Token   vclock.Token
 	ETag    uint64
 	// StaleReplicas names the replicas that returned stale records.
-	Behind []string
+	StaleReplicas []string
 }
 
 // Get reads a key from r of its n replicas, and returns every value that no other has replaced. The error is a
 // [kv.Error]. A key without a value is not an error.
-func (rd *Reader) Get(ctx context.Context, g Get) (Got, error) {
+func (rd *Reader) Get(ctx context.Context, g Get) (GetResult, error) {
 	b, err := rd.BucketOf(g.Key)
 	if err != nil {
-		return Got{}, message.WithoutOutcome(err)
+		return GetResult{}, message.WithoutOutcome(err)
 	}
 	g.policy = b.Policy()
 	if g.N != 0 { // an explicit n counts only the first n replicas
-		b.Widths = 0
+		b.Factors = 0
 	}
 	if g.Options, err = rd.ResolveOptions(g.Key, g.Options); err != nil {
-		return Got{}, message.WithoutOutcome(err)
+		return GetResult{}, message.WithoutOutcome(err)
 	}
 	ctx, cancel := rd.WithTimeout(ctx, g.Timeout)
 	defer cancel()
@@ -92,38 +92,38 @@ func (rd *Reader) Get(ctx context.Context, g Get) (Got, error) {
 	}
 	asked := g.Options
 	asked.R = g.requiredCount()
-	g.inGroup = b.Homed && g.Key.Kind == 0 && g.Key != g.Key.Log()
+	g.inGroup = b.HasHomes && g.Key.Kind == 0 && g.Key != g.Key.Log()
 	g.atomic = g.inGroup && ReadsAtomically(&b, asked)
-	var got Got
+	var got GetResult
 	err = rd.RunWithPlan(ctx, g.Key, g.N, func(p quorum.Plan) error {
 		if err := p.CheckCount("r", g.R); err != nil {
 			return err
 		}
-		got, err = rd.getWithPlan(ctx, p.WithWidths(b.Widths), g)
+		got, err = rd.getWithPlan(ctx, p.WithFactors(b.Factors), g)
 		return err
 	})
 	return got, rd.CountFailure(message.WithoutOutcome(err))
 }
 
-func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, error) {
+func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (GetResult, error) {
 	q := Request{Key: g.Key, Need: g.requiredCount(), Sloppy: g.Sloppy, Hedge: g.Hedge, Floor: g.Floor}
 	if g.atomic {
-		q.ItemQuery = new(message.Under) // an empty item query makes replicas add a summary of the log record
+		q.ItemQuery = new(message.ItemQuery) // an empty item query makes replicas add a summary of the log record
 	}
 	differed := false
 	defer func() {
 		if differed {
-			rd.Repairs.Behind(g.Key, p.N)
+			rd.Repairs.ReportStale(g.Key, p.N)
 		}
 	}()
 	for pause := 2 * time.Millisecond; ; pause *= 2 {
 		found, err := rd.Collect(ctx, p, q)
 		if err != nil {
-			return Got{}, g.explainError(err)
+			return GetResult{}, g.explainError(err)
 		}
 		differed = differed || len(found.StaleOwners()) > 0
 		if found, err = rd.settleGet(ctx, p, g, q, found); err != nil {
-			return Got{}, err
+			return GetResult{}, err
 		}
 		got, err := rd.buildGetResult(ctx, g, found)
 		if err == nil && !g.Monotonic { // the write-back of a monotonic read may still use the result
@@ -152,51 +152,51 @@ func (rd *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request
 
 // buildGetResult turns a read result into the client's reply. It also checks that the result covers the
 // client's token, and fetches large values.
-func (rd *Reader) buildGetResult(ctx context.Context, g Get, found Result) (Got, error) {
+func (rd *Reader) buildGetResult(ctx context.Context, g Get, found Result) (GetResult, error) {
 	if !found.Merged.Clock.Dominates(g.Floor) {
 		wide, reaped := rd.confirmReaped(ctx, g, found)
 		if !reaped {
-			return Got{}, errors.Join(message.ErrReadAgain, staleError(found))
+			return GetResult{}, errors.Join(message.ErrReadAgain, staleError(found))
 		}
 		found = wide
 	}
 	if g.Monotonic && !found.FromHome {
 		if err := checkEnoughReplicas(found, g.requiredCount()); err != nil {
-			return Got{}, err
+			return GetResult{}, err
 		}
 		if err := rd.writeBack(ctx, g.Key, found, g.requiredCount()); err != nil {
-			return Got{}, err
+			return GetResult{}, err
 		}
 	}
 	values, deleted := Visible(g.policy, found.Merged, rd.Clock.Time())
 	clock := found.Merged.Clock
-	got := Got{Deleted: deleted, Token: vclock.Token{Seen: clock, Floor: clock, Reap: TokenReap(g.Sloppy, found.maxReap)}}
+	got := GetResult{Deleted: deleted, Token: vclock.Token{Seen: clock, Floor: clock, Reap: TokenReap(g.Sloppy, found.maxReap)}}
 	if len(values) > 0 {
 		got.ETag = kv.ETag(values)
 	}
 	if err := g.reserveMemory(values); err != nil {
-		return Got{}, err
+		return GetResult{}, err
 	}
 	for _, v := range values {
 		val := Value{Version: v, Data: v.Value.Inline}
 		if v.Value.External && !g.NoValues {
 			var err error
 			if val.Data, err = rd.fetchShared(ctx, g, found, v); err != nil {
-				return Got{}, err
+				return GetResult{}, err
 			}
 		}
 		got.Values = append(got.Values, val)
 	}
 	for _, id := range found.StaleOwners() {
-		got.Behind = append(got.Behind, found.Plan.NodeName(id))
+		got.StaleReplicas = append(got.StaleReplicas, found.Plan.NodeName(id))
 	}
-	rd.Counters.StaleReplies.Add(uint64(len(got.Behind)))
+	rd.Counters.StaleReplies.Add(uint64(len(got.StaleReplicas)))
 	return got, nil
 }
 
 // fetchShared fetches a large value, unless the request's memory budget has a copy from another request.
 func (rd *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Version) ([]byte, error) {
-	budget, shares := g.Room.(SharingRoom)
+	budget, shares := g.Memory.(SharingBudget)
 	if !shares || v.Value.Length < minSharedBytes {
 		return rd.fetchExternal(ctx, g.Key, found, v)
 	}
@@ -208,7 +208,7 @@ const minSharedBytes = 128 << 10
 
 // reserveMemory reserves memory for the values if some of them must be fetched.
 func (g Get) reserveMemory(values []kv.Version) error {
-	if g.Room == nil || g.NoValues {
+	if g.Memory == nil || g.NoValues {
 		return nil
 	}
 	if !slices.ContainsFunc(values, func(v kv.Version) bool { return v.Value.External }) {
@@ -218,7 +218,7 @@ func (g Get) reserveMemory(values []kv.Version) error {
 	for _, v := range values {
 		bytes += v.Value.Length
 	}
-	return g.Room.Reserve(int(bytes))
+	return g.Memory.Reserve(int(bytes))
 }
 
 func staleError(found Result) error {
@@ -229,14 +229,14 @@ func staleError(found Result) error {
 }
 
 // getAtHome reads a key at its home, the replica that orders its writes.
-func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
-	if !b.Homed {
+func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got GetResult, err error) {
+	if !b.HasHomes {
 		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
 	g.Floor = nil // the home has every acknowledged write
 	err = rd.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
-		found, err := rd.readAtHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
+		found, err := rd.readAtHome(ctx, pl.WithFactors(b.Factors), g.Key, nil)
 		if err == nil {
 			got, err = rd.buildGetResult(ctx, g, found)
 		}

@@ -12,14 +12,14 @@ import (
 )
 
 // Query is a request to read a key's value, and items of its collections by name or by range.
-type Look struct {
+type Query struct {
 	message.Options
 	Key    kv.Key
 	Items  []message.Item
 	Ranges []message.Range // the limit of a range counts only visible items
 	// NoValues and Memory are as in [Get].
 	NoValues bool
-	Room     Room
+	Memory   MemoryBudget
 	// Kinds asks which kinds of items the key has, in case none of the requested items exists. If no items are
 	// requested, it applies when the key has no value.
 	Kinds bool
@@ -37,19 +37,19 @@ type Look struct {
 // Absence describes the records of a key that has no visible data. It lets the caller distinguish a deleted
 // key, an expired key, and a key that never existed.
 type Absence struct {
-	Own   kv.Record           // the key's own record, merged from the replicas
-	Over  kv.HLC              // data of the key with an earlier timestamp has expired
-	Items []message.ItemCount // item counts, one for each replica and kind
+	Own    kv.Record           // the key's own record, merged from the replicas
+	Cutoff kv.HLC              // data of the key with an earlier timestamp has expired
+	Items  []message.ItemCount // item counts, one for each replica and kind
 }
 
 // QueryResult is the result of a [Query].
-type Looked struct {
-	Own   Shown
-	Ends  int64   // the key's expiry time, in Unix milliseconds; 0 if it has none
-	Items []Shown // the items requested by name, in the order of the request
-	Pages []Shelf // one page for each requested range
-	Over  kv.HLC  // data of the key with an earlier timestamp has expired
-	Kinds []kv.ItemKind
+type QueryResult struct {
+	Own    Entry
+	Expiry int64       // the key's expiry time, in Unix milliseconds; 0 if it has none
+	Items  []Entry     // the items requested by name, in the order of the request
+	Pages  []EntryPage // one page for each requested range
+	Cutoff kv.HLC      // data of the key with an earlier timestamp has expired
+	Kinds  []kv.ItemKind
 
 	Counts    []KindCount       // item counts, in the order of the requested kinds
 	Sums      []message.ItemSum // checksums of the items, for the same kinds as Counts
@@ -57,12 +57,12 @@ type Looked struct {
 }
 
 // Entry is a value or a collection item as a client sees it: the latest version, with all increments applied.
-type Shown struct {
+type Entry struct {
 	Name string // the name as it is stored, which shortens a long name
 	// NameTail is the rest of a long name: see [kv.FullName]. It may be missing if the item was requested by
 	// name.
 	NameTail    string
-	There       bool // if false, only Name is set
+	Exists      bool // if false, only Name is set
 	Data        []byte
 	ContentType string
 	Meta        []kv.Meta
@@ -72,8 +72,8 @@ type Shown struct {
 }
 
 // EntryPage is one page of a range of items. If Next is not empty, the range continues at that name.
-type Shelf struct {
-	Items []Shown
+type EntryPage struct {
+	Items []Entry
 	Next  string
 }
 
@@ -85,28 +85,28 @@ const (
 	maxPageBytes = 4 << 20
 )
 
-// Look reads a key's value and items from r of its n replicas. The error is a [kv.Error]. Missing data is not an error.
-func (rd *Reader) Look(ctx context.Context, q Look) (Looked, error) {
-	factors, err := rd.PrepareLook(ctx, &q)
+// Query reads a key's value and items from r of its n replicas. The error is a [kv.Error]. Missing data is not an error.
+func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
+	factors, err := rd.PrepareQuery(ctx, &q)
 	if err != nil {
-		return Looked{}, message.WithoutOutcome(err)
+		return QueryResult{}, message.WithoutOutcome(err)
 	}
 	ctx, cancel := rd.WithTimeout(ctx, q.Timeout)
 	defer cancel()
-	var got Looked
+	var got QueryResult
 	err = rd.RunWithPlan(ctx, q.Key, q.N, func(p quorum.Plan) error {
 		if err := p.CheckCount("r", q.R); err != nil {
 			return err
 		}
-		p = p.WithWidths(factors)
+		p = p.WithFactors(factors)
 		found, err := rd.queryOnce(ctx, p, q, MinPage)
 		if err == nil {
-			if got, err = rd.BuildLooked(ctx, p, q, found); q.Absence != nil && !got.Shows() {
-				*q.Absence = found.buildAbsence(got.Over)
+			if got, err = rd.BuildQueryResult(ctx, p, q, found); q.Absence != nil && !got.HasData() {
+				*q.Absence = found.buildAbsence(got.Cutoff)
 			}
 			found.release()
 		}
-		if err == nil && q.Kinds && !got.Shows() {
+		if err == nil && q.Kinds && !got.HasData() {
 			got.Kinds, err = rd.ListKinds(ctx, q, got.Counts)
 		}
 		return err
@@ -116,13 +116,13 @@ func (rd *Reader) Look(ctx context.Context, q Look) (Looked, error) {
 
 // PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. It returns the
 // replication factors under which the query must reach its quorum.
-func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, error) {
+func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, error) {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.BucketOf(q.Key)
 	if q.N != 0 { // an explicit n counts only the first n replicas
-		b.Widths = 0
+		b.Factors = 0
 	}
 	if err == nil {
 		q.Options, err = rd.ResolveOptions(q.Key, q.Options)
@@ -134,38 +134,38 @@ func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, erro
 		q.Counts = message.ItemKinds
 	}
 	q.Atomic = ReadsAtomically(&b, q.Options)
-	return b.Widths, err
+	return b.Factors, err
 }
 
 // HasData reports whether any of the requested data exists.
-func (res *Looked) Shows() bool {
+func (res *QueryResult) HasData() bool {
 	if len(res.Items)+len(res.Pages) == 0 {
-		return res.Own.There
+		return res.Own.Exists
 	}
-	return slices.ContainsFunc(res.Items, func(s Shown) bool { return s.There }) ||
-		slices.ContainsFunc(res.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
+	return slices.ContainsFunc(res.Items, func(s Entry) bool { return s.Exists }) ||
+		slices.ContainsFunc(res.Pages, func(s EntryPage) bool { return len(s.Items) > 0 })
 }
 
 // BuildQueryResult turns the first replies to a query into its result. It reads further pages if a range
 // needs them.
-func (rd *Reader) BuildLooked(ctx context.Context, p quorum.Plan, q Look, found Result) (Looked, error) {
+func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, found Result) (QueryResult, error) {
 	pr := &presenter{Reader: rd, ctx: ctx, query: q, found: found}
 	got, err := pr.presentOwn()
 	if err != nil {
-		return Looked{}, err
+		return QueryResult{}, err
 	}
 	if got.Items, err = pr.presentItems(q.Items); err != nil {
-		return Looked{}, err
+		return QueryResult{}, err
 	}
-	if !q.Kinds || !got.Own.There || len(q.Items)+len(q.Ranges) > 0 { // otherwise the replicas have skipped the counts
+	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 { // otherwise the replicas have skipped the counts
 		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
 		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
 	}
-	got.Pages = make([]Shelf, len(q.Ranges))
+	got.Pages = make([]EntryPage, len(q.Ranges))
 	for i, r := range q.Ranges {
 		pr.found = found
 		if got.Pages[i], err = pr.fillPage(p, q, i, r); err != nil {
-			return Looked{}, err
+			return QueryResult{}, err
 		}
 	}
 	return got, nil
@@ -173,7 +173,7 @@ func (rd *Reader) BuildLooked(ctx context.Context, p quorum.Plan, q Look, found 
 
 // queryOnce makes one quorum read for a query. For each range it requests at least minRecords records, and
 // more than the range's limit, because replicas also list removed items.
-func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Look, minRecords int) (Result, error) {
+func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
 	found, err := rd.Collect(ctx, p, q)
@@ -188,22 +188,22 @@ func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Look, minR
 	return rd.settleRead(ctx, query.Atomic, p, q, found)
 }
 
-func (q *Look) buildRequest(minRecords int) Request {
+func (q *Query) buildRequest(minRecords int) Request {
 	ranges := slices.Clone(q.Ranges)
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
 	// IfNone stays off for Absence, because it makes replicas skip the item counts of a key with an expired
 	// value.
-	u := &message.Under{Items: q.Items, Ranges: ranges, Counts: q.Counts, IfNone: q.Kinds && q.Absence == nil, Scores: q.scores}
+	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
 
 // ObserveClocks advances this node's hybrid clock to the clocks in the replies.
 func (rd *Reader) ObserveClocks(replies []Reply) {
 	for _, r := range replies {
-		if r.Err == nil && r.Under != nil {
-			rd.Clock.Hear(r.Under.Clock)
+		if r.Err == nil && r.ItemResult != nil {
+			rd.Clock.Hear(r.ItemResult.Clock)
 		}
 	}
 }
@@ -211,12 +211,12 @@ func (rd *Reader) ObserveClocks(replies []Reply) {
 // RequestRepairs requests read repair for the key and the named items on which replicas differ.
 func (rd *Reader) RequestRepairs(found Result, key kv.Key) {
 	if len(found.StaleOwners()) > 0 {
-		rd.Repairs.Behind(key, found.Plan.N)
+		rd.Repairs.ReportStale(key, found.Plan.N)
 	}
 	for i := range found.Items {
 		of := found.RecordAt(i + 1)
 		if len(of.StaleOwners()) > 0 {
-			rd.Repairs.Behind(found.Items[i].Of(key), found.Plan.N)
+			rd.Repairs.ReportStale(found.Items[i].Of(key), found.Plan.N)
 		}
 	}
 }
@@ -226,7 +226,7 @@ type presenter struct {
 	*Reader
 
 	ctx    context.Context //nolint:containedctx // the presenter lives for one query
-	query  Look
+	query  Query
 	found  Result
 	cutoff kv.HLC
 	bytes  int // total size of the values returned so far
@@ -234,7 +234,7 @@ type presenter struct {
 
 // maxBytes bounds the total size of the items that a query requests by name. The bound is higher for a
 // procedure, which may read as much as it may hold in memory.
-func (q *Look) maxBytes() int {
+func (q *Query) maxBytes() int {
 	if q.WithRecords || q.withTails {
 		return 4 * message.ObjectBytes
 	}
@@ -256,21 +256,21 @@ func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 
 // fillPage reads until the i-th range has as many visible items as requested, or ends. The reads grow, to get past long
 // runs of removed items.
-func (pr *presenter) fillPage(p quorum.Plan, q Look, i int, r message.Range) (Shelf, error) {
+func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (EntryPage, error) {
 	page, err := pr.mergePage(i, r)
 	for minRecords := MinPage; err == nil && page.Next != "" && len(page.Items) < r.Limit && pr.bytes < maxPageBytes; {
 		minRecords = min(4*minRecords, message.MaxItems)
 		rest := r
-		rest.From, rest.Any, rest.Limit = page.Next, 0, r.Limit-len(page.Items)
+		rest.From, rest.RandomStart, rest.Limit = page.Next, 0, r.Limit-len(page.Items)
 		q.Items, q.Ranges, q.Counts, q.scores, q.Kinds = nil, []message.Range{rest}, []kv.ItemKind{r.Kind}, nil, false
 		if pr.found, err = pr.readNextPage(p, q, minRecords, pr.found.isMostlyRemoved(i)); err != nil {
 			break
 		}
 		i = 0
 		if n, known := pr.countKind(0); known && n == 0 { // all remaining items are removed
-			return Shelf{Items: page.Items}, nil
+			return EntryPage{Items: page.Items}, nil
 		}
-		var more Shelf
+		var more EntryPage
 		more, err = pr.mergePage(0, rest)
 		page.Items, page.Next = append(page.Items, more.Items...), more.Next
 	}
@@ -281,12 +281,12 @@ func (pr *presenter) fillPage(p quorum.Plan, q Look, i int, r message.Range) (Sh
 // another replica may have missed the removal. A replica that is known to be up to date can skip them. So
 // after a page of mostly removed items, readNextPage reads from the key's home, or from this node if a quorum
 // has just reported the same items.
-func (pr *presenter) readNextPage(p quorum.Plan, q Look, minRecords int, skipRemoved bool) (Result, error) {
+func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
 	case !skipRemoved || q.LocalOnly:
 	case q.Atomic:
 		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
-		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].Under != nil {
+		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].ItemResult != nil {
 			return found, nil
 		}
 	case pr.found.HasReplyFrom(pr.Self) && len(pr.found.StaleOwners()) == 0:
@@ -301,20 +301,20 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Look, minRecords int, skipRem
 	return pr.queryOnce(pr.ctx, p, q, minRecords)
 }
 
-func (pr *presenter) presentOwn() (Looked, error) {
+func (pr *presenter) presentOwn() (QueryResult, error) {
 	own := pr.found.Merged
 	pr.cutoff = own.Over(pr.Clock.Now())
-	got := Looked{Over: pr.cutoff}
+	got := QueryResult{Cutoff: pr.cutoff}
 	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
-		got.Ends = expiry
+		got.Expiry = expiry
 	}
 	var err error
 	got.Own, err = pr.presentRecord(pr.query.Key, "", pr.found)
 	return got, err
 }
 
-func (pr *presenter) presentItems(names []message.Item) ([]Shown, error) {
-	out := make([]Shown, len(names))
+func (pr *presenter) presentItems(names []message.Item) ([]Entry, error) {
+	out := make([]Entry, len(names))
 	for i, item := range names {
 		var err error
 		key, found := item.Of(pr.query.Key), pr.found.RecordAt(i+1)
@@ -336,9 +336,9 @@ func (pr *presenter) presentItems(names []message.Item) ([]Shown, error) {
 
 // mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends,
 // because that replica has reported nothing about later items.
-func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
+func (pr *presenter) mergePage(i int, r message.Range) (EntryPage, error) {
 	names, end, truncated := pr.found.ListNames(i)
-	var page Shelf
+	var page EntryPage
 	matching, all := pr.found.matchingPage(i)
 	for at, name := range names {
 		if truncated && name > end {
@@ -348,14 +348,14 @@ func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 		if all && !matching.Records[at].Outside() {
 			merged.Merged = matching.Records[at]
 		} else {
-			merged = pr.found.Project(func(f *message.Found) kv.Record { return f.Pages[i].FindRecord(name) })
+			merged = pr.found.Project(func(f *message.ItemResult) kv.Record { return f.Pages[i].FindRecord(name) })
 		}
 		pr.repairIfStale(pr.query.Key.Of(r.Kind, name), &merged)
 		entry, err := pr.presentRecord(pr.query.Key.Of(r.Kind, name), name, merged)
 		if err != nil {
-			return Shelf{}, err
+			return EntryPage{}, err
 		}
-		if !entry.There {
+		if !entry.Exists {
 			continue
 		}
 		if len(page.Items) == r.Limit {
@@ -363,7 +363,7 @@ func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 			return page, nil
 		}
 		if err := pr.loadNameTail(pr.query.Key.Of(r.Kind, name), merged, &entry); err != nil {
-			return Shelf{}, err
+			return EntryPage{}, err
 		}
 		page.Items = append(page.Items, entry)
 		if pr.bytes >= maxPageBytes {
@@ -380,11 +380,11 @@ func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 // repairIfStale requests read repair for an item if some replica lacks part of its merged record.
 func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 	if len(found.StaleOwners()) > 0 {
-		pr.Repairs.Behind(item, pr.found.Plan.N)
+		pr.Repairs.ReportStale(item, pr.found.Plan.N)
 	}
 }
 
-func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Shown, err error) {
+func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Entry, err error) {
 	defer func() { pr.bytes += len(entry.Data) }()
 	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW // an item has one visible value, whatever the bucket's conflict policy
 	// a receipt, which deduplicates retries, stays valid after its key has expired
@@ -394,15 +394,15 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 	if key.Kind == 0 && hasCounterOrExpiry(&r) {
 		b, err := pr.BucketOf(key)
 		if err != nil {
-			return Shown{}, err
+			return Entry{}, err
 		}
 		policy = b.Policy()
 	}
-	entry, v := ShownOf(name, r, policy, cutoff)
+	entry, v := EntryOf(name, r, policy, cutoff)
 	if v.Value.External && !pr.query.NoValues {
-		if pr.query.Room != nil {
-			if err := pr.query.Room.Reserve(pr.bytes + int(v.Value.Length)); err != nil {
-				return Shown{}, err
+		if pr.query.Memory != nil {
+			if err := pr.query.Memory.Reserve(pr.bytes + int(v.Value.Length)); err != nil {
+				return Entry{}, err
 			}
 		}
 		entry.Data, err = pr.fetchExternal(pr.ctx, key, found, v)
@@ -414,8 +414,8 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 }
 
 // loadNameTail completes an item whose name is too long to be stored in its record.
-func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Shown) error {
-	if !entry.There || !key.HasLongName() {
+func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Entry) error {
+	if !entry.Exists || !key.HasLongName() {
 		return nil
 	}
 	if v, _ := found.Merged.NameTail(); v.Value.External {
@@ -439,9 +439,9 @@ func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range
 	}
 	own := kv.Slot{Partition: uint16(p.Partition), Key: key}
 	for i := range ranges {
-		if r := &ranges[i]; r.From == "" && r.To == "" && r.Any == 0 {
-			r.Alike = rd.Local.Sum(own, r.Kind)
-			offered = offered || r.Alike != 0
+		if r := &ranges[i]; r.From == "" && r.To == "" && r.RandomStart == 0 {
+			r.Digest = rd.Local.Sum(own, r.Kind)
+			offered = offered || r.Digest != 0
 		}
 	}
 	return offered
@@ -450,24 +450,24 @@ func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range
 // fillMatchingPages copies this node's own pages into the replies that reported a matching checksum. It returns false
 // if that is necessary and this node has not replied.
 func (res *Result) fillMatchingPages(self kv.NodeID) bool {
-	var own *message.Found
+	var own *message.ItemResult
 	for _, r := range res.Replies {
 		if r.From == self && r.Err == nil {
-			own = r.Under
+			own = r.ItemResult
 		}
 	}
 	for _, r := range res.Replies {
-		if r.Err != nil || r.Under == nil {
+		if r.Err != nil || r.ItemResult == nil {
 			continue
 		}
-		for i := range r.Under.Pages {
+		for i := range r.ItemResult.Pages {
 			switch {
-			case !r.Under.Pages[i].Alike:
+			case !r.ItemResult.Pages[i].DigestMatch:
 			case own == nil:
 				return false
 			default:
-				r.Under.Pages[i] = own.Pages[i]
-				r.Under.Pages[i].Alike = true
+				r.ItemResult.Pages[i] = own.Pages[i]
+				r.ItemResult.Pages[i].DigestMatch = true
 			}
 		}
 	}
@@ -478,10 +478,10 @@ func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 	listed := 0
 	for _, r := range res.Replies {
-		if r.Err != nil || r.Under == nil || !res.isMergeable(r) {
+		if r.Err != nil || r.ItemResult == nil || !res.isMergeable(r) {
 			return nil, false
 		}
-		if page = &r.Under.Pages[i]; !page.Alike {
+		if page = &r.ItemResult.Pages[i]; !page.DigestMatch {
 			listed++ // only this node's own reply should lack the mark
 		}
 	}
@@ -489,10 +489,10 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 }
 
 func (res *Result) buildAbsence(cutoff kv.HLC) Absence {
-	a := Absence{Own: res.Merged, Over: cutoff}
+	a := Absence{Own: res.Merged, Cutoff: cutoff}
 	for i := range res.Replies {
-		if r := &res.Replies[i]; r.Err == nil && r.Standing && r.Under != nil {
-			a.Items = append(a.Items, r.Under.Counts...)
+		if r := &res.Replies[i]; r.Err == nil && r.InSync && r.ItemResult != nil {
+			a.Items = append(a.Items, r.ItemResult.Counts...)
 		}
 	}
 	return a
@@ -502,10 +502,10 @@ func (res *Result) buildAbsence(cutoff kv.HLC) Absence {
 // truncated, only the names up to end are reliable.
 func (res *Result) ListNames(i int) (all []string, end string, truncated bool) {
 	for _, r := range res.Replies {
-		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
+		if !res.isMergeable(r) || r.ItemResult == nil || i >= len(r.ItemResult.Pages) {
 			continue
 		}
-		p := &r.Under.Pages[i]
+		p := &r.ItemResult.Pages[i]
 		all = append(all, p.Names...)
 		if !p.More || len(p.Names) == 0 {
 			continue

@@ -24,11 +24,11 @@ type Request struct {
 	AwaitAll bool         // wait for all calls, even if they cannot satisfy Need
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
-	WithHints bool           // also read the records that fallback nodes keep for other replicas
-	ItemQuery *message.Under // collection items to read along with the key's record, or nil
-	CountSelf kv.NodeID      // this node's id, if it counts toward Need without a call because the caller merges its record later
-	LocalOnly bool           // read only this node, which is known to be up to date
-	Epoch     uint64         // epoch of the home replica that makes the read; 0 for other reads
+	WithHints bool               // also read the records that fallback nodes keep for other replicas
+	ItemQuery *message.ItemQuery // collection items to read along with the key's record, or nil
+	CountSelf kv.NodeID          // this node's id, if it counts toward Need without a call because the caller merges its record later
+	LocalOnly bool               // read only this node, which is known to be up to date
+	Epoch     uint64             // epoch of the home replica that makes the read; 0 for other reads
 }
 
 // quorumRead is the state machine of one read. It decides which nodes to call, merges their replies, and
@@ -140,7 +140,7 @@ func (r *quorumRead) handleReply(a Reply) error {
 		r.replaceOwner(a.Owner, errOldReapNumber)
 	case a.From != a.Owner:
 		r.handleFallbackReply(a)
-	case a.Standing:
+	case a.InSync:
 		r.Tally.Yes(a.Owner)
 	default:
 		// The record is valid, but the replica may have lost newer versions.
@@ -166,7 +166,7 @@ func (r *quorumRead) countFallbacks() {
 		return
 	}
 	for _, a := range r.uncounted {
-		r.Tally.StandIn(a.Owner, a.From)
+		r.Tally.RecordFallback(a.Owner, a.From)
 	}
 	r.uncounted = nil
 }
@@ -188,7 +188,7 @@ func (r *quorumRead) handleDelay() {
 	for r.callNext() {
 	}
 	for _, id := range r.Tally.Owners() {
-		if !r.Tally.Answered(id) {
+		if !r.Tally.HasReplied(id) {
 			r.callFallback(id)
 		}
 	}

@@ -153,13 +153,13 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 		if i < 0 {
 			t.Fatalf("node %s was not called", f[0])
 		}
-		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: message.FetchReply{Standing: true}}
+		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: message.FetchReply{InSync: true}}
 		held, ok := scriptRecords()[f[1]]
 		switch {
 		case f[1] == "fails":
 			a.Err = errConnRefused
 		case ok:
-			a.Record, a.Standing = held, len(f) == 2 // further words on the line ("catching up") mean that the node is not in sync
+			a.Record, a.InSync = held, len(f) == 2 // further words on the line ("catching up") mean that the node is not in sync
 		default:
 			t.Fatalf("unknown word in the script: %q", f)
 		}
@@ -234,7 +234,7 @@ func TestReadTerminates(t *testing.T) {
 			}
 			a := r.calls[replied]
 			replied++
-			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "in sync") > 0}}
+			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{InSync: rapid.IntRange(0, 4).Draw(t, "in sync") > 0}}
 			if rapid.IntRange(0, 3).Draw(t, "fails") == 0 {
 				got.Err = errConnRefused
 			} else {

@@ -20,7 +20,7 @@ type Reader struct {
 
 // HomeReader reads a key's own record, and the requested items, at the key's home: the replica that orders
 // its writes.
-type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, items *message.Under) (Result, error)
+type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, items *message.ItemQuery) (Result, error)
 
 // NewReader returns a reader that calls readAtHome for the reads that a quorum cannot serve.
 func NewReader(pool *fanout.Pool, readAtHome HomeReader) *Reader {

@@ -40,14 +40,14 @@ type Result struct {
 
 // HasReplyFrom reports whether a node has replied and is in sync. Only such replies take part in comparisons.
 func (res *Result) HasReplyFrom(id kv.NodeID) bool {
-	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
+	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.InSync })
 }
 
 // Merge merges a reply into the result. A replica that is in sync has confirmed every round of tombstone
 // garbage collection, so it returns no collected data even if it does not know the number of the latest
 // round. Any other replica may have a rolled-back disk, and is ignored if its round number is lower.
 func (res *Result) Merge(r Reply) {
-	if r.Standing && r.Reap > res.maxReap {
+	if r.InSync && r.Reap > res.maxReap {
 		res.maxReap = r.Reap
 		res.Merged = kv.Record{}
 		for _, earlier := range res.Replies {
@@ -66,7 +66,7 @@ func (res *Result) mergeRecord(r Reply) {
 
 // isMergeable reports whether a reply may be part of the merge.
 func (res *Result) isMergeable(r Reply) bool {
-	return r.Err == nil && r.Reap >= res.minReap && (r.Standing || r.Reap >= res.maxReap)
+	return r.Err == nil && r.Reap >= res.minReap && (r.InSync || r.Reap >= res.maxReap)
 }
 
 // ReapNumber returns the round of tombstone garbage collection under which the merged record may be stored:
@@ -113,12 +113,12 @@ func (res *Result) release() { res.collector.release() }
 // range.
 func (res *Result) isMostlyRemoved(i int) bool {
 	return slices.ContainsFunc(res.Replies, func(r Reply) bool {
-		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
+		if !res.isMergeable(r) || r.ItemResult == nil || i >= len(r.ItemResult.Pages) {
 			return false
 		}
-		records, visible := r.Under.Pages[i].Records, 0
+		records, visible := r.ItemResult.Pages[i].Records, 0
 		for at := range records {
-			if records[at].Shows(res.Merged.Over(r.Under.Clock)) {
+			if records[at].Shows(res.Merged.Over(r.ItemResult.Clock)) {
 				visible++
 			}
 		}
@@ -137,7 +137,7 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	}
 	for _, r := range res.Replies {
 		switch {
-		case r.Err != nil || r.From != r.Owner || !r.Standing:
+		case r.Err != nil || r.From != r.Owner || !r.InSync:
 		case r.Record.Covers(res.Merged):
 			held.Yes(r.From)
 		default:
@@ -153,10 +153,10 @@ func (res *Result) ItemSums() (all []message.ItemSum) {
 	first := true
 	for i := range res.Replies {
 		r := &res.Replies[i]
-		if r.Err != nil || !r.Standing || r.Under == nil {
+		if r.Err != nil || !r.InSync || r.ItemResult == nil {
 			continue
 		}
-		for at, n := range r.Under.Counts {
+		for at, n := range r.ItemResult.Counts {
 			s := message.ItemSum{Records: n.Records, Sum: n.Sum, Known: n.Known}
 			switch {
 			case first:
@@ -175,7 +175,7 @@ func (res *Result) RecordAt(i int) Result {
 	if i == 0 {
 		return *res
 	}
-	return res.Project(func(h *message.Found) (r kv.Record) {
+	return res.Project(func(h *message.ItemResult) (r kv.Record) {
 		if i <= len(h.Items) {
 			r = h.Items[i-1]
 		}
@@ -184,12 +184,12 @@ func (res *Result) RecordAt(i int) Result {
 }
 
 // Project returns the result for the one record that the function record selects from each reply.
-func (res *Result) Project(record func(*message.Found) kv.Record) Result {
+func (res *Result) Project(record func(*message.ItemResult) kv.Record) Result {
 	out := Result{Plan: res.Plan, Tally: res.Tally, minReap: res.minReap, Replies: make([]Reply, 0, len(res.Replies))}
 	for _, r := range res.Replies {
 		r.Record = kv.Record{}
-		if r.Err == nil && r.Under != nil {
-			r.Record = record(r.Under)
+		if r.Err == nil && r.ItemResult != nil {
+			r.Record = record(r.ItemResult)
 		}
 		out.Replies = append(out.Replies, r)
 		out.Merge(r)

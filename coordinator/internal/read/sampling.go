@@ -11,16 +11,16 @@ import (
 )
 
 // SampleQuery is [Reader.SampleRead] for a query.
-func (rd *Reader) SampleLook(ctx context.Context, q Look) {
+func (rd *Reader) SampleQuery(ctx context.Context, q Query) {
 	asked := q.Options
-	if _, err := rd.PrepareLook(ctx, &q); err != nil {
+	if _, err := rd.PrepareQuery(ctx, &q); err != nil {
 		return
 	}
 	// Leave out ranges in which each replica chooses its own start, because their pages cannot be compared.
-	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.Any != 0 })
-	var items *message.Under
+	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.RandomStart != 0 })
+	var items *message.ItemQuery
 	if len(q.Items)+len(ranges) > 0 {
-		items = &message.Under{Items: slices.Clone(q.Items), Ranges: ranges}
+		items = &message.ItemQuery{Items: slices.Clone(q.Items), Ranges: ranges}
 	}
 	rd.SampleRead(q.Key, asked, items) //nolint:contextcheck // no request waits for a sampled read
 }
@@ -28,19 +28,19 @@ func (rd *Reader) SampleLook(ctx context.Context, q Look) {
 // SampleRead reads a key from all replicas in the background, and adds their replies to the statistics of
 // "starling whatif". It does not touch the hedge budget, the latency estimates or read repair, because
 // measuring must not change how reads behave.
-func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.Under) {
+func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.ItemQuery) {
 	p, o, ok := rd.planSample(key, o)
 	if !ok {
 		return
 	}
 	s := &whatif.Survey{At: rd.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
 	asked := rd.ReadOrder(p, rd.Locality(p.View))
-	rd.fetchInBackground(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, Under: items}, o.Timeout, func(replies []Reply) {
+	rd.fetchInBackground(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, ItemQuery: items}, o.Timeout, func(replies []Reply) {
 		if slices.ContainsFunc(replies, func(r Reply) bool { return message.IsStaleView(r.Err) }) {
 			return
 		}
 		rd.Spawn(func() { // long pages take a while to compare
-			s.Answers = surveyAnswers(p.Groups[0], replies, items)
+			s.Replies = surveyAnswers(p.Groups[0], replies, items)
 			rd.Sampling.Ledger.Add(key.Bucket, rd.Now(), s.Counts())
 		})
 	})
@@ -59,35 +59,35 @@ func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, 
 		return p, o, false
 	}
 	if asked.N == 0 {
-		p = p.WithWidths(b.Widths)
+		p = p.WithFactors(b.Factors)
 	}
 	return p, o, p.CanSample()
 }
 
 // surveyAnswers converts the replies of a sampled read for package whatif, in their order. Replicas without a
 // usable reply come last, marked as failed.
-func surveyAnswers(owners []kv.NodeID, replies []Reply, items *message.Under) []whatif.Answer {
-	answers := make([]whatif.Answer, 0, len(owners))
-	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !items.IsAnsweredBy(r.Under) })
+func surveyAnswers(owners []kv.NodeID, replies []Reply, items *message.ItemQuery) []whatif.Reply {
+	answers := make([]whatif.Reply, 0, len(owners))
+	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.InSync || !items.IsAnsweredBy(r.ItemResult) })
 	records := alignedRecords(good, items)
 	for i, r := range good {
-		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.From), Took: r.took, Records: records[i]})
+		answers = append(answers, whatif.Reply{Position: slices.Index(owners, r.From), Took: r.took, Records: records[i]})
 	}
 	for place, id := range owners {
 		if !slices.ContainsFunc(good, func(r Reply) bool { return r.From == id }) {
-			answers = append(answers, whatif.Answer{Place: place, Failed: true})
+			answers = append(answers, whatif.Reply{Position: place, Failed: true})
 		}
 	}
 	return answers
 }
 
 // alignedRecords lists the records of each reply, so that an index means the same key in all lists.
-func alignedRecords(replies []Reply, items *message.Under) [][]kv.Record {
+func alignedRecords(replies []Reply, items *message.ItemQuery) [][]kv.Record {
 	all := make([][]kv.Record, len(replies))
 	for i, r := range replies {
 		all[i] = []kv.Record{r.Record}
 		if items != nil {
-			all[i] = append(all[i], r.Under.Items...)
+			all[i] = append(all[i], r.ItemResult.Items...)
 		}
 	}
 	for page := 0; items != nil && page < len(items.Ranges); page++ {
@@ -95,8 +95,8 @@ func alignedRecords(replies []Reply, items *message.Under) [][]kv.Record {
 		for i, r := range replies {
 			for _, name := range names {
 				var record kv.Record
-				if at, ok := slices.BinarySearch(r.Under.Pages[page].Names, name); ok {
-					record = r.Under.Pages[page].Records[at]
+				if at, ok := slices.BinarySearch(r.ItemResult.Pages[page].Names, name); ok {
+					record = r.ItemResult.Pages[page].Records[at]
 				}
 				all[i] = append(all[i], record)
 			}
@@ -109,10 +109,10 @@ func alignedRecords(replies []Reply, items *message.Under) [][]kv.Record {
 // list. Later names cannot be compared, because that replica may hold them without having listed them.
 func comparableNames(replies []Reply, page int) (names []string) {
 	for _, r := range replies {
-		names = append(names, r.Under.Pages[page].Names...)
+		names = append(names, r.ItemResult.Pages[page].Names...)
 	}
 	for _, r := range replies {
-		if p := r.Under.Pages[page]; p.More {
+		if p := r.ItemResult.Pages[page]; p.More {
 			names = slices.DeleteFunc(names, func(name string) bool { return len(p.Names) == 0 || name > p.Names[len(p.Names)-1] })
 		}
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // ScoreQuery is a request for members of a sorted set by score. Scores are compared as 64-bit floats.
-type ByScore struct {
+type ScoreQuery struct {
 	message.Options
 	kv.Scores // the range of scores; its Limit must be 1 to [message.MaxRange]
 
@@ -18,22 +18,22 @@ type ByScore struct {
 }
 
 // ScoredMember is a member of a sorted set, with its score.
-type Scored struct {
+type ScoredMember struct {
 	Name     string // the name as it is stored, which shortens a long name
 	NameTail string // the rest of a long name: see [kv.FullName]
 	Score    kv.Number
 }
 
 // Place returns the member's position in the order of scores.
-func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
+func (s *ScoredMember) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
+// ScoreQuery returns members of a sorted set, ordered by score and then by stored name. more reports whether
 // further members follow. If names are long, it may return fewer members than the limit even then, but at
 // least one.
 //
 // The replicas list positions from their indexes, and one of them may be stale. So every member that any of
 // them lists is looked up, and returned with its current score.
-func (rd *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (rd *Reader) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMember, more bool, err error) {
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
 	}
@@ -58,9 +58,9 @@ func (rd *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more 
 
 // loadNameTails completes the members whose names are too long to be stored in their records. It leaves out
 // members that were removed meanwhile, and truncates the list where the names become too large for one page.
-func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, truncated bool, err error) {
-	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
-	l := Look{Options: q.Options, Key: q.Key, withTails: true}
+func (rd *Reader) loadNameTails(ctx context.Context, q ScoreQuery, members []ScoredMember) (complete []ScoredMember, truncated bool, err error) {
+	lacksTail := func(m *ScoredMember) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
+	l := Query{Options: q.Options, Key: q.Key, withTails: true}
 	for i := range members {
 		if lacksTail(&members[i]) {
 			l.Items = append(l.Items, message.Item{Kind: kv.ItemZSet, Name: members[i].Name})
@@ -69,14 +69,14 @@ func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored
 	if len(l.Items) == 0 {
 		return members, false, nil
 	}
-	got, err := rd.Look(ctx, l)
+	got, err := rd.Query(ctx, l)
 	if err != nil {
 		return nil, false, err
 	}
 	for _, m := range members {
 		if lacksTail(&m) {
 			item := &got.Items[0]
-			if got.Items = got.Items[1:]; !item.There {
+			if got.Items = got.Items[1:]; !item.Exists {
 				continue
 			}
 			if m.NameTail = item.NameTail; lacksTail(&m) {
@@ -88,11 +88,11 @@ func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored
 	return complete, false, nil
 }
 
-func (rd *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (rd *Reader) pageByScore(ctx context.Context, q ScoreQuery) (found []ScoredMember, more bool, err error) {
 	asked := q.Scores
 	// the limit grows, to get past long runs of removed members
 	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) {
-		got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+		got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
 			return nil, false, err
 		}
@@ -111,17 +111,17 @@ func (rd *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, m
 		}
 		asked.After = &got.positions.end
 	}
-	slices.SortFunc(found, func(a, b Scored) int { return q.Order(a.Place(), b.Place()) })
+	slices.SortFunc(found, func(a, b ScoredMember) int { return q.Order(a.Place(), b.Place()) })
 	more = len(found) > q.Limit
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
 // skipMembers returns the position of the last member that q skips, or nil if there are fewer. If the replicas agree,
 // the skipped members are not read.
-func (rd *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
+func (rd *Reader) skipMembers(ctx context.Context, q ScoreQuery) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
-	got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 	if err != nil {
 		return nil, err
 	}
@@ -150,10 +150,10 @@ func (rd *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error)
 
 // CountScores returns how many members are in a range of scores, ignoring q's limit. It uses the replicas' indexes if
 // they agree, and otherwise reads the members.
-func (rd *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
+func (rd *Reader) CountScores(ctx context.Context, q ScoreQuery) (n uint64, err error) {
 	asked := q.Scores
 	asked.Limit = 0
-	got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 	if err != nil || got.hasExactPositions() {
 		return got.positions.within, err
 	}
@@ -168,19 +168,19 @@ func (rd *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err err
 }
 
 // lookUpMembers returns the named members that exist, with their current scores.
-func (rd *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
+func (rd *Reader) lookUpMembers(ctx context.Context, q ScoreQuery, names []string) (found []ScoredMember, err error) {
 	for batch := range slices.Chunk(names, message.MaxOps) {
-		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(batch))}
+		l := Query{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(batch))}
 		for i, name := range batch {
 			l.Items[i] = message.Item{Kind: kv.ItemZSet, Name: name}
 		}
-		got, err := rd.Look(ctx, l)
+		got, err := rd.Query(ctx, l)
 		if err != nil {
 			return nil, err
 		}
 		for _, item := range got.Items {
-			if score, err := kv.ParseNumber(string(item.Data)); item.There && err == nil {
-				found = append(found, Scored{Name: item.Name, NameTail: item.NameTail, Score: score})
+			if score, err := kv.ParseNumber(string(item.Data)); item.Exists && err == nil {
+				found = append(found, ScoredMember{Name: item.Name, NameTail: item.NameTail, Score: score})
 			}
 		}
 	}
@@ -201,7 +201,7 @@ type scorePositions struct {
 
 // hasExactPositions reports whether the replicas' indexes can be trusted without reading the members. That
 // applies to the number of members in a range, and to the position after the skipped members.
-func (res *Looked) hasExactPositions() bool {
+func (res *QueryResult) hasExactPositions() bool {
 	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }
 
@@ -211,16 +211,16 @@ func (s *scorePositions) covers(q *kv.Scores, p kv.Place) bool {
 }
 
 // noteAgreement sets agreed if at least two replicas have replied, all with the same positions.
-func (s *scorePositions) noteAgreement(q *kv.Scores, results []*message.Found) {
+func (s *scorePositions) noteAgreement(q *kv.Scores, results []*message.ItemResult) {
 	for _, f := range results {
-		if q.Limit == 0 && !f.Counted || f.Within != results[0].Within || !slices.Equal(f.Places, results[0].Places) {
+		if q.Limit == 0 && !f.HasScoreCount || f.ScoreCount != results[0].ScoreCount || !slices.Equal(f.Places, results[0].Places) {
 			return
 		}
 	}
 	if len(results) == 0 || len(results) == 1 && !s.atHome {
 		return
 	}
-	s.agreed, s.within = true, results[0].Within
+	s.agreed, s.within = true, results[0].ScoreCount
 	if len(results[0].Places) > 0 {
 		s.first = results[0].Places[0]
 	}
@@ -232,15 +232,15 @@ func (res *Result) mergePositions(q *kv.Scores, atHome bool) (all scorePositions
 		return scorePositions{}
 	}
 	var lists [][]kv.Place
-	var results []*message.Found
+	var results []*message.ItemResult
 	for _, r := range res.Replies {
-		if !res.isMergeable(r) || r.Under == nil {
+		if !res.isMergeable(r) || r.ItemResult == nil {
 			continue
 		}
-		listed := r.Under.Places
-		results = append(results, r.Under)
+		listed := r.ItemResult.Places
+		results = append(results, r.ItemResult)
 		lists = append(lists, listed)
-		if n := len(listed); n > 0 && r.Under.MorePlaces && all.covers(q, listed[n-1]) {
+		if n := len(listed); n > 0 && r.ItemResult.MorePlaces && all.covers(q, listed[n-1]) {
 			all.end, all.truncated = listed[n-1], true
 		}
 	}

@@ -21,7 +21,7 @@ func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []read
 		replies = replies[:0]
 		for _, r := range found.Replies {
 			if r.Err == nil {
-				replies = append(replies, readrepair.Reply{From: r.From, Record: r.Record, Standing: r.Standing, Reap: r.Reap})
+				replies = append(replies, readrepair.Reply{From: r.From, Record: r.Record, InSync: r.InSync, ReapNumber: r.Reap})
 			}
 		}
 		slices.SortFunc(replies, func(a, b readrepair.Reply) int { return cmp.Compare(a.From, b.From) })
@@ -31,22 +31,22 @@ func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []read
 }
 
 // ReplicaState describes one node's copy of a key.
-type Holding struct {
-	Node     kv.NodeID
-	Name     string
-	Owner    bool // the node is among the key's first n; otherwise it is a fallback node
-	Alive    bool
-	Standing bool
-	Record   kv.Record
-	Behind   bool // the node is a replica, and lacks versions that other nodes hold
-	Err      error
+type ReplicaState struct {
+	Node   kv.NodeID
+	Name   string
+	Owner  bool // the node is among the key's first n; otherwise it is a fallback node
+	Alive  bool
+	InSync bool
+	Record kv.Record
+	Stale  bool // the node is a replica, and lacks versions that other nodes hold
+	Err    error
 }
 
 // Explanation shows which nodes should hold a key, and what they hold.
 type Explanation struct {
 	Partition ring.Partition
 	N         int // number of replicas: the request's n, or the record's if that is larger
-	Holdings  []Holding
+	Replicas  []ReplicaState
 }
 
 // Explain reads a key from every node of its preference list. If n is 0, the record's own n decides which of them are
@@ -68,7 +68,7 @@ func (rd *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.D
 
 func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, requestedN int) Explanation {
 	list := p.Owners(kv.MaxN)
-	ex := Explanation{Partition: p.Partition, N: p.N, Holdings: make([]Holding, len(list))}
+	ex := Explanation{Partition: p.Partition, N: p.N, Replicas: make([]ReplicaState, len(list))}
 	type indexedReply struct {
 		message.FetchReply
 		at  int
@@ -76,16 +76,16 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 	}
 	inbox := make(chan indexedReply, len(list))
 	for i, id := range list {
-		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
+		ex.Replicas[i] = ReplicaState{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
 		// Fallback nodes also return the records that they keep for unreachable replicas.
-		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, StandIn: !p.Owns(id)}
+		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, Fallback: !p.Owns(id)}
 		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
 	}
 	var merged kv.Record
 	for range list {
 		a := <-inbox
-		h := &ex.Holdings[a.at]
-		h.Record, h.Standing, h.Err = a.Record, a.Standing, a.err
+		h := &ex.Replicas[a.at]
+		h.Record, h.InSync, h.Err = a.Record, a.InSync, a.err
 		merged = merged.Merge(a.Record)
 	}
 	ex.N = max(requestedN, int(merged.NMax))
@@ -93,10 +93,10 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 		ex.N = p.N
 	}
 	owners := p.Owners(ex.N)
-	for i := range ex.Holdings {
-		h := &ex.Holdings[i]
+	for i := range ex.Replicas {
+		h := &ex.Replicas[i]
 		h.Owner = slices.Contains(owners, h.Node)
-		h.Behind = h.Owner && h.Err == nil && !h.Record.Covers(merged)
+		h.Stale = h.Owner && h.Err == nil && !h.Record.Covers(merged)
 	}
 	return ex
 }

@@ -93,14 +93,14 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 
 // EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. last is the
 // version that holds the value, or zero if increments were added to it.
-func ShownOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Shown, last kv.Version) {
+func EntryOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Entry, last kv.Version) {
 	last, exists := r.Latest(cutoff)
 	n, _, added := counterValue(policy, r, cutoff)
 	if !exists && !added {
-		return Shown{Name: name}, last
+		return Entry{Name: name}, last
 	}
-	s = Shown{
-		Name: name, There: true, Data: last.Value.Inline, ContentType: last.Value.ContentType, Meta: last.Value.Meta, Stamp: r.LatestStamp(),
+	s = Entry{
+		Name: name, Exists: true, Data: last.Value.Inline, ContentType: last.Value.ContentType, Meta: last.Value.Meta, Stamp: r.LatestStamp(),
 	}
 	if len(name) == kv.LongNameBytes {
 		tail, _ := r.NameTail()

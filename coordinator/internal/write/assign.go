@@ -24,7 +24,7 @@ type Assignment struct {
 	// reap is the round of tombstone garbage collection under which the record is sent.
 	reap uint64
 	// Changes are the records that the write changes. The first of them is also in the field record.
-	Changes []message.Made
+	Changes []message.RecordChange
 	// The remaining fields are set only for a mutation.
 	ops       []message.OpDone
 	expiry    int64        // the key's expiry time after the mutation
@@ -33,8 +33,8 @@ type Assignment struct {
 
 // checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
 // replica may be able to serve it.
-func (in *Request) checkInSync(old message.Held) error {
-	if old.Standing || in.fallbackFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
+func (in *Request) checkInSync(old message.SlotState) error {
+	if old.InSync || in.fallbackFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
 		return nil
 	}
 	return catchingUpError()
@@ -61,7 +61,7 @@ var errUnseen = errors.New("the context covers writes that this replica lacks")
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
 // store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
 // the error says otherwise. now comes from the hybrid clock.
-func assignWrite(in *Request, at message.Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
+func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
 	if in.PreRead != nil {
 		if !base.Covers(in.PreRead.Merged) && in.PreRead.ReapNumber() < at.Reap {

@@ -44,7 +44,7 @@ func (d *testReplica) newID(at time.Time) kv.WriteID {
 func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
-	a, err := assignWrite(&in, message.Held{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, Standing: true}, d.mint, at)
+	a, err := assignWrite(&in, message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}, d.mint, at)
 	if err == nil {
 		d.record = a.record
 	}

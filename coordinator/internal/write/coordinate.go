@@ -18,26 +18,26 @@ import (
 
 // Coordinate gives a write its dot at this node, and replicates the record. If req names an unreachable
 // replica, this node acts as the fallback for that replica.
-func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutDone, error) {
+func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutResult, error) {
 	if !req.Put.Sloppy {
 		if err := wr.CheckReachable(ctx, pl, req.Put); err != nil {
 			wr.startStopwatch(pl, req.Put.Key, req.Put.W).noteRefused(pl)
-			return message.PutDone{}, err
+			return message.PutResult{}, err
 		}
 	}
 	b, err := wr.BucketOf(req.Put.Key)
 	if err != nil {
-		return message.PutDone{}, err
+		return message.PutResult{}, err
 	}
 	rep, err := wr.AssignIf(ctx, pl, NewRequest(req, pl, &b))
 	if err != nil {
-		return message.PutDone{}, err
+		return message.PutResult{}, err
 	}
 	return wr.Replicate(ctx, pl, rep)
 }
 
 // Replicate waits until enough replicas have stored a write that has its dot, and returns the reply.
-func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replication) (message.PutDone, error) {
+func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replication) (message.PutResult, error) {
 	if len(rep.Request.Ops) > 0 {
 		return rep.RunMutation(ctx, pl)
 	}
@@ -66,7 +66,7 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 				return rep, err
 			}
 			q.ItemQuery.Counts = message.ItemKinds
-		case in.Premise != message.PremiseNone || in.Seen != nil && len(in.Seen.Kinds) > 0:
+		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
 			q.CountSelf = wr.Self // this node needs no call: the store checks later that it is in sync
@@ -109,7 +109,7 @@ const maxReapRounds = 3
 func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
-		preRead, err := wr.Collect(ctx, pl.WithWidths(in.factors), q)
+		preRead, err := wr.Collect(ctx, pl.WithFactors(in.factors), q)
 		if err == nil {
 			err = wr.checkPreconditions(ctx, &in, &preRead)
 		}
@@ -138,10 +138,10 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *
 	switch {
 	case in.ReadAll && preRead.Tally.Progress() != quorum.Reached:
 		return errIncompleteRead
-	case in.Premise != message.PremiseNone:
+	case in.Precondition != message.PreconditionNone:
 		return wr.checkKinds(ctx, in, preRead)
-	case in.Seen != nil:
-		return in.Seen.CheckKinds(ctx, in.OpenedSums, preRead.ItemSums())
+	case in.ReadSet != nil:
+		return in.ReadSet.CheckKinds(ctx, in.InitialSums, preRead.ItemSums())
 	}
 	return nil
 }
@@ -212,7 +212,7 @@ func (wr *Writer) awaitConnections(ctx context.Context, pl quorum.Plan, w quorum
 	owners := t.Owners()
 	calls := fanout.NewCalls[kv.NodeID, struct{}](wr.Pool, len(owners))
 	for _, id := range owners {
-		if !t.Answered(id) {
+		if !t.HasReplied(id) {
 			calls.Go(id, func() (struct{}, error) { return struct{}{}, wr.Replicas.Reachable(ctx, id) })
 		}
 	}
@@ -240,8 +240,8 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, found *read.Resul
 	if err := wr.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
 		return err
 	}
-	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Premise == message.PremiseSome) {
+	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Precondition == message.PreconditionExists) {
 		return ErrNeedsLock // a concurrent request may add another kind, or remove the last item
 	}
-	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, found.Kinds)
+	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, found.Kinds)
 }

@@ -34,12 +34,12 @@ const (
 // noteRival records a replica's report that a concurrent exclusive write has stored a value too, which is not
 // a failure of the call. It returns any other error unchanged.
 func (rep *Replication) noteRival(err error) error {
-	b, ok := errors.AsType[*message.BesideError](err)
+	b, ok := errors.AsType[*message.SiblingError](err)
 	if !ok {
 		return err
 	}
 	rep.hasRival.Store(true)
-	if !b.First {
+	if !b.Oldest {
 		rep.rivalWins.Store(true)
 	}
 	return nil
@@ -97,7 +97,7 @@ func (rep *Replication) isExclusiveHere() bool {
 }
 
 // isExclusive reports whether a record is one that an exclusive operation has written.
-func (in *Request) isExclusive(m message.Made) bool {
+func (in *Request) isExclusive(m message.RecordChange) bool {
 	for i := range in.Ops {
 		if in.Ops[i].Exclusive && in.Ops[i].Item.Of(in.Key) == m.Slot.Key {
 			return !m.Dot.IsZero()
@@ -181,7 +181,7 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 // followUp returns the write that applies verb to every item that the lost attempt has claimed.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost}
-	in.WriteID, in.Ops, in.Seen = kv.WriteID{}, nil, nil
+	in.WriteID, in.Ops, in.ReadSet = kv.WriteID{}, nil, nil
 	for i := range rep.Request.Ops {
 		if _, claimed := lost.claims[rep.Request.Ops[i].Item]; claimed {
 			in.Ops = append(in.Ops, message.Op{Verb: verb, Item: rep.Request.Ops[i].Item})
@@ -203,7 +203,7 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
-		holds := r.Err == nil && r.Standing
+		holds := r.Err == nil && r.InSync
 		for at, key := range in.RecordKeys() {
 			claim, claimed := in.lost.claims[message.Item{Kind: key.Kind, Name: key.Item}]
 			record := f.RecordAt(at).Replies[i].Record
@@ -217,7 +217,7 @@ func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 }
 
 // exclusiveDots returns the dots of the write's exclusive values.
-func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
+func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot) {
 	if in.Home != nil { // the key's home replica allows no concurrent write
 		return nil
 	}
@@ -225,7 +225,7 @@ func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
 		if !in.Ops[i].Exclusive {
 			continue
 		}
-		at := slices.IndexFunc(made, func(m message.Made) bool { return m.Slot.Key == in.Ops[i].Item.Of(in.Key) })
+		at := slices.IndexFunc(made, func(m message.RecordChange) bool { return m.Slot.Key == in.Ops[i].Item.Of(in.Key) })
 		if at >= 0 && !made[at].Dot.IsZero() {
 			dots = append(dots, made[at].Dot)
 		}
@@ -235,7 +235,7 @@ func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
 
 // exclusiveToken returns the token for an exclusive write of the key's value. It does not cover a value that has
 // replaced an earlier attempt.
-func (in *Request) exclusiveToken(m message.Made, reap uint64) vclock.Token {
+func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }
 	if !slices.ContainsFunc(m.Record.Live, foreign) {

@@ -65,7 +65,7 @@ type Round interface {
 	// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
 	EstimateSize() (size int, onlyRemoves bool)
 	// Decide returns the records that the round stores. It is called in the store's serial order.
-	Decide(s *Replication, at message.Held) ([]message.Made, error)
+	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
 }
 
 // epoch returns the epoch of the home that decides the write, or 0 if there is none.
@@ -95,7 +95,7 @@ func (in *Request) needsLog() bool {
 		return false
 	}
 	item := func(op message.Op) bool { return op.Item.Kind != 0 }
-	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.Seen.ItemsRead()) > 0
+	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.ReadSet.ItemsRead()) > 0
 }
 
 // checkDirect returns an error if a write may not bypass the queue and be stored directly into its log
@@ -145,7 +145,7 @@ func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Re
 
 // checkAtHome runs the home's checks before a mutation. repeated reports that an earlier attempt has already
 // applied the mutation.
-func (rep *Replication) checkAtHome(at message.Held, base []kv.Record) (repeated bool, err error) {
+func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (repeated bool, err error) {
 	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
 	}
@@ -160,7 +160,7 @@ func (rep *Replication) checkAtHome(at message.Held, base []kv.Record) (repeated
 
 // repeatReply finds the stored reply of a retried mutation. The first attempt may not be committed yet, so
 // the record with the reply is written again: committing that write commits all earlier ones.
-func (rep *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
+func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
 		kept, ok := r.Answered(rep.Request.ReplyID)
 		if !ok {
@@ -232,14 +232,14 @@ func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Answe
 	if in.Replies != nil || in.ReplyID.IsZero() {
 		return in.Replies
 	}
-	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpsDone(nil, message.PutDone{Ops: done, Ends: expiry})}}
+	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpResults(nil, message.PutResult{Ops: done, Expiry: expiry})}}
 }
 
 func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
 	rd := wire.NewReader(kept)
-	var d message.PutDone
-	message.ReadOpsDone(rd, &d)
-	return d.Ops, d.Ends, rd.Close()
+	var d message.PutResult
+	message.ReadOpResults(rd, &d)
+	return d.Ops, d.Expiry, rd.Close()
 }
 
 // ErrAttemptedWithoutHome is the error for a mutation that was attempted before the bucket's homes were turned on, and is

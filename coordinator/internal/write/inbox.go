@@ -165,6 +165,6 @@ func (l *lifetime) retain() { l.users.Add(1) }
 
 func (l *lifetime) release() {
 	if l.users.Add(-1) == 0 {
-		l.own.End()
+		l.own.Cancel()
 	}
 }

@@ -93,7 +93,7 @@ func (rep *Replication) Submit(pl quorum.Plan) error {
 		size, removes = rep.Request.LogRound.EstimateSize()
 	}
 	return rep.Local.Assign(message.AssignRequest{
-		Home: rep.Request.epoch(), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability, Size: size, Removes: removes,
+		Epoch: rep.Request.epoch(), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability, Size: size, Removes: removes,
 		Decide: rep.decideChanges, Done: rep.commit.end,
 	})
 }
@@ -119,7 +119,7 @@ func (rep *Replication) SetSlots(pl quorum.Plan) (size int) {
 
 // decideChanges computes the changed records and starts sending them. It is called in the store's serial
 // order.
-func (rep *Replication) decideChanges(at message.Held) ([]message.Made, error) {
+func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordChange, error) {
 	if rep.Context.Err() != nil || !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
 	}
@@ -139,7 +139,7 @@ func (rep *Replication) decideChanges(at message.Held) ([]message.Made, error) {
 }
 
 // MakeChanges applies the write to the records in its slots, and sets the assignment.
-func (rep *Replication) MakeChanges(at message.Held) (err error) {
+func (rep *Replication) MakeChanges(at message.SlotState) (err error) {
 	rep.Request.ClockOffset = rep.Clock.Ahead()
 	switch {
 	case rep.Request.LogRound != nil:
@@ -153,7 +153,7 @@ func (rep *Replication) MakeChanges(at message.Held) (err error) {
 }
 
 // makeWrite applies a put or a delete to the key's own record.
-func (rep *Replication) makeWrite(at message.Held) error {
+func (rep *Replication) makeWrite(at message.SlotState) error {
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err
 	}
@@ -174,7 +174,7 @@ func (rep *Replication) makeWrite(at message.Held) error {
 		return err
 	}
 	rep.Assignment = made
-	rep.changeBuffer[0] = message.Made{
+	rep.changeBuffer[0] = message.RecordChange{
 		Slot: rep.slotBuffer[0], Record: made.record, Encoded: kv.AppendRecord(nil, made.record), Blobs: blobs, Dot: made.dot,
 	}
 	rep.Changes = rep.changeBuffer[:]

@@ -7,17 +7,17 @@ import (
 )
 
 // Mutation is a request to change the value or the collection items of a key atomically.
-type Edit struct {
+type Mutation struct {
 	message.Options
-	Key     kv.Key
-	Ops     []message.Op // 1 to MaxOps operations, each on a different item
-	WriteID kv.WriteID
-	First   bool // no earlier attempt under WriteID can have been applied: see [message.Put]
-	Premise message.Premise
+	Key          kv.Key
+	Ops          []message.Op // 1 to MaxOps operations, each on a different item
+	WriteID      kv.WriteID
+	First        bool // no earlier attempt under WriteID can have been applied: see [message.Put]
+	Precondition message.Precondition
 }
 
 // MutationResult is the result of a successful [Mutation].
-type Edited struct {
+type MutationResult struct {
 	Ops     []message.OpDone // results of the operations, in the order of the request
 	Acked   []string
 	WriteID kv.WriteID
@@ -26,19 +26,19 @@ type Edited struct {
 	Token vclock.Token
 	ETag  uint64
 	// Expiry is the key's expiry time, before the removal of its last item may have cleared it.
-	Ends int64
+	Expiry int64
 	// Kinds lists the kinds of data that the key held before a mutation with a precondition. Kind 0 is the key's value.
 	Kinds []kv.ItemKind
 }
 
 // ToPut returns the write that carries the mutation.
-func (m Edit) ToPut() message.Put {
-	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, First: m.First, Premise: m.Premise}
+func (m Mutation) ToPut() message.Put {
+	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.First, Precondition: m.Precondition}
 }
 
 // Validate refuses a mutation that is invalid, or too large to be sent to a replica and stored in one
 // transaction.
-func (m Edit) Validate() error {
+func (m Mutation) Validate() error {
 	if len(m.Ops) == 0 || len(m.Ops) > message.MaxOps {
 		return message.BadRequest("a request must have 1 to %d operations, but this one has %d: send several requests",
 			message.MaxOps, len(m.Ops))
@@ -50,7 +50,7 @@ func (m Edit) Validate() error {
 	for i := range m.Ops {
 		size += m.Ops[i].Size()
 	}
-	if size > message.MaxEditBytes && len(m.Ops) > 1 {
+	if size > message.MaxMutationBytes && len(m.Ops) > 1 {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
 			Message: "names and values exceed 512 KiB in total: send several requests, or keep large values under keys of their own",
@@ -60,7 +60,7 @@ func (m Edit) Validate() error {
 }
 
 // ValidateOps refuses a mutation that is invalid, whatever its size.
-func (m Edit) ValidateOps() error {
+func (m Mutation) ValidateOps() error {
 	if m.Sloppy {
 		return message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}

@@ -214,7 +214,7 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 	for i, at := range indexes {
 		before[i] = held[at]
 	}
-	if before[0].Conclude(m.author.Stamp).End() != change.Ends {
+	if before[0].Conclude(m.author.Stamp).End() != change.Expiry {
 		return message.ErrChanged
 	}
 	after, _, err := one.applyOps(before)
@@ -227,8 +227,8 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 // isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the procedure has read.
 func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(m.author.Stamp)
-	if own.End() != m.Seen.Ends || m.Home != nil { // the home has locked the key, so only the expiry can have changed
-		return own.End() == m.Seen.Ends
+	if own.End() != m.ReadSet.Expiry || m.Home != nil { // the home has locked the key, so only the expiry can have changed
+		return own.End() == m.ReadSet.Expiry
 	}
 	cutoff, item := held[0].Over(m.author.Stamp), 1
 	same := func(of message.Item, from *int, stamp kv.HLC) bool {
@@ -243,17 +243,17 @@ func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 		return r.LatestStamp() == stamp
 	}
 	for i := range m.Ops {
-		if !same(m.Ops[i].Item, &item, m.Seen.Stamps[i]) {
+		if !same(m.Ops[i].Item, &item, m.ReadSet.Stamps[i]) {
 			return false
 		}
 	}
-	read := len(held) - len(m.Seen.ItemsRead())
-	return !slices.ContainsFunc(m.Seen.Read, func(r message.Reading) bool { return !same(r.Item, &read, r.Stamp) })
+	read := len(held) - len(m.ReadSet.ItemsRead())
+	return !slices.ContainsFunc(m.ReadSet.Reads, func(r message.ItemRead) bool { return !same(r.Item, &read, r.Stamp) })
 }
 
 // makeMutation applies the write's operations to the local records, and sets the assignment.
-func (rep *Replication) makeMutation(at message.Held) error {
-	if !at.Standing {
+func (rep *Replication) makeMutation(at message.SlotState) error {
+	if !at.InSync {
 		return catchingUpError()
 	}
 	base, err := mergePreRead(rep.Request.PreRead, at.Records, at.Reap)
@@ -269,7 +269,7 @@ func (rep *Replication) makeMutation(at message.Held) error {
 		N: uint8(rep.Request.MaxN), Session: at.Session, Mint: rep.NewActor, Stamp: rep.StampAfter(base), Home: rep.Request.Home != nil,
 	}
 	m := &mutator{Request: &rep.Request, author: author}
-	if rep.Request.Seen != nil && !m.isReadSetIntact(base) {
+	if rep.Request.ReadSet != nil && !m.isReadSetIntact(base) {
 		return message.ErrChanged
 	}
 	next, done, err := m.applyAll(base)
@@ -299,17 +299,17 @@ func (rep *Replication) makeMutation(at message.Held) error {
 
 // listChanges returns the records that the mutation has changed. It includes those that an earlier attempt changed, because
 // they may not have reached enough replicas.
-func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord) ([]message.Made, error) {
-	var all []message.Made
+func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord) ([]message.RecordChange, error) {
+	var all []message.RecordChange
 	if len(next) > message.MaxOps { // a slice that grows by appending allocates five times its size
-		all = make([]message.Made, 0, len(next))
+		all = make([]message.RecordChange, 0, len(next))
 	}
 	var missing []vclock.Dot
 	for i, n := range next {
 		if !n.repeated && base[i].Covers(n.record) {
 			continue
 		}
-		change := message.Made{Slot: rep.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
+		change := message.RecordChange{Slot: rep.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
 		change.Claim = n.newDot(base[i].Clock)
 		change.Dot = cmp.Or(n.earlier, change.Claim)
 		for _, v := range n.record.Live {

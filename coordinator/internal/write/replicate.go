@@ -31,7 +31,7 @@ type Replication struct {
 	blobs        []kv.Blob // large values that the write brings or has fetched
 	Slots        []kv.Slot // the records that the write may change
 	slotBuffer   [1]kv.Slot
-	changeBuffer [1]message.Made // backs Changes for a write that is not a mutation
+	changeBuffer [1]message.RecordChange // backs Changes for a write that is not a mutation
 
 	mu          sync.Mutex
 	stage       stage
@@ -91,7 +91,7 @@ func (rep *Replication) startSends() {
 
 // Run returns once w replicas have stored the record in every active layout. The remaining sends continue until the
 // request's deadline.
-func (rep *Replication) Run(ctx context.Context) (message.PutDone, error) {
+func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 	defer rep.lifetime.release()
 	for range fanout.MaxRestarts {
 		err := rep.awaitQuorum(ctx)
@@ -106,15 +106,15 @@ func (rep *Replication) Run(ctx context.Context) (message.PutDone, error) {
 			}
 			return rep.BuildReply(), nil
 		case !ok:
-			return message.PutDone{}, err
+			return message.PutResult{}, err
 		}
 		if err := rep.restartUnder(stale); err != nil {
 			rep.reportAllMissed()
-			return message.PutDone{}, rep.shortfallError(kv.CodeInternal, quorum.Describe(err))
+			return message.PutResult{}, rep.shortfallError(kv.CodeInternal, quorum.Describe(err))
 		}
 	}
 	rep.reportAllMissed()
-	return message.PutDone{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster layout")
+	return message.PutResult{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster layout")
 }
 
 // restartUnder sends the write again, under the newer view that a replica has returned.
@@ -137,15 +137,15 @@ func (rep *Replication) replanWrite(stale *message.StaleViewError) (quorum.Plan,
 	if err != nil {
 		return pl, err
 	}
-	return pl.WithWidths(rep.Plan.Widths), pl.CheckCount("w", rep.Request.W)
+	return pl.WithFactors(rep.Plan.Factors), pl.CheckCount("w", rep.Request.W)
 }
 
 // BuildReply returns the reply to the write. It has an ETag only if the write's own value is the only visible one,
 // because an ETag must stand for values that the client knows.
-func (rep *Replication) BuildReply() message.PutDone {
-	d := message.PutDone{
+func (rep *Replication) BuildReply() message.PutResult {
+	d := message.PutResult{
 		Token: rep.token, Dot: rep.dot, WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID),
-		Ops: rep.ops, Ends: rep.expiry, Kinds: rep.Request.kindsForReply(),
+		Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
 	values, _ := read.Visible(rep.Request.policy, rep.record, rep.Clock.Time())
 	d.Siblings = len(values)
@@ -266,7 +266,7 @@ const tooFewStored = "too few replicas stored the write"
 // replaceSilent sends the record to a fallback node for each replica that has not replied.
 func (rep *Replication) replaceSilent() {
 	for _, id := range rep.tally.Owners() {
-		if !rep.tally.Answered(id) {
+		if !rep.tally.HasReplied(id) {
 			rep.sendToFallback(id)
 		}
 	}
@@ -279,7 +279,7 @@ func (rep *Replication) countSelf(err error) {
 	case err != nil:
 		rep.countFailure(owner, err)
 	case owner != rep.Self:
-		rep.tally.StandIn(owner, rep.Self)
+		rep.tally.RecordFallback(owner, rep.Self)
 	default:
 		rep.tally.Yes(owner)
 	}
@@ -300,7 +300,7 @@ func (rep *Replication) countResult(r sendResult) error {
 	case r.err != nil:
 		rep.sendToFallback(r.owner)
 	case r.to != r.owner:
-		rep.tally.StandIn(r.owner, r.to)
+		rep.tally.RecordFallback(r.owner, r.to)
 	default:
 		rep.tally.Yes(r.owner)
 	}
@@ -348,7 +348,7 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) message.StoreRequest {
 	first := &rep.Changes[0]
 	req := message.StoreRequest{
-		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Home: rep.Request.epoch(), Reap: rep.reap,
+		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.epoch(), Reap: rep.reap,
 		Record: first.Encoded, Blobs: first.Blobs,
 	}
 	if len(rep.Request.Ops) > 0 {
@@ -392,7 +392,7 @@ func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 		return
 	}
 	for i := range rep.Changes {
-		rep.Repairs.Missed(owner, uint16(pl.Partition), rep.Changes[i].Slot.Key)
+		rep.Repairs.ReportMissed(owner, uint16(pl.Partition), rep.Changes[i].Slot.Key)
 	}
 }
 
@@ -407,24 +407,24 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 
 // RunMutation is [Replication.Run] for a mutation, which may have changed nothing. Even then it fails if the
 // local commit does, because the reply may depend on other writes in that commit.
-func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if len(rep.Changes) == 0 {
 		if _, err := rep.commit.result(); err != nil {
-			return message.PutDone{}, message.NotAssigned(err)
+			return message.PutResult{}, message.NotAssigned(err)
 		}
 		return rep.BuildUnchangedReply(), nil
 	}
 	done, err := rep.Run(ctx)
 	if errors.Is(err, errRivalValue) {
-		return message.PutDone{}, rep.withdrawAndFail(ctx, pl)
+		return message.PutResult{}, rep.withdrawAndFail(ctx, pl)
 	}
 	return done, err
 }
 
 // BuildUnchangedReply returns the reply to a mutation that has changed nothing.
-func (rep *Replication) BuildUnchangedReply() message.PutDone {
-	return message.PutDone{
-		WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID), Ops: rep.ops, Ends: rep.expiry, Kinds: rep.Request.kindsForReply(),
+func (rep *Replication) BuildUnchangedReply() message.PutResult {
+	return message.PutResult{
+		WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID), Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
 }
 
@@ -433,8 +433,8 @@ func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	for i := range rep.Changes[1:] {
 		req.Blobs = append(slices.Clip(req.Blobs), rep.Changes[1+i].Blobs...)
 	}
-	t := message.Together{Clock: rep.Clock.Now(), Alone: rep.exclusive}
-	req.Together = t.WithRecords(rep.Changes)
+	t := message.StoreExtra{Clock: rep.Clock.Now(), ExclusiveDots: rep.exclusive}
+	req.Extra = t.WithRecords(rep.Changes)
 }
 
 // retrySend continues a send whose first call has failed with err.
@@ -464,8 +464,8 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 			return err
 		}
 		req.Record = records[0].Encoded
-		if req.Together != nil {
-			req.Together = req.Together.WithRecords(records)
+		if req.Extra != nil {
+			req.Extra = req.Extra.WithRecords(records)
 		}
 		err = rep.StoreOnce(ctx, to, req)
 	}
@@ -474,7 +474,7 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 // readAgain makes this node learn of the garbage collection round with the given number, and then reads the changed
 // records again. Nothing that it holds then was collected in that round, because a round completes only after every
 // member has confirmed it, and so has learned its number.
-func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number uint64) (again []message.Made, reap uint64, err error) {
+func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number uint64) (again []message.RecordChange, reap uint64, err error) {
 	if err := rep.awaitCommit(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -490,7 +490,7 @@ func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number ui
 		if err != nil {
 			return nil, 0, err
 		}
-		again = append(again, message.Made{Slot: m.Slot, Record: record, Encoded: kv.AppendRecord(nil, record), Dot: m.Dot})
+		again = append(again, message.RecordChange{Slot: m.Slot, Record: record, Encoded: kv.AppendRecord(nil, record), Dot: m.Dot})
 		reap = min(reap, number)
 	}
 	return again, reap, nil
@@ -511,11 +511,11 @@ func (rep *Replication) awaitCommit(ctx context.Context) error {
 
 // loadExternal returns the external value with the dot d in one of the records. It waits for the local commit if
 // necessary.
-func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, records []message.Made, d vclock.Dot) ([]byte, error) {
+func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, records []message.RecordChange, d vclock.Dot) ([]byte, error) {
 	if d == rep.dot && len(rep.Request.Ops) == 0 {
 		return rep.Request.Value, nil
 	}
-	at := slices.IndexFunc(records, func(m message.Made) bool { return m.Record.Holds(d) })
+	at := slices.IndexFunc(records, func(m message.RecordChange) bool { return m.Record.Holds(d) })
 	if at < 0 {
 		return nil, fmt.Errorf("no record holds the version %v", d)
 	}
@@ -528,7 +528,7 @@ func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, record
 	}
 	v := record.Live[i].Value
 	return rep.Replicas.Value(ctx, rep.Self, message.ValueRequest{
-		Fence: message.Fence{Digest: pl.View.Digest()}, Key: records[at].Slot.Key, StandIn: rep.Request.fallbackFor != 0,
+		Fence: message.Fence{Digest: pl.View.Digest()}, Key: records[at].Slot.Key, Fallback: rep.Request.fallbackFor != 0,
 		Dot: d, Length: v.Length, Checksum: v.Checksum,
 	})
 }

@@ -51,23 +51,23 @@ type Request struct {
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
 	maxSiblings int // the limit on siblings; 0 if the bucket sets none
-	factors     bucket.Widths
+	factors     bucket.Factors
 }
 
 // NewRequest returns the request with which this node coordinates a write.
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	return Request{
-		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.StandInFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
-		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Widths,
+		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
+		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Factors,
 	}
 }
 
 // Change is a procedure's change of one key. A procedure may change several keys atomically if they form a group: see
 // [kv.Key.Group].
 type Change struct {
-	Key  kv.Key
-	Ops  []message.Op
-	Ends int64 // the key's expiry time as the procedure read it
+	Key    kv.Key
+	Ops    []message.Op
+	Expiry int64 // the key's expiry time as the procedure read it
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
@@ -91,7 +91,7 @@ func (in *Request) RecordKeys() []kv.Key {
 			keys = append(keys, in.Ops[i].Item.Of(in.Key).Receipt(in.WriteID))
 		}
 	}
-	for _, i := range in.Seen.ItemsRead() {
+	for _, i := range in.ReadSet.ItemsRead() {
 		keys = append(keys, i.Of(in.Key))
 	}
 	return keys
@@ -135,9 +135,9 @@ func (in *Request) OnlyRemoves() bool {
 }
 
 // ItemsToRead returns the query for the items that a mutation must read before it is applied.
-func (in *Request) ItemsToRead() *message.Under {
+func (in *Request) ItemsToRead() *message.ItemQuery {
 	keys := in.RecordKeys()[1:]
-	u := &message.Under{Items: make([]message.Item, len(keys))}
+	u := &message.ItemQuery{Items: make([]message.Item, len(keys))}
 	for i, k := range keys {
 		u.Items[i] = message.Item{Kind: k.Kind, Name: k.Item}
 	}
@@ -186,7 +186,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	if p.N != 0 { // an explicit n counts only the first n replicas
-		b.Widths = 0
+		b.Factors = 0
 	}
 	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err

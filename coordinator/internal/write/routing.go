@@ -16,14 +16,14 @@ import (
 
 // Route finds a replica of the key to coordinate a write, in a bucket without homes, and returns its reply. p
 // must be validated, and ctx must have a deadline.
-func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Widths) (done message.PutDone, err error) {
-	r := &router{Writer: wr, put: p, newID: p.First}
+func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Factors) (done message.PutResult, err error) {
+	r := &router{Writer: wr, put: p, newID: p.FirstAttempt}
 	need := p.W.Number() // 0 for a named value such as quorum, until there is a plan
 	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
 		}
-		pl = pl.WithWidths(factors)
+		pl = pl.WithFactors(factors)
 		need = pl.RepliesNeeded(p.W)
 		done, err = r.run(ctx, pl)
 		return err
@@ -63,7 +63,7 @@ func selfFirst(ids []kv.NodeID, self kv.NodeID) []kv.NodeID {
 	return ids
 }
 
-type attempt = fanout.Outcome[candidate, message.PutDone]
+type attempt = fanout.Outcome[candidate, message.PutResult]
 
 // router finds a node that coordinates a write. It tries the next candidate if one has certainly done nothing, and also
 // if one is disconnected or stays silent. That is safe because every forwarded write has a write id, under which two
@@ -73,7 +73,7 @@ type router struct {
 	put        message.Put // the write, whose id is the same in all attempts
 	newID      bool
 	candidates []candidate
-	calls      *fanout.Calls[candidate, message.PutDone]
+	calls      *fanout.Calls[candidate, message.PutResult]
 	tried      int
 	refused    []kv.Failure
 	first      *kv.Error // the first refusal that was a kv.Error
@@ -81,7 +81,7 @@ type router struct {
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
 
-func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts under an older view may still run
 	r.candidates, r.calls = nil, nil
 	for pause := firstPause; ; pause *= 2 {
@@ -111,7 +111,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 }
 
 // tryAll tries each candidate once.
-func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
 	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // this node is the first candidate, and sends the write to the other replicas itself
 		done, err := r.coordinateHere(ctx, pl)
@@ -119,21 +119,21 @@ func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, e
 			return done, nil
 		}
 		if err := r.handleFailure(pl, attempt{From: candidate{node: r.Self}, Err: err}); err != nil {
-			return message.PutDone{}, err
+			return message.PutResult{}, err
 		}
 		r.tried = 1
 	}
 	if r.candidates == nil {
 		r.candidates = r.listCandidates(pl, r.put)
-		r.calls = fanout.NewCalls[candidate, message.PutDone](r.Pool, len(r.candidates))
+		r.calls = fanout.NewCalls[candidate, message.PutResult](r.Pool, len(r.candidates))
 	}
 	return r.tryOthers(ctx, pl)
 }
 
 // coordinateHere coordinates the write on this node, in the calling goroutine.
-func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if !r.BeginWork() {
-		return message.PutDone{}, message.MarkNotRun(fanout.ErrClosed)
+		return message.PutResult{}, message.MarkNotRun(fanout.ErrClosed)
 	}
 	defer r.EndWork()
 	return r.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
@@ -151,7 +151,7 @@ func (r *router) openAttempts() int {
 func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
 
 // tryOthers tries the candidates that were not tried yet.
-func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx)
 	timer := r.AcquireTimer(delay)
 	defer r.ReleaseTimer(timer)
@@ -164,7 +164,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone
 				return a.Value, nil
 			}
 			if err := r.handleFailure(pl, a); err != nil {
-				return message.PutDone{}, err
+				return message.PutResult{}, err
 			}
 			r.tryNext(ctx, pl)
 		case <-timer.C:
@@ -174,7 +174,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone
 			timer.Reset(delay)
 		}
 	}
-	return message.PutDone{}, r.exhaustedError(ctx, pl)
+	return message.PutResult{}, r.exhaustedError(ctx, pl)
 }
 
 // rescueLate tries the next candidate while earlier attempts are still silent.
@@ -193,7 +193,7 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 	if to.node != r.Self && r.put.WriteID.IsZero() {
 		r.put.WriteID, r.newID = kv.NewWriteID(r.Now(), r.Random), true
 	}
-	req := message.ForwardRequest{Put: r.put, StandInFor: to.fallbackFor, Fresh: r.isFirst(), Widths: pl.Widths}
+	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
 	if len(r.put.Ops) > 0 {
 		req.Clock = r.Clock.Now()
 	}
@@ -202,15 +202,15 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 		r.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
 		return
 	}
-	r.calls.Go(to, func() (message.PutDone, error) { return r.Coordinate(ctx, pl, req) })
+	r.calls.Go(to, func() (message.PutResult, error) { return r.Coordinate(ctx, pl, req) })
 }
 
 // Forward sends a write to another node, which coordinates it.
 func (wr *Writer) Forward(
-	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
+	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error),
 ) {
 	wr.Counters.Forwards.Add(1)
-	fanout.CallAsync(pl, func(f message.Fence, done func(message.PutDone, error)) {
+	fanout.CallAsync(pl, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
 		wr.Replicas.Forward(ctx, to, *req, done)
 	}, done)
@@ -225,7 +225,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	switch message.ConsequenceOf(a.Err) {
 	case message.Final:
 		return a.Err
-	case message.Doubtful:
+	case message.InDoubt:
 		r.inDoubt, r.sameCode = true, false
 	case message.Harmless:
 		if e, isKV := errors.AsType[*kv.Error](a.Err); isKV {

@@ -25,9 +25,9 @@ type stopwatch struct {
 	open    []kv.NodeID // replicas that have not replied; empty until the write is sent
 }
 
-// startStopwatch returns a stopwatch for one write in [whatif.Every], and nil for the others.
+// startStopwatch returns a stopwatch for one write in [whatif.SampleInterval], and nil for the others.
 func (wr *Writer) startStopwatch(pl quorum.Plan, key kv.Key, w quorum.Count) *stopwatch {
-	if !wr.Sampling.Writes.Due() || !pl.CanSample() {
+	if !wr.Sampling.Writes.ShouldSample() || !pl.CanSample() {
 		return nil
 	}
 	write := whatif.Write{W: pl.RepliesNeeded(w), Acks: make([]whatif.Ack, len(pl.Groups[0]))}

@@ -21,44 +21,44 @@ type Gate struct {
 // Config holds the dependencies of a [Gate]. All fields are required.
 type Config struct {
 	// Table returns the current token table, and whether it is in sync with the other nodes.
-	Table func() (Table, Hearing)
+	Table func() (Table, SyncState)
 	// Admin reports whether a token is derived from the cluster secret.
 	Admin func(token string) bool
 	Now   func() time.Time
 }
 
 // SyncState says whether a node has synchronized its token table with the cluster since it started.
-type Hearing uint8
+type SyncState uint8
 
 const (
 	// Unsynced means that the node may have missed changes to the table while it was down. It accepts only
 	// the admin token that is derived from the cluster secret.
-	Unheard Hearing = iota
+	Unsynced SyncState = iota
 	// Standalone means that the node belongs to no cluster yet. If authentication is off, it serves its own
 	// status and metrics to anyone.
-	Apart
+	Standalone
 	// Synced means that the node's table is up to date and decides all requests.
-	Heard
+	Synced
 )
 
 // NewGate returns the gate for a node.
 func NewGate(c Config) *Gate { return &Gate{cfg: c, rates: make(map[Hash]*rate.Limiter)} }
 
 // AuthRequired reports whether authentication is on, as far as this node knows.
-func (g *Gate) Closed() bool {
+func (g *Gate) AuthRequired() bool {
 	t, _ := g.cfg.Table()
-	return t.Closed()
+	return t.AuthRequired()
 }
 
 // AllowsAll reports whether requests that need the given role are allowed without a token. That requires
 // authentication to be off, and the node to be sure of it.
-func (g *Gate) LetsAll(needs Role) bool {
+func (g *Gate) AllowsAll(needs Role) bool {
 	t, state := g.cfg.Table()
-	return !t.Closed() && (state == Heard || state == Apart && (needs == Any || needs == Metrics))
+	return !t.AuthRequired() && (state == Synced || state == Standalone && (needs == Any || needs == Metrics))
 }
 
 // NewSession returns the session of a new connection, which has presented no token yet.
-func (g *Gate) Visitor() Visitor { return Visitor{gate: g} }
+func (g *Gate) NewSession() Session { return Session{gate: g} }
 
 // limiter returns this node's rate limiter for a token, and creates it if necessary.
 func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
@@ -79,7 +79,7 @@ func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
 
 // Session is the authentication state of one connection. Only one goroutine may use it at a time, but another
 // goroutine may use a copy.
-type Visitor struct {
+type Session struct {
 	gate *Gate
 	// The token that the client presented. Copies of the session share the slice, so it is replaced and never
 	// modified.
@@ -94,18 +94,18 @@ type Visitor struct {
 }
 
 // SetToken sets the token for later requests. An empty token clears it.
-func (v *Visitor) Show(token []byte) {
+func (v *Session) SetToken(token []byte) {
 	if !bytes.Equal(token, v.presented) {
-		*v = Visitor{gate: v.gate, presented: bytes.Clone(token)}
+		*v = Session{gate: v.gate, presented: bytes.Clone(token)}
 	}
 }
 
 // HasToken reports whether the client has presented a token.
-func (v *Visitor) Shows() bool { return len(v.presented) > 0 }
+func (v *Session) HasToken() bool { return len(v.presented) > 0 }
 
 // Name returns the identity that the client claims, for logs: the public prefix of its token, or "secret" for
 // the admin token.
-func (v *Visitor) Name() string {
+func (v *Session) Name() string {
 	switch text := string(v.presented); {
 	case text == "":
 		return "nobody"
@@ -119,12 +119,12 @@ func (v *Visitor) Name() string {
 
 // Authorize returns nil if the client has the needed role in bucket, and a [*RefusedError] otherwise. An
 // empty bucket means all buckets. The call counts against the token's rate limit.
-func (v *Visitor) May(needs Role, bucket string) error {
-	if v.gate.LetsAll(needs) {
+func (v *Session) Authorize(needs Role, bucket string) error {
+	if v.gate.AllowsAll(needs) {
 		return nil
 	}
-	err := v.Proves(needs, bucket)
-	if err != nil && v.gate.LetsAll(needs) { // the node has just learned that authentication is off
+	err := v.RequireToken(needs, bucket)
+	if err != nil && v.gate.AllowsAll(needs) { // the node has just learned that authentication is off
 		return nil
 	}
 	return err
@@ -132,34 +132,34 @@ func (v *Visitor) May(needs Role, bucket string) error {
 
 // CanRead reports whether the client may read a bucket. Listings use it to omit the other buckets, so it does
 // not count against the rate limit.
-func (v *Visitor) Sees(bucket string) bool {
-	if v.gate.LetsAll(Any) {
+func (v *Session) CanRead(bucket string) bool {
+	if v.gate.AllowsAll(Any) {
 		return true
 	}
 	admin, err := v.identify()
-	return admin || err == nil && v.token.May(Read, bucket)
+	return admin || err == nil && v.token.Allows(Read, bucket)
 }
 
 // RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
 // creation of tokens, because they stay valid after authentication is turned on.
-func (v *Visitor) Proves(needs Role, bucket string) error {
+func (v *Session) RequireToken(needs Role, bucket string) error {
 	admin, err := v.identify()
 	if admin || err != nil {
 		return err
 	}
-	if !v.token.May(needs, bucket) {
-		return &RefusedError{Why: Lacks, Needs: needs, Bucket: bucket, Token: v.token}
+	if !v.token.Allows(needs, bucket) {
+		return &RefusedError{Reason: Forbidden, Needs: needs, Bucket: bucket, Token: v.token}
 	}
 	return v.checkRate()
 }
 
 // Authenticate returns nil if the client's token is valid or none is needed, and a [*RefusedError] otherwise.
-func (v *Visitor) Known() error {
-	if v.gate.LetsAll(Any) {
+func (v *Session) Authenticate() error {
+	if v.gate.AllowsAll(Any) {
 		return nil
 	}
 	_, err := v.identify()
-	if err != nil && v.gate.LetsAll(Any) {
+	if err != nil && v.gate.AllowsAll(Any) {
 		return nil
 	}
 	return err
@@ -167,15 +167,15 @@ func (v *Visitor) Known() error {
 
 // identify reports whether the client presented the admin token of the cluster secret. Otherwise it looks the
 // token up in the table, and returns an error unless the token is valid.
-func (v *Visitor) identify() (admin bool, err error) {
+func (v *Session) identify() (admin bool, err error) {
 	t, state := v.gate.cfg.Table()
 	switch {
 	case len(v.presented) > 0 && !bytes.HasPrefix(v.presented, []byte(tokenPrefix)) && v.gate.cfg.Admin(string(v.presented)):
 		return true, nil
-	case state != Heard:
-		return false, &RefusedError{Why: NotHeard, After: time.Second}
+	case state != Synced:
+		return false, &RefusedError{Reason: NotSynced, RetryAfter: time.Second}
 	case len(v.presented) == 0:
-		return false, &RefusedError{Why: ShowsNone}
+		return false, &RefusedError{Reason: NoToken}
 	}
 	if !v.hashed {
 		v.hash, v.hashed = HashOf(v.presented), true
@@ -186,15 +186,15 @@ func (v *Visitor) identify() (admin bool, err error) {
 	}
 	switch {
 	case !v.found || v.token.Revoked:
-		return false, &RefusedError{Why: Unknown}
+		return false, &RefusedError{Reason: UnknownToken}
 	case v.token.isExpired(v.gate.cfg.Now(), 0):
-		return false, &RefusedError{Why: Expired, Token: v.token}
+		return false, &RefusedError{Reason: Expired, Token: v.token}
 	}
 	return false, nil
 }
 
 // checkRate counts a request, and refuses it if it exceeds the token's rate limit.
-func (v *Visitor) checkRate() error {
+func (v *Session) checkRate() error {
 	if v.token.Rate == 0 {
 		return nil
 	}
@@ -209,7 +209,7 @@ func (v *Visitor) checkRate() error {
 	next := v.limiter.ReserveN(now, 1)
 	after := next.DelayFrom(now)
 	next.CancelAt(now)
-	return &RefusedError{Why: TooMany, Token: v.token, After: max(after, time.Millisecond)}
+	return &RefusedError{Reason: RateLimited, Token: v.token, RetryAfter: max(after, time.Millisecond)}
 }
 
 // Reason is the reason why a request was refused.
@@ -217,38 +217,38 @@ type Reason uint8
 
 // The reasons for a refusal.
 const (
-	ShowsNone Reason = iota + 1 // the client presented no token
-	Unknown                     // the token does not exist or was revoked
+	NoToken      Reason = iota + 1 // the client presented no token
+	UnknownToken                   // the token does not exist or was revoked
 	Expired
-	Lacks    // the token does not allow the request
-	TooMany  // the token's rate limit was exceeded
-	NotHeard // the node has just started and has not synchronized its token table
+	Forbidden   // the token does not allow the request
+	RateLimited // the token's rate limit was exceeded
+	NotSynced   // the node has just started and has not synchronized its token table
 )
 
 // RefusedError explains why a request was refused, and what the client can do about it.
 type RefusedError struct {
-	Why    Reason
-	Needs  Role          // the missing role, if the reason is Forbidden
-	Bucket string        // the bucket in which the role is missing; empty means all buckets
-	Token  Token         // the presented token, if it is in the table
-	After  time.Duration // when to retry; zero if a retry would not help
+	Reason     Reason
+	Needs      Role          // the missing role, if the reason is Forbidden
+	Bucket     string        // the bucket in which the role is missing; empty means all buckets
+	Token      Token         // the presented token, if it is in the table
+	RetryAfter time.Duration // when to retry; zero if a retry would not help
 }
 
 // Error returns a one-line message, which never contains the full token.
 func (r *RefusedError) Error() string {
-	switch r.Why {
-	case ShowsNone:
+	switch r.Reason {
+	case NoToken:
 		return "an access token is required: an admin can create one with starling token create"
-	case Unknown:
+	case UnknownToken:
 		return "the access token is not known or was revoked: an admin can create a new one with starling token create"
 	case Expired:
 		return fmt.Sprintf("the access token %s... expired on %s: an admin can create a new one with starling token create",
 			r.Token.Name, r.Token.Until.UTC().Format(time.DateTime))
-	case Lacks:
+	case Forbidden:
 		return fmt.Sprintf("this needs the role %v for %s, but the access token %s... has %v", r.Needs, r.scope(), r.Token.Name, r.Token.Grant)
-	case TooMany:
+	case RateLimited:
 		return fmt.Sprintf("rate limit exceeded: the access token %s... allows %d requests a second per node", r.Token.Name, r.Token.Rate)
-	case NotHeard:
+	case NotSynced:
 		return "this node has just started and has not synchronized its access tokens yet: use another node, or retry shortly"
 	}
 	return "refused"
@@ -256,9 +256,9 @@ func (r *RefusedError) Error() string {
 
 // IsTransient reports whether a request was refused only because the node has just started. Such a refusal
 // says nothing about the client's token.
-func Passes(err error) bool {
+func IsTransient(err error) bool {
 	r, ok := errors.AsType[*RefusedError](err)
-	return ok && r.Why == NotHeard
+	return ok && r.Reason == NotSynced
 }
 
 func (r *RefusedError) scope() string {

@@ -27,11 +27,11 @@ func TestGrantAllows(t *testing.T) {
 		{Grant{}, "carts", "    *"},
 	} {
 		for i, needs := range all {
-			if got, want := c.grant.May(needs, c.bucket), c.may[i] != ' '; got != want {
+			if got, want := c.grant.Allows(needs, c.bucket), c.may[i] != ' '; got != want {
 				t.Errorf("%v, in bucket %q: %v is %v", c.grant, c.bucket, needs, got)
 			}
 		}
-		if c.grant.May(0, c.bucket) {
+		if c.grant.Allows(0, c.bucket) {
 			t.Errorf("%v allows a request that declares no required role", c.grant)
 		}
 	}
@@ -41,15 +41,15 @@ func TestGrantAllows(t *testing.T) {
 type fixture struct {
 	*Gate
 	table Table
-	state Hearing
+	state SyncState
 	now   time.Time
 }
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	w := &fixture{now: epoch, state: Heard, table: Table{}.SetByDefault()}
+	w := &fixture{now: epoch, state: Synced, table: Table{}.SetByDefault()}
 	w.Gate = NewGate(Config{
-		Table: func() (Table, Hearing) { return w.table, w.state },
+		Table: func() (Table, SyncState) { return w.table, w.state },
 		Admin: func(token string) bool { return token == "sa_x" },
 		Now:   func() time.Time { return w.now },
 	})
@@ -72,7 +72,7 @@ func wantRefusal(t *testing.T, err error, why Reason) (r RefusedError) {
 	if is, ok := errors.AsType[*RefusedError](err); ok {
 		r = *is
 	}
-	if r.Why != why {
+	if r.Reason != why {
 		t.Fatalf("%v, want %d", err, why)
 	}
 	return r
@@ -80,39 +80,39 @@ func wantRefusal(t *testing.T, err error, why Reason) (r RefusedError) {
 
 func TestSession(t *testing.T) {
 	w := newFixture(t)
-	v := w.Visitor()
-	wantRefusal(t, v.May(Any, ""), ShowsNone)
-	v.Show([]byte("st_wrong"))
-	wantRefusal(t, v.Known(), Unknown)
-	v.Show([]byte("sa_x"))
-	if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil || v.Name() != "secret" {
+	v := w.NewSession()
+	wantRefusal(t, v.Authorize(Any, ""), NoToken)
+	v.SetToken([]byte("st_wrong"))
+	wantRefusal(t, v.Authenticate(), UnknownToken)
+	v.SetToken([]byte("sa_x"))
+	if err := errors.Join(v.Authenticate(), v.Authorize(Admin, "")); err != nil || v.Name() != "secret" {
 		t.Errorf("the admin token was refused: %v, %s", err, v.Name())
 	}
 
 	text := w.createToken(t, 1, Grant{Role: Read, Until: epoch.Add(time.Hour)})
-	v.Show([]byte(text))
-	if err := errors.Join(v.Known(), v.May(Read, "b")); err != nil || v.Name() != text[:11] {
+	v.SetToken([]byte(text))
+	if err := errors.Join(v.Authenticate(), v.Authorize(Read, "b")); err != nil || v.Name() != text[:11] {
 		t.Errorf("with a token: %v, %s", err, v.Name())
 	}
-	if r := wantRefusal(t, v.May(Write, "b"), Lacks); !strings.Contains(r.Error(), "role write for bucket b") {
+	if r := wantRefusal(t, v.Authorize(Write, "b"), Forbidden); !strings.Contains(r.Error(), "role write for bucket b") {
 		t.Error(r)
 	}
 	copied := v
 	w.now = epoch.Add(time.Hour)
-	wantRefusal(t, v.May(Read, "b"), Expired)
+	wantRefusal(t, v.Authorize(Read, "b"), Expired)
 	w.now = epoch
 	var err error
 	if w.table, err = w.table.Revoke(NameOf(text), w.now); err != nil {
 		t.Fatal(err)
 	}
-	wantRefusal(t, v.May(Read, "b"), Unknown)
-	wantRefusal(t, copied.May(Read, "b"), Unknown)
+	wantRefusal(t, v.Authorize(Read, "b"), UnknownToken)
+	wantRefusal(t, copied.Authorize(Read, "b"), UnknownToken)
 
 	w.table = w.table.Set(false, 1, w.now)
-	if err := errors.Join(v.May(Admin, ""), v.Known()); err != nil {
+	if err := errors.Join(v.Authorize(Admin, ""), v.Authenticate()); err != nil {
 		t.Errorf("with authentication off: %v", err)
 	}
-	wantRefusal(t, v.Proves(Admin, ""), Unknown)
+	wantRefusal(t, v.RequireToken(Admin, ""), UnknownToken)
 }
 
 // A node that has just started does not trust its stored table, whether authentication is on or off, and
@@ -122,26 +122,26 @@ func TestUnsyncedNode(t *testing.T) {
 	text := w.createToken(t, 1, Grant{Role: Admin})
 	for _, closed := range []bool{false, true} {
 		w.table = w.table.Set(closed, 1, w.now)
-		for _, state := range []Hearing{Unheard, Apart} {
+		for _, state := range []SyncState{Unsynced, Standalone} {
 			w.state = state
-			v := w.Visitor()
-			v.Show([]byte("sa_x"))
-			if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil {
+			v := w.NewSession()
+			v.SetToken([]byte("sa_x"))
+			if err := errors.Join(v.Authenticate(), v.Authorize(Admin, "")); err != nil {
 				t.Errorf("auth on %t, state %d: the admin token was refused: %v", closed, state, err)
 			}
-			v.Show([]byte(text))
-			wantRefusal(t, v.May(Read, "b"), NotHeard)
-			wantRefusal(t, v.Proves(Admin, ""), NotHeard)
-			if state == Apart && !closed {
-				if err := errors.Join(v.Known(), v.May(Any, ""), v.May(Metrics, "")); err != nil {
+			v.SetToken([]byte(text))
+			wantRefusal(t, v.Authorize(Read, "b"), NotSynced)
+			wantRefusal(t, v.RequireToken(Admin, ""), NotSynced)
+			if state == Standalone && !closed {
+				if err := errors.Join(v.Authenticate(), v.Authorize(Any, ""), v.Authorize(Metrics, "")); err != nil {
 					t.Errorf("a standalone node refused its own status: %v", err)
 				}
 				continue
 			}
-			wantRefusal(t, v.Known(), NotHeard)
-			wantRefusal(t, v.May(Any, ""), NotHeard)
-			wantRefusal(t, v.May(Metrics, ""), NotHeard)
-			if v.Sees("b") {
+			wantRefusal(t, v.Authenticate(), NotSynced)
+			wantRefusal(t, v.Authorize(Any, ""), NotSynced)
+			wantRefusal(t, v.Authorize(Metrics, ""), NotSynced)
+			if v.CanRead("b") {
 				t.Errorf("auth on %t, state %d: CanRead is true, want false", closed, state)
 			}
 		}
@@ -151,18 +151,18 @@ func TestUnsyncedNode(t *testing.T) {
 func TestRate(t *testing.T) {
 	w := newFixture(t)
 	text := w.createToken(t, 1, Grant{Role: Read, Rate: 2})
-	a, b := w.Visitor(), w.Visitor()
-	for _, v := range []*Visitor{&a, &b} {
-		v.Show([]byte(text))
-		if err := v.May(Read, "b"); err != nil {
+	a, b := w.NewSession(), w.NewSession()
+	for _, v := range []*Session{&a, &b} {
+		v.SetToken([]byte(text))
+		if err := v.Authorize(Read, "b"); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if r := wantRefusal(t, a.May(Read, "b"), TooMany); r.After != time.Second/2 {
-		t.Errorf("after %v", r.After)
+	if r := wantRefusal(t, a.Authorize(Read, "b"), RateLimited); r.RetryAfter != time.Second/2 {
+		t.Errorf("after %v", r.RetryAfter)
 	}
 	w.now = w.now.Add(time.Second / 2)
-	if err := b.May(Read, "b"); err != nil {
+	if err := b.Authorize(Read, "b"); err != nil {
 		t.Error(err)
 	}
 }
@@ -175,13 +175,13 @@ func BenchmarkAuthorize(b *testing.B) {
 		b.Fatal(err)
 	}
 	g := NewGate(Config{
-		Table: func() (Table, Hearing) { return table, Heard }, Admin: func(string) bool { return false }, Now: time.Now,
+		Table: func() (Table, SyncState) { return table, Synced }, Admin: func(string) bool { return false }, Now: time.Now,
 	})
-	v, token := g.Visitor(), []byte(text)
+	v, token := g.NewSession(), []byte(text)
 	b.ReportAllocs()
 	for b.Loop() {
-		v.Show(token)
-		if err := v.May(Write, "carts"); err != nil {
+		v.SetToken(token)
+		if err := v.Authorize(Write, "carts"); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -189,21 +189,21 @@ func BenchmarkAuthorize(b *testing.B) {
 
 // If a node learns in the middle of a check that authentication is off, it allows the request.
 func TestAuthTurnedOffDuringCheck(t *testing.T) {
-	for name, check := range map[string]func(*Visitor) error{
-		"may":   func(v *Visitor) error { return v.May(Write, "b") },
-		"known": (*Visitor).Known,
+	for name, check := range map[string]func(*Session) error{
+		"may":   func(v *Session) error { return v.Authorize(Write, "b") },
+		"known": (*Session).Authenticate,
 	} {
 		calls := 0
 		g := NewGate(Config{
-			Table: func() (Table, Hearing) {
+			Table: func() (Table, SyncState) {
 				if calls++; calls == 1 {
-					return Table{}, Unheard
+					return Table{}, Unsynced
 				}
-				return Table{}, Heard
+				return Table{}, Synced
 			},
 			Admin: func(string) bool { return false }, Now: time.Now,
 		})
-		v := g.Visitor()
+		v := g.NewSession()
 		if err := check(&v); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -68,7 +68,7 @@ type Grant struct {
 }
 
 // Normalize validates the grant and returns it in the form in which it is stored.
-func (g Grant) Checked(now time.Time) (Grant, error) {
+func (g Grant) Normalize(now time.Time) (Grant, error) {
 	if _, err := ParseRole(g.Role.String()); err != nil {
 		return g, err
 	}
@@ -99,7 +99,7 @@ func (g Grant) Checked(now time.Time) (Grant, error) {
 }
 
 // Allows reports whether the grant includes the needed role in bucket. An empty bucket means all buckets.
-func (g Grant) May(needs Role, bucket string) bool {
+func (g Grant) Allows(needs Role, bucket string) bool {
 	switch needs {
 	case None, Any:
 		return true

@@ -49,7 +49,7 @@ var (
 )
 
 // Mode records the latest command that turned authentication on or off.
-type Order struct {
+type Mode struct {
 	AuthRequired bool
 	At           kv.HLC // time of the command; zero if the mode was never set
 	By           kv.NodeID
@@ -60,10 +60,10 @@ type Order struct {
 const defaultModeTime kv.HLC = 1
 
 // IsDefault reports whether the mode comes from a node's configuration and no command has changed it since.
-func (o Order) IsDefault() bool { return o.At == defaultModeTime }
+func (o Mode) IsDefault() bool { return o.At == defaultModeTime }
 
-func (o Order) compare(p Order) int {
-	closed := func(o Order) int {
+func (o Mode) compare(p Mode) int {
+	closed := func(o Mode) int {
 		if o.AuthRequired {
 			return 1
 		}
@@ -75,15 +75,15 @@ func (o Order) compare(p Order) int {
 // Table holds the access tokens of a cluster and its authentication mode. It is immutable: changes return a
 // new Table. The zero Table has no tokens, and authentication is off.
 type Table struct {
-	mode   Order
+	mode   Mode
 	tokens map[Hash]Token // never modified after construction
 	digest uint64
 	size   int // size of the encoding in bytes
 }
 
-func newTable(mode Order, tokens map[Hash]Token) Table {
+func newTable(mode Mode, tokens map[Hash]Token) Table {
 	t := Table{mode: mode, tokens: tokens}
-	if len(tokens) > 0 || mode != (Order{}) {
+	if len(tokens) > 0 || mode != (Mode{}) {
 		text := t.Append(nil)
 		t.digest, t.size = xxhash.Sum64(text), len(text)
 	}
@@ -94,10 +94,10 @@ func newTable(mode Order, tokens map[Hash]Token) Table {
 func (t Table) Digest() uint64 { return t.digest }
 
 // Mode returns the latest command that turned authentication on or off.
-func (t Table) Order() Order { return t.mode }
+func (t Table) Mode() Mode { return t.mode }
 
 // AuthRequired reports whether authentication is on.
-func (t Table) Closed() bool { return t.mode.AuthRequired }
+func (t Table) AuthRequired() bool { return t.mode.AuthRequired }
 
 // Get returns the token with the given hash, even if it is revoked or expired.
 func (t Table) Get(hash Hash) (Token, bool) {
@@ -109,7 +109,7 @@ func (t Table) Get(hash Hash) (Token, bool) {
 func (t Table) Tokens(now time.Time) []Token {
 	all := slices.DeleteFunc(slices.Collect(maps.Values(t.tokens)), func(k Token) bool { return k.Revoked || k.isExpired(now, 0) })
 	slices.SortFunc(all, func(a, b Token) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), a.Made.Compare(b.Made))
+		return cmp.Or(strings.Compare(a.Name, b.Name), a.Created.Compare(b.Created))
 	})
 	return all
 }
@@ -152,7 +152,7 @@ func (t Table) Tidied(now time.Time) Table {
 
 // Create returns the table with a new token, given the hash of the token's text and its name (see [NameOf]).
 func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, error) {
-	g, err := g.Checked(now)
+	g, err := g.Normalize(now)
 	if err != nil {
 		return t, err
 	}
@@ -169,7 +169,7 @@ func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, er
 	if slices.ContainsFunc(all, func(k Token) bool { return k.Name == name }) {
 		return t, fmt.Errorf("%w: another token has the same name: try again", ErrRefused)
 	}
-	return t.withToken(hash, Token{Grant: g, Name: name, Made: now.Truncate(time.Millisecond)}), nil
+	return t.withToken(hash, Token{Grant: g, Name: name, Created: now.Truncate(time.Millisecond)}), nil
 }
 
 // Revoke returns the table with the named token permanently revoked.
@@ -188,15 +188,15 @@ func (t Table) Revoke(name string, now time.Time) (Table, error) {
 
 // Set returns the table with authentication turned on or off. by is the node that received the command.
 func (t Table) Set(closed bool, by kv.NodeID, now time.Time) Table {
-	return newTable(Order{AuthRequired: closed, At: t.mode.At.Next(now), By: by}, t.tokens)
+	return newTable(Mode{AuthRequired: closed, At: t.mode.At.Next(now), By: by}, t.tokens)
 }
 
 // SetByDefault returns the table with authentication turned on, unless the mode has already been set.
 func (t Table) SetByDefault() Table {
-	if t.mode != (Order{}) {
+	if t.mode != (Mode{}) {
 		return t
 	}
-	return newTable(Order{AuthRequired: true, At: defaultModeTime}, t.tokens)
+	return newTable(Mode{AuthRequired: true, At: defaultModeTime}, t.tokens)
 }
 
 func (t Table) withToken(hash Hash, token Token) Table {
@@ -241,7 +241,7 @@ func Decode(b []byte) (Table, error) {
 	if v := rd.Byte(); v != tableVersion {
 		return Table{}, fmt.Errorf("decode the table of access tokens: version %d comes from a later release: upgrade this node", v)
 	}
-	mode := Order{AuthRequired: rd.Bool(), At: kv.HLC(rd.Uint64()), By: kv.NodeID(rd.Uint64())}
+	mode := Mode{AuthRequired: rd.Bool(), At: kv.HLC(rd.Uint64()), By: kv.NodeID(rd.Uint64())}
 	tokens := make(map[Hash]Token)
 	var last Hash
 	for i := range rd.Count(minEntryBytes, maxEntries) {
@@ -263,7 +263,7 @@ func Decode(b []byte) (Table, error) {
 
 func (t Token) appendEncoding(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendString(dst, t.Name), t.Revoked)
-	dst = binary.AppendUvarint(appendTime(appendTime(append(dst, byte(t.Role)), t.Made), t.Until), uint64(t.Rate))
+	dst = binary.AppendUvarint(appendTime(appendTime(append(dst, byte(t.Role)), t.Created), t.Until), uint64(t.Rate))
 	dst = binary.AppendUvarint(dst, uint64(len(t.Buckets)))
 	for _, pattern := range t.Buckets {
 		dst = wire.AppendString(dst, pattern)
@@ -274,7 +274,7 @@ func (t Token) appendEncoding(dst []byte) []byte {
 func readToken(b []byte) (Token, error) {
 	rd := wire.NewReader(b)
 	t := Token{Name: rd.String(nameLength), Revoked: rd.Bool()}
-	t.Role, t.Made, t.Until, t.Rate = Role(rd.Byte()), readTime(rd), readTime(rd), uint32(min(rd.Uvarint(), MaxRate))
+	t.Role, t.Created, t.Until, t.Rate = Role(rd.Byte()), readTime(rd), readTime(rd), uint32(min(rd.Uvarint(), MaxRate))
 	for range rd.Count(1, MaxPatterns) {
 		t.Buckets = append(t.Buckets, rd.String(kv.MaxBucketBytes+1))
 	}

@@ -95,7 +95,7 @@ const golden = "01" + "01" + "018bcfe5687b0000" + "0000000000000007" + "01" + //
 func exampleTable(t *testing.T) Table {
 	t.Helper()
 	text, hash := testToken(2)
-	table, err := Table{mode: Order{AuthRequired: true, At: kv.HLC(0x018bcfe5687b0000), By: 7}}.Create(
+	table, err := Table{mode: Mode{AuthRequired: true, At: kv.HLC(0x018bcfe5687b0000), By: 7}}.Create(
 		hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts*"}, Until: epoch.Add(time.Hour), Rate: 100}, epoch)
 	if err != nil {
 		t.Fatal(err)
@@ -147,14 +147,14 @@ func TestUnknownFieldsArePreserved(t *testing.T) {
 // A node's configured mode applies only until a command sets the mode.
 func TestModePrecedence(t *testing.T) {
 	closed := Table{}.SetByDefault()
-	if !closed.Closed() || !closed.Order().IsDefault() {
-		t.Errorf("default mode: %+v", closed.Order())
+	if !closed.AuthRequired() || !closed.Mode().IsDefault() {
+		t.Errorf("default mode: %+v", closed.Mode())
 	}
 	open := closed.Set(false, 1, epoch)
-	if open.Closed() || open.Merge(closed).Closed() || open.SetByDefault().Closed() {
+	if open.AuthRequired() || open.Merge(closed).AuthRequired() || open.SetByDefault().AuthRequired() {
 		t.Error("the default mode overrode an explicit command")
 	}
-	if again := open.Set(true, 2, epoch.Add(-time.Hour)); !again.Merge(open).Closed() {
+	if again := open.Set(true, 2, epoch.Add(-time.Hour)); !again.Merge(open).AuthRequired() {
 		t.Error("a later command lost to an earlier one because of clock skew")
 	}
 }
@@ -174,11 +174,11 @@ func TestBadGrants(t *testing.T) {
 		"in the past":       {Role: Read, Until: epoch},
 		"100 years":         {Role: Read, Until: epoch.Add(MaxLife + time.Hour)},
 	} {
-		if _, err := g.Checked(epoch); err == nil || !strings.Contains(err.Error(), name) {
+		if _, err := g.Normalize(epoch); err == nil || !strings.Contains(err.Error(), name) {
 			t.Errorf("%+v: %v, want %q", g, err, name)
 		}
 	}
-	if g, err := (Grant{Role: Read, Buckets: []string{"a", "*"}}).Checked(epoch); err != nil || len(g.Buckets) > 0 {
+	if g, err := (Grant{Role: Read, Buckets: []string{"a", "*"}}).Normalize(epoch); err != nil || len(g.Buckets) > 0 {
 		t.Errorf("* stands for all buckets: %+v, %v", g, err)
 	}
 }
@@ -190,7 +190,7 @@ func TestTableSizeLimits(t *testing.T) {
 		for i := range entries {
 			tokens[HashOf([]byte{byte(i), byte(i >> 8), byte(i >> 16)})] = k
 		}
-		return newTable(Order{}, tokens)
+		return newTable(Mode{}, tokens)
 	}
 	revoked := Token{Name: "st_00000000", Revoked: true}
 	text, hash := testToken(1)
@@ -233,6 +233,6 @@ func FuzzTable(f *testing.F) {
 	wiretest.Fuzz(f,
 		wiretest.Message(Decode, known),
 		wiretest.Message(merged),
-		wiretest.Message(tablesync.Decoder(Decode), tablesync.Word[Table]{Digest: 1, Table: known}),
+		wiretest.Message(tablesync.Decoder(Decode), tablesync.Message[Table]{Digest: 1, Table: known}),
 	)
 }

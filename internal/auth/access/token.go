@@ -40,7 +40,7 @@ type Token struct {
 	Grant
 
 	Name    string // public prefix of the token's text
-	Made    time.Time
+	Created time.Time
 	Revoked bool // permanent; a revoked token keeps only its name and expiry
 
 	unknownFields string // encoded fields added by a later release, preserved unchanged

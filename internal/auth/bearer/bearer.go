@@ -41,7 +41,7 @@ func (t *Token) Set(token string) {
 }
 
 // AddHeader adds the token to h. The caller must know that the connection is safe for it.
-func (t *Token) Show(h http.Header) {
+func (t *Token) AddHeader(h http.Header) {
 	if value := t.value.Load(); value != nil {
 		h.Set(headerName, *value)
 	}
@@ -54,7 +54,7 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 	}
 	_, challenged := t.challenged.Load(r.URL.Host)
 	if t.value.Load() == nil || challenged || isSafeForToken(r.URL) || r.Body != nil && r.Body != http.NoBody && r.GetBody == nil {
-		t.Show(r.Header)
+		t.AddHeader(r.Header)
 		return send(r)
 	}
 	resp, err := send(r)
@@ -72,7 +72,7 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 	if notify, ok := r.Context().Value(exposedKey{}).(func(host string)); ok {
 		notify(r.URL.Host)
 	}
-	t.Show(r.Header)
+	t.AddHeader(r.Header)
 	return send(r)
 }
 

@@ -142,7 +142,7 @@ func (s Set) PEM() ([]byte, error) {
 const Protocol = "starling-secret"
 
 // ExplainTLSError adds a remedy to the error of a TLS handshake in which the node's certificate was rejected.
-func Untrusted(err error) error {
+func ExplainTLSError(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)
 	if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {

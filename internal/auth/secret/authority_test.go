@@ -15,8 +15,8 @@ import (
 )
 
 var (
-	ours   = bytes.Repeat([]byte{7}, secret.Least)
-	theirs = bytes.Repeat([]byte{8}, secret.Least)
+	ours   = bytes.Repeat([]byte{7}, secret.MinBytes)
+	theirs = bytes.Repeat([]byte{8}, secret.MinBytes)
 )
 
 // Nodes never exchange the CA, so each must derive the same one.

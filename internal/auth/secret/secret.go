@@ -21,7 +21,7 @@ import (
 )
 
 // MinBytes is the minimum length of a secret. An attacker who records a handshake can guess secrets offline.
-const Least = 32
+const MinBytes = 32
 
 // Set holds the secrets of a cluster, of which there are several during a rotation. A node uses the first and
 // accepts all of them.
@@ -56,7 +56,7 @@ func Parse(text string) (Set, error) {
 func parseLines(lines []string) (Set, error) {
 	var each Set
 	for _, line := range lines {
-		if b, err := hex.DecodeString(line); err == nil && len(b) >= Least {
+		if b, err := hex.DecodeString(line); err == nil && len(b) >= MinBytes {
 			each = append(each, b)
 		}
 	}
@@ -90,8 +90,8 @@ func decodeSecret(text string) ([]byte, error) {
 		if err != nil {
 			continue
 		}
-		if len(b) < Least {
-			return nil, fmt.Errorf("the secret has %d bytes but needs at least %d: create one with openssl rand -hex 32", len(b), Least)
+		if len(b) < MinBytes {
+			return nil, fmt.Errorf("the secret has %d bytes but needs at least %d: create one with openssl rand -hex 32", len(b), MinBytes)
 		}
 		return b, nil
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestParse(t *testing.T) {
-	a, b := bytes.Repeat([]byte{0xfe}, Least), bytes.Repeat([]byte{7}, Least+64)
+	a, b := bytes.Repeat([]byte{0xfe}, MinBytes), bytes.Repeat([]byte{7}, MinBytes+64)
 	inHex, padded := hex.EncodeToString(a), base64.StdEncoding.EncodeToString(a)
 	long := base64.StdEncoding.EncodeToString(b)
 	wrapped := long[:64] + "\n" + long[64:]
@@ -47,7 +47,7 @@ func TestParse(t *testing.T) {
 }
 
 func TestAdmin(t *testing.T) {
-	a, b, c := bytes.Repeat([]byte{1}, Least), bytes.Repeat([]byte{2}, Least), bytes.Repeat([]byte{3}, Least)
+	a, b, c := bytes.Repeat([]byte{1}, MinBytes), bytes.Repeat([]byte{2}, MinBytes), bytes.Repeat([]byte{3}, MinBytes)
 	s := Set{a, b}.Admins()
 	if !s.Has(AdminToken(a)) || !s.Has(AdminToken(b)) {
 		t.Error("the admin token of a cluster secret was rejected")

@@ -22,7 +22,7 @@ import (
 
 // Backend stores the files of a repository under slash-separated names. Its methods are safe for concurrent
 // use.
-type Place interface {
+type Backend interface {
 	// Put stores a file atomically and durably.
 	Put(ctx context.Context, name string, data []byte) error
 	// Get returns the contents of a file, or an error that wraps [ErrNoFile] if it does not exist.
@@ -55,13 +55,13 @@ type Options struct {
 	// host name. With any other value, the choice depends on the store.
 	Addressing string
 	// OnWait receives a progress message when a request is slow or is retried. It may be called concurrently.
-	Waits func(what string)
+	OnWait func(what string)
 
 	dial dialer // set by tests; nil dials TCP
 }
 
 // Open returns the backend for a directory or for s3://bucket/prefix.
-func Open(name string, o Options) (Place, error) {
+func Open(name string, o Options) (Backend, error) {
 	switch {
 	case name == "":
 		return nil, errors.New("missing repository: name a directory, or s3://BUCKET/PREFIX")

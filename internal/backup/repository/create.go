@@ -19,10 +19,10 @@ import (
 type Source interface {
 	// Summarize makes one replica of each partition from first to last merge the data of the other replicas,
 	// and returns summaries of the result.
-	Look(ctx context.Context, first, last int) ([]backup.Look, error)
+	Summarize(ctx context.Context, first, last int) ([]backup.Summary, error)
 	// Snapshot is like Summarize, but also makes Read return the records as of that time, until release is
 	// called.
-	Snapshot(ctx context.Context, first, last int) (summaries []backup.Look, release func(), err error)
+	Snapshot(ctx context.Context, first, last int) (summaries []backup.Summary, release func(), err error)
 	// Read calls fn sequentially with every record of the wanted leaves. It stops at the first error from fn
 	// and returns it.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
@@ -33,7 +33,7 @@ type Source interface {
 var ErrAgain = errors.New("the partitions must be read again")
 
 // CreateOptions describes a backup to create.
-type Creation struct {
+type CreateOptions struct {
 	// Manifest holds the cluster-wide fields of the backup: the cluster ID, the release and the bucket
 	// properties.
 	backup.Manifest
@@ -66,8 +66,8 @@ var errPruned = errors.New("the previous backup was pruned meanwhile, with files
 
 // creation is the state of a backup in progress.
 type creation struct {
-	*Vault
-	Creation
+	*Repository
+	CreateOptions
 
 	source   Source
 	base     *backup.Manifest // the last backup, or the checkpoint of an interrupted one; nil if there is neither
@@ -79,8 +79,8 @@ type creation struct {
 
 // Create backs up a cluster. It writes only the records that the last backup lacks, and resumes an
 // interrupted backup.
-func (v *Vault) Create(ctx context.Context, source Source, c Creation) (*backup.Manifest, error) {
-	b := &creation{Vault: v, Creation: c, source: source, lastCheckpoint: time.Now()}
+func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions) (*backup.Manifest, error) {
+	b := &creation{Repository: v, CreateOptions: c, source: source, lastCheckpoint: time.Now()}
 	if _, _, err := v.Key.encrypt(nil); err != nil { // detect an unusable key before reading any data
 		return nil, err
 	}
@@ -120,7 +120,7 @@ func (b *creation) prepare(ctx context.Context) error {
 		return err
 	}
 	b.Parts = make([]backup.Part, b.Space)
-	b.Spans, b.New, b.Away = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
+	b.Spans, b.New, b.Unreachable = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
 	if resumes || len(b.Spans) == len(before) { // a checkpoint has no record count, so keep its spans
 		b.Spans = slices.Clone(before)
 		copy(b.Parts, b.base.Parts) // the parts describe the contents of these spans' indexes
@@ -157,7 +157,7 @@ func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 // evenly.
 func (b *creation) estimateRecords(ctx context.Context) (records uint64, err error) {
 	some := min(int(b.Space), samplePartitions)
-	summaries, err := b.source.Look(ctx, 0, some-1)
+	summaries, err := b.source.Summarize(ctx, 0, some-1)
 	for _, l := range summaries {
 		records += l.Tree.Count() * uint64(int(b.Space)/some)
 	}
@@ -167,7 +167,7 @@ func (b *creation) estimateRecords(ctx context.Context) (records uint64, err err
 // samplePartitions is the number of partitions from which the size of a first backup is estimated.
 const samplePartitions = 16
 
-func (v *Vault) checkpointName() string {
+func (v *Repository) checkpointName() string {
 	if v.Key != nil {
 		return unfinished + compressedSuffix + encryptedSuffix
 	}
@@ -175,7 +175,7 @@ func (v *Vault) checkpointName() string {
 }
 
 // loadCheckpoint returns the partial manifest of an interrupted backup.
-func (v *Vault) loadCheckpoint(ctx context.Context) (*backup.Manifest, error) {
+func (v *Repository) loadCheckpoint(ctx context.Context) (*backup.Manifest, error) {
 	name := v.checkpointName()
 	data, err := v.Get(ctx, name)
 	if err == nil {
@@ -224,9 +224,9 @@ func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
 
 // updateSpan reads the records of a span that changed since the last backup, and writes them with a new
 // index.
-func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Look) error {
+func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Summary) error {
 	s := b.Spans[i]
-	if !slices.ContainsFunc(summaries, func(l backup.Look) bool { return !b.Parts[l.Partition].Matches(l) }) {
+	if !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !b.Parts[l.Partition].Matches(l) }) {
 		b.finishSpan(i, s, summaries, nil, 0)
 		return nil
 	}
@@ -293,7 +293,7 @@ func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index
 
 // finishSpan records a finished span in the manifest. entries holds its index entries by partition, or is nil
 // if nothing changed.
-func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Look, entries map[int][]backup.Entry, written uint64) {
+func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, entries map[int][]backup.Entry, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.Spans[i], b.New = s, b.New+written
@@ -303,8 +303,8 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Look, ent
 		} else {
 			b.Parts[l.Partition] = backup.PartOf(l, entries[l.Partition])
 		}
-		for _, name := range l.Away {
-			b.Away[name]++
+		for _, name := range l.Unreachable {
+			b.Unreachable[name]++
 		}
 	}
 }

@@ -16,7 +16,7 @@ import (
 // After a cluster has shrunk, a backup divides its partitions into new spans. If that backup is interrupted,
 // the next one is still complete.
 func TestInterruptedAfterNewSpans(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
 	for i := range 70_000 {
 		c.put(key(i), "v")
@@ -48,7 +48,7 @@ func TestInterruptedAfterNewSpans(t *testing.T) {
 
 // More than nine backups within one minute keep their order.
 func TestBackupIDOrder(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
 	for i := range 11 {
 		c.put(key(i), "v")
@@ -71,7 +71,7 @@ func TestBackupIDOrder(t *testing.T) {
 // If the latest manifest is damaged, the next backup builds on the one before it.
 func TestDamagedManifest(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()
 	c.create(t, v)
 	c.create(t, v)
@@ -90,7 +90,7 @@ func TestDamagedManifest(t *testing.T) {
 
 // An encrypted backup must not build on unencrypted files, which anyone could read.
 func TestKeyOnUnencryptedRepository(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newFilledCluster()
 	c.create(t, v)
 	identity, err := age.GenerateX25519Identity()
@@ -121,13 +121,13 @@ func TestMixedKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.create(t, &repository.Vault{Place: backend, Key: one})
+	c.create(t, &repository.Repository{Backend: backend, Key: one})
 	both, err := repository.ParseKey([]byte(classic.String() + "\n" + hybrid.String()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	v, read := &repository.Vault{Place: backend, Key: both}, c.read
-	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) || !repository.Misused(err) || c.read > read {
+	v, read := &repository.Repository{Backend: backend, Key: both}, c.read
+	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) || !repository.IsUsageError(err) || c.read > read {
 		t.Errorf("%v, after %d records", err, c.read-read)
 	}
 	other := newCluster("another")
@@ -137,7 +137,7 @@ func TestMixedKeys(t *testing.T) {
 
 // A backup fails if the backup that it builds on is pruned in the meantime.
 func TestPrunedMeanwhile(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newFilledCluster()
 	c.create(t, v)
 	creation := c.creation()
@@ -166,7 +166,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 // A manifest cannot refer to a file outside the repository.
 func TestNamesStayInside(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "place"))}
+	v := &repository.Repository{Backend: repository.Dir(filepath.Join(dir, "place"))}
 	m := newFilledCluster().create(t, v)
 	index := m.Spans[0].Index
 	if err := os.Rename(filepath.Join(dir, "place", index), filepath.Join(dir, filepath.Base(index))); err != nil {
@@ -182,7 +182,7 @@ func TestNamesStayInside(t *testing.T) {
 // A later backup removes old temporary files of interrupted writes, and nothing else.
 func TestPartialFilesAreRemoved(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "a", "b"))}
+	v := &repository.Repository{Backend: repository.Dir(filepath.Join(dir, "a", "b"))}
 	c := newFilledCluster()
 	c.create(t, v)
 	now := time.Now()

@@ -107,7 +107,7 @@ func TestCABundle(t *testing.T) {
 	t.Setenv(varEndpoint, server.URL)
 	t.Setenv(varRegion, "us-east-1")
 	get := func() error {
-		backend, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, Waits: func(string) {}})
+		backend, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, OnWait: func(string) {}})
 		if err == nil {
 			_, err = backend.Get(t.Context(), "packs/one")
 		}
@@ -136,7 +136,7 @@ func TestAddressing(t *testing.T) {
 	for style, want := range map[string]string{"auto": "store.test:80", "path": "store.test:80", "virtual": "backups.store.test:80"} {
 		var asked string
 		backend, err := Open("s3://backups/shop", Options{
-			Getenv: os.Getenv, Addressing: style, Waits: func(string) {},
+			Getenv: os.Getenv, Addressing: style, OnWait: func(string) {},
 			dial: func(_ context.Context, _, address string) (net.Conn, error) { // avoids a real DNS lookup
 				asked = address
 				return nil, &net.DNSError{Err: "no such host", Name: address, IsNotFound: true}

@@ -66,12 +66,12 @@ func (c *cluster) remove(key kv.Key) {
 	c.reap++
 }
 
-func (c *cluster) Look(_ context.Context, first, last int) ([]backup.Look, error) {
+func (c *cluster) Summarize(_ context.Context, first, last int) ([]backup.Summary, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	out := make([]backup.Look, last-first+1)
+	out := make([]backup.Summary, last-first+1)
 	for i := range out {
-		out[i] = backup.Look{Partition: first + i, Reap: c.reap}
+		out[i] = backup.Summary{Partition: first + i, Reap: c.reap}
 	}
 	for key, r := range c.records {
 		if p := c.space.Partition(key); first <= p && p <= last {
@@ -81,8 +81,8 @@ func (c *cluster) Look(_ context.Context, first, last int) ([]backup.Look, error
 	return out, nil
 }
 
-func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
-	summaries, err := c.Look(ctx, first, last)
+func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summary, func(), error) {
+	summaries, err := c.Summarize(ctx, first, last)
 	return summaries, func() {}, err
 }
 
@@ -127,14 +127,14 @@ func (c *cluster) Read(_ context.Context, wants []backup.Want, fn func(backup.Re
 	return nil
 }
 
-func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repository.Restored, err error) {
+func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repository.RestoreResult, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.offered += len(records)
 	for _, r := range records {
-		switch reap.Judge(r.Key, r.Record, c.records[r.Key], c.restoring.Then(c.id, r.Partition), c.reap) {
+		switch reap.ClassifyOld(r.Key, r.Record, c.records[r.Key], c.restoring.ReapNumber(c.id, r.Partition), c.reap) {
 		case reap.Drop:
-			out.There++
+			out.Present++
 		case reap.Keep:
 			out.Deleted = append(out.Deleted, r.Key)
 		case reap.Restore:
@@ -152,7 +152,7 @@ func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repos
 }
 
 // Undelete only records its batches. It fails the batches that contain the key c.failing.
-func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out repository.Restored, err error) {
+func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out repository.RestoreResult, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.batches = append(c.batches, batches...)
@@ -170,7 +170,7 @@ func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out re
 }
 
 // create makes a backup.
-func (c *cluster) create(t *testing.T, v *repository.Vault) *backup.Manifest {
+func (c *cluster) create(t *testing.T, v *repository.Repository) *backup.Manifest {
 	t.Helper()
 	m, err := v.Create(t.Context(), c, c.creation())
 	if err != nil {
@@ -181,18 +181,18 @@ func (c *cluster) create(t *testing.T, v *repository.Vault) *backup.Manifest {
 
 var began = time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC)
 
-func (c *cluster) creation() repository.Creation {
-	return repository.Creation{Manifest: backup.Manifest{Cluster: c.id, Time: began}, Space: space, Done: func(int) {}}
+func (c *cluster) creation() repository.CreateOptions {
+	return repository.CreateOptions{Manifest: backup.Manifest{Cluster: c.id, Time: began}, Space: space, Done: func(int) {}}
 }
 
-func (c *cluster) restore(t *testing.T, v *repository.Vault) repository.Restored {
+func (c *cluster) restore(t *testing.T, v *repository.Repository) repository.RestoreResult {
 	t.Helper()
 	m, err := v.Choose(t.Context(), "")
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.restoring = m
-	got, err := v.Restore(t.Context(), repository.Restoration{Manifest: m, Target: c, Into: c.space, Done: func(int) {}})
+	got, err := v.Restore(t.Context(), repository.RestoreOptions{Manifest: m, Target: c, Into: c.space, Done: func(int) {}})
 	if err != nil {
 		t.Fatal(err)
 	}

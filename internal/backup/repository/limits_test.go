@@ -23,12 +23,12 @@ import (
 type forger struct {
 	*testing.T
 
-	repo *repository.Vault
+	repo *repository.Repository
 }
 
 func newForger(t *testing.T) forger {
 	t.Helper()
-	return forger{t, &repository.Vault{Place: repository.Dir(t.TempDir())}}
+	return forger{t, &repository.Repository{Backend: repository.Dir(t.TempDir())}}
 }
 
 // compress returns a file that expands to first, then mib MiB of repeated, then last. It repeats

@@ -21,7 +21,7 @@ type PruneResult struct {
 const orphanAge = 24 * time.Hour
 
 // Prune removes all but the latest keep backups, and the files that only the removed backups needed.
-func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
+func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
 	all, err := v.List(ctx)
 	if err != nil {
 		return out, err
@@ -64,7 +64,7 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out PruneRe
 }
 
 // markNeeded adds to needed the files of the backups that are kept, and those of an interrupted backup.
-func (v *Vault) markNeeded(ctx context.Context, kept []ListEntry, needed map[string]bool) error {
+func (v *Repository) markNeeded(ctx context.Context, kept []ListEntry, needed map[string]bool) error {
 	for _, s := range kept {
 		if err := errors.Join(s.Err, v.markFiles(ctx, s.Manifest, needed)); err != nil {
 			return fmt.Errorf("cannot determine the files of backup %s, which must be kept: %w", s.ID, err)
@@ -84,7 +84,7 @@ func (v *Vault) markNeeded(ctx context.Context, kept []ListEntry, needed map[str
 }
 
 // markFiles adds the indexes and packs of a backup to needed.
-func (v *Vault) markFiles(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
+func (v *Repository) markFiles(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
 	if m == nil {
 		return nil
 	}

@@ -14,7 +14,7 @@ import (
 // Files of other programs are not taken for backups, and are not removed.
 func TestForeignFiles(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()
 	for i := range 3 {
 		c.create(t, v)
@@ -52,7 +52,7 @@ func TestForeignFiles(t *testing.T) {
 }
 
 // appendOnlyBackend is a backend whose credentials do not allow deletes.
-type appendOnlyBackend struct{ repository.Place }
+type appendOnlyBackend struct{ repository.Backend }
 
 func (appendOnlyBackend) Remove(context.Context, string) error { return errors.New("access denied") }
 
@@ -60,7 +60,7 @@ func (appendOnlyBackend) Remove(context.Context, string) error { return errors.N
 // prevent pruning.
 func TestAppendOnlyCredentials(t *testing.T) {
 	backend := repository.Dir(t.TempDir())
-	adds, prunes := &repository.Vault{Place: appendOnlyBackend{backend}}, &repository.Vault{Place: backend}
+	adds, prunes := &repository.Repository{Backend: appendOnlyBackend{backend}}, &repository.Repository{Backend: backend}
 	c := newFilledCluster()
 	c.fail, c.allowed = errors.New("the cluster went away"), 1
 	if _, err := adds.Create(t.Context(), c, c.creation()); err == nil {
@@ -88,7 +88,7 @@ func TestForeignFolder(t *testing.T) {
 		t.Skip("root may read all folders")
 	}
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	newFilledCluster().create(t, v)
 	if err := os.Mkdir(filepath.Join(dir, "backups", "@eaDir"), 0); err != nil {
 		t.Fatal(err)

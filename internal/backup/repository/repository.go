@@ -33,8 +33,8 @@ const (
 )
 
 // Repository holds the backups of one cluster.
-type Vault struct {
-	Place
+type Repository struct {
+	Backend
 
 	// Key, if not nil, encrypts and decrypts the files.
 	Key *Key
@@ -44,13 +44,13 @@ type Vault struct {
 var ErrNoBackup = errors.New("there is no backup")
 
 // IsUsageError reports whether err means that the user must choose another repository or another key.
-func Misused(err error) bool {
+func IsUsageError(err error) bool {
 	return errors.Is(err, ErrKey) || errors.Is(err, ErrMixedKeys) || errors.Is(err, ErrPlain) || errors.Is(err, ErrOtherCluster)
 }
 
 // storeFile encrypts data if there is a key, stores it under its SHA-256, and returns the file's name and
 // size.
-func (v *Vault) storeFile(ctx context.Context, dir, prefix string, data []byte) (name string, size uint64, err error) {
+func (v *Repository) storeFile(ctx context.Context, dir, prefix string, data []byte) (name string, size uint64, err error) {
 	data, suffix, err := v.Key.encrypt(data)
 	if err != nil {
 		return "", 0, err
@@ -62,7 +62,7 @@ func (v *Vault) storeFile(ctx context.Context, dir, prefix string, data []byte) 
 
 // loadFile returns the contents of a file written by storeFile. The error wraps [backup.ErrDamaged] if the
 // checksum does not match.
-func (v *Vault) loadFile(ctx context.Context, name string) ([]byte, error) {
+func (v *Repository) loadFile(ctx context.Context, name string) ([]byte, error) {
 	if !fs.ValidPath(name) { // names come from manifests and indexes, and must not escape the repository
 		return nil, fmt.Errorf("%w: invalid file name %q", backup.ErrDamaged, name)
 	}
@@ -91,8 +91,8 @@ var storedName = regexp.MustCompile(`^(?:[^/]+_)?[0-9a-f]{64}\.zst(?:\.age)?$`)
 
 // listFiles returns the files that storeFile wrote to a directory. It omits the files of other programs, such
 // as .DS_Store, which must not be read or removed.
-func (v *Vault) listFiles(ctx context.Context, dir string) ([]File, error) {
-	all, err := v.Place.List(ctx, dir)
+func (v *Repository) listFiles(ctx context.Context, dir string) ([]File, error) {
+	all, err := v.Backend.List(ctx, dir)
 	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) }), err
 }
 
@@ -136,7 +136,7 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 }
 
 // loadIndex reads the index of a span.
-func (v *Vault) loadIndex(ctx context.Context, s backup.Span) (backup.Index, error) {
+func (v *Repository) loadIndex(ctx context.Context, s backup.Span) (backup.Index, error) {
 	if s.Index == "" {
 		return backup.Index{}, nil
 	}
@@ -166,7 +166,7 @@ type ListEntry struct {
 }
 
 // List returns all backups, the oldest first.
-func (v *Vault) List(ctx context.Context) ([]ListEntry, error) {
+func (v *Repository) List(ctx context.Context) ([]ListEntry, error) {
 	files, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
@@ -217,14 +217,14 @@ func nextID(all []File, began time.Time) string {
 }
 
 // listManifests returns the manifest files, oldest first.
-func (v *Vault) listManifests(ctx context.Context) ([]File, error) {
+func (v *Repository) listManifests(ctx context.Context) ([]File, error) {
 	all, err := v.listFiles(ctx, manifestDir)
 	slices.SortFunc(all, func(a, b File) int { return compareIDs(idOf(a.Name), idOf(b.Name)) })
 	return all, err
 }
 
 // latestIntact returns the latest undamaged manifest, on which the next backup builds.
-func (v *Vault) latestIntact(ctx context.Context) (*backup.Manifest, error) {
+func (v *Repository) latestIntact(ctx context.Context) (*backup.Manifest, error) {
 	all, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
@@ -233,14 +233,14 @@ func (v *Vault) latestIntact(ctx context.Context) (*backup.Manifest, error) {
 		if v.Key != nil && !strings.HasSuffix(f.Name, encryptedSuffix) {
 			return nil, ErrPlain
 		}
-		if m, err := v.loadManifest(ctx, f.Name); !Lost(err) {
+		if m, err := v.loadManifest(ctx, f.Name); !IsLost(err) {
 			return m, err
 		}
 	}
 	return nil, ErrNoBackup
 }
 
-func (v *Vault) loadManifest(ctx context.Context, name string) (*backup.Manifest, error) {
+func (v *Repository) loadManifest(ctx context.Context, name string) (*backup.Manifest, error) {
 	data, err := v.loadFile(ctx, name)
 	if err != nil {
 		return nil, err
@@ -252,7 +252,7 @@ func (v *Vault) loadManifest(ctx context.Context, name string) (*backup.Manifest
 const Unfinished = unfinished
 
 // Choose returns the backup with the given ID, or the latest one if id is empty.
-func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error) {
+func (v *Repository) Choose(ctx context.Context, id string) (*backup.Manifest, error) {
 	if id == Unfinished {
 		m, err := v.loadCheckpoint(ctx)
 		if err != nil {
@@ -268,7 +268,7 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 	for _, f := range slices.Backward(all) {
 		if id == "" || idOf(f.Name) == id {
 			m, err := v.loadManifest(ctx, f.Name)
-			if Lost(err) {
+			if IsLost(err) {
 				err = fmt.Errorf("%s: %w: choose another backup with --at: see starling backup list", idOf(f.Name), err)
 			}
 			return m, err
@@ -281,7 +281,7 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 }
 
 // noBackupError explains why the repository has no backup, and what can still be recovered.
-func (v *Vault) noBackupError(ctx context.Context) error {
+func (v *Repository) noBackupError(ctx context.Context) error {
 	if _, err := v.loadCheckpoint(ctx); err == nil {
 		return fmt.Errorf("%w at %v that is complete: --at %s selects the data that the interrupted one saved", ErrNoBackup, v, Unfinished)
 	}

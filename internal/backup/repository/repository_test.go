@@ -34,7 +34,7 @@ func newFilledCluster() *cluster {
 
 // A second restore does not send the records again, whatever the target's number of partitions.
 func TestRestoreSkipsPresentRecords(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newFilledCluster()
 	c.create(t, v)
 	for _, partitions := range []backup.Space{4, 16, 64} {
@@ -45,7 +45,7 @@ func TestRestoreSkipsPresentRecords(t *testing.T) {
 		}
 		checkSameData(t, other, c)
 		other.offered = 0
-		if got := other.restore(t, v); got.There != 205 || other.offered > 0 {
+		if got := other.restore(t, v); got.Present != 205 || other.offered > 0 {
 			t.Errorf("%d partitions: %+v, %d records were sent again", partitions, got, other.offered)
 		}
 	}
@@ -62,7 +62,7 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 	for name, k := range map[string]*repository.Key{"plain": nil, "encrypted": secret} {
 		t.Run(name, func(t *testing.T) {
-			v := &repository.Vault{Place: repository.Dir(t.TempDir()), Key: k}
+			v := &repository.Repository{Backend: repository.Dir(t.TempDir()), Key: k}
 			c := newFilledCluster()
 			first := c.create(t, v)
 			if first.ID != "2026-12-20T0300" || first.Records != 205 || first.New < 1000 {
@@ -81,7 +81,7 @@ func TestBackupAndRestore(t *testing.T) {
 				t.Errorf("%+v", got)
 			}
 			checkSameData(t, other, c)
-			if got := other.restore(t, v); got.There != 205 || got.Restored > 0 {
+			if got := other.restore(t, v); got.Present != 205 || got.Restored > 0 {
 				t.Errorf("restored again: %+v", got)
 			}
 			found, err := v.Find(t.Context(), second, key(7))
@@ -103,7 +103,7 @@ func TestBackupAndRestore(t *testing.T) {
 
 // Restoring an old backup neither undoes later deletes nor overwrites later writes.
 func TestRestoreKeepsLaterChanges(t *testing.T) {
-	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newFilledCluster()
 	c.create(t, v)
 	delete(c.records, key(1)) // simulates data loss, not a delete
@@ -129,7 +129,7 @@ func TestRestoreKeepsLaterChanges(t *testing.T) {
 // A resumed backup does not write the finished spans again.
 func TestInterrupted(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newCluster("one")
 	for i := range 40_000 { // enough for several spans
 		c.put(key(i), "v")
@@ -159,7 +159,7 @@ func TestInterrupted(t *testing.T) {
 // A single flipped bit in any file is detected.
 func TestFlippedBits(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()
 	m := c.create(t, v)
 	var files []string
@@ -200,7 +200,7 @@ func TestFlippedBits(t *testing.T) {
 // records again.
 func TestDamagedPack(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()
 	c.create(t, v)
 	packs, err := filepath.Glob(filepath.Join(dir, "packs", "*"))
@@ -244,7 +244,7 @@ func TestDamagedPack(t *testing.T) {
 
 func TestPrune(t *testing.T) {
 	dir := t.TempDir()
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()
 	for i := range 5 {
 		c.create(t, v)
@@ -252,12 +252,12 @@ func TestPrune(t *testing.T) {
 			c.put(key(j), fmt.Sprint("again ", i))
 		}
 	}
-	before, err := v.Place.List(t.Context(), "")
+	before, err := v.Backend.List(t.Context(), "")
 	if err != nil {
 		t.Fatal(err)
 	}
 	got, err := v.Prune(t.Context(), 2, time.Now())
-	after, _ := v.Place.List(t.Context(), "")
+	after, _ := v.Backend.List(t.Context(), "")
 	if err != nil || len(got.Backups) != 3 || got.Files == 0 || len(before)-len(after) != got.Files+3 {
 		t.Errorf("%+v, %v: %d files, then %d", got, err, len(before), len(after))
 	}
@@ -278,7 +278,7 @@ func TestPrune(t *testing.T) {
 // Only the owner can read the files of a backup.
 func TestOwnerOnly(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "new")
-	newFilledCluster().create(t, &repository.Vault{Place: repository.Dir(dir)})
+	newFilledCluster().create(t, &repository.Repository{Backend: repository.Dir(dir)})
 	err := filepath.WalkDir(dir, func(path string, e os.DirEntry, err error) error {
 		if err != nil {
 			return err

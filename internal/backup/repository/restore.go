@@ -20,15 +20,15 @@ type Target interface {
 
 	// Restore sends records to their replicas, which merge them unless they may have been deleted since. The
 	// replicas decide that from the reap numbers (rounds of tombstone garbage collection) in the backup.
-	Restore(ctx context.Context, records []backup.Record) (Restored, error)
+	Restore(ctx context.Context, records []backup.Record) (RestoreResult, error)
 	// Undelete is like Restore, but also writes the records that were deleted since the backup.
-	Undelete(ctx context.Context, batches []backup.KeyBatch) (Restored, error)
+	Undelete(ctx context.Context, batches []backup.KeyBatch) (RestoreResult, error)
 }
 
 // RestoreResult reports the outcome of a restore for its records.
-type Restored struct {
+type RestoreResult struct {
 	Restored uint64 `json:"restored"`
-	There    uint64 `json:"there_already"`
+	Present  uint64 `json:"there_already"`
 	Expired  uint64 `json:"expired,omitempty"`
 	// Changed lists the records that were skipped because newer data has replaced them.
 	Changed []kv.Key `json:"-"`
@@ -45,9 +45,9 @@ type Failure struct {
 	Err error
 }
 
-func (r *Restored) add(o Restored) {
+func (r *RestoreResult) add(o RestoreResult) {
 	r.Restored += o.Restored
-	r.There += o.There
+	r.Present += o.Present
 	r.Expired += o.Expired
 	r.Changed = append(r.Changed, o.Changed...)
 	r.Deleted = append(r.Deleted, o.Deleted...)
@@ -59,7 +59,7 @@ func (r *Restored) add(o Restored) {
 const restoreConcurrency = 8
 
 // RestoreOptions describes a restore.
-type Restoration struct {
+type RestoreOptions struct {
 	*backup.Manifest
 
 	Target Target
@@ -74,8 +74,8 @@ type Restoration struct {
 
 // Restore sends a cluster the records of a backup that it lacks. It continues past damaged files, and reports
 // their records as failed.
-func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
-	parts := make([]Restored, len(m.Spans))
+func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResult, error) {
+	parts := make([]RestoreResult, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
 	group.SetLimit(restoreConcurrency)
 	for i, s := range m.Spans {
@@ -87,17 +87,17 @@ func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
 		})
 	}
 	err := group.Wait()
-	var total Restored
+	var total RestoreResult
 	for _, p := range parts {
 		total.add(p)
 	}
 	return total, err
 }
 
-func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (out Restored, err error) {
+func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup.Span) (out RestoreResult, err error) {
 	x, err := v.loadIndex(ctx, s)
-	if Lost(err) {
-		return Restored{Failed: lostIndexFailures(m.Manifest, s, err)}, nil
+	if IsLost(err) {
+		return RestoreResult{Failed: lostIndexFailures(m.Manifest, s, err)}, nil
 	}
 	if err != nil {
 		return out, err
@@ -106,7 +106,7 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 	if err != nil {
 		return out, err
 	}
-	out.There = present
+	out.Present = present
 	if m.Deleted {
 		got, err := v.undeletePacks(ctx, m, x, wanted)
 		out.add(got)
@@ -125,13 +125,13 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 
 // findMissing returns the records of a span that the cluster may lack, grouped by pack, and the number of
 // records that it certainly has.
-func (m Restoration) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
+func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
 	// Summarize makes the replicas merge first, so that a record that only some of them have is not mistaken
 	// for a deleted one.
 	from, to := m.Space().MapRange(s.First, s.Last, m.Into)
-	summaries, err := m.Target.Look(ctx, from, to)
+	summaries, err := m.Target.Summarize(ctx, from, to)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -158,7 +158,7 @@ func (m Restoration) findMissing(ctx context.Context, s backup.Span, x backup.In
 
 // differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the entries.
 // Without a summary of the partition, it returns all leaves.
-func differingLeaves(entries []backup.Entry, summaries []backup.Look, partition int) (out [256]bool) {
+func differingLeaves(entries []backup.Entry, summaries []backup.Summary, partition int) (out [256]bool) {
 	for _, l := range summaries {
 		if l.Partition == partition {
 			tree := backup.TreeOf(entries)
@@ -175,10 +175,10 @@ func differingLeaves(entries []backup.Entry, summaries []backup.Look, partition 
 }
 
 // IsLost reports whether err means that part of a backup is missing or damaged.
-func Lost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
+func IsLost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
 // restorePack restores the wanted records of a pack.
-func (v *Vault) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out Restored, err error) {
+func (v *Repository) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out RestoreResult, err error) {
 	var batch []backup.Record
 	size := 0
 	send := func() error {
@@ -206,7 +206,7 @@ func (v *Vault) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Ke
 
 // readWanted calls fn with the wanted records of a pack, which fn may keep, and removes them from
 // wanted. It reads a damaged pack as far as possible, and returns the records that are lost.
-func (v *Vault) readWanted(
+func (v *Repository) readWanted(
 	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, fn func(backup.Record) error,
 ) (lost []Failure, err error) {
 	if len(wanted) == 0 {
@@ -220,7 +220,7 @@ func (v *Vault) readWanted(
 		r.Raw = slices.Clone(r.Raw)
 		return fn(r)
 	})
-	if damage != nil && !Lost(damage) {
+	if damage != nil && !IsLost(damage) {
 		return nil, damage
 	}
 	return lostRecordFailures(p, wanted, damage), nil
@@ -228,7 +228,7 @@ func (v *Vault) readWanted(
 
 // recountExpired counts items as expired instead of deleted if their key has expired by now. The
 // target cannot tell, because the expiry is in another record of the backup.
-func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *Restored) error {
+func (v *Repository) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *RestoreResult) error {
 	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
 	for _, key := range out.Deleted {
 		if key.Kind != 0 {
@@ -240,7 +240,7 @@ func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Tim
 	}
 	for i, own := range x.ByPack(func(k kv.Key) bool { return collections[k] }) {
 		records, err := v.extractRecords(ctx, x.Packs[i], own)
-		if err != nil && !Lost(err) {
+		if err != nil && !IsLost(err) {
 			return err
 		}
 		for _, r := range records {
@@ -256,7 +256,7 @@ func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Tim
 
 // readPack calls fn with each record of a pack. It reads a damaged pack as far as possible, and then returns
 // an error that wraps [backup.ErrDamaged].
-func (v *Vault) readPack(ctx context.Context, name string, fn func(backup.Record) error) error {
+func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.Record) error) error {
 	data, damage := v.loadFile(ctx, name)
 	if damage != nil && (!errors.Is(damage, backup.ErrDamaged) || v.Key != nil) {
 		return damage
@@ -288,7 +288,7 @@ var errFound = errors.New("found")
 
 // Find returns the records of a key in a backup, with its pending writes applied: first the key's own record,
 // then its items. The result is empty if the backup does not contain the key.
-func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
+func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
 	x, err := v.loadIndex(ctx, m.Spans[at])
@@ -315,7 +315,7 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 }
 
 // extractRecords returns the wanted records of a pack, and removes them from wanted.
-func (v *Vault) extractRecords(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
+func (v *Repository) extractRecords(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
 	if len(wanted) == 0 {
 		return nil, nil
 	}
@@ -339,7 +339,7 @@ func (v *Vault) extractRecords(ctx context.Context, p backup.Pack, wanted map[kv
 
 // Verify reads all files of a backup, and returns the records that are lost. A Failure with an empty key
 // stands for several records whose keys are lost too.
-func (v *Vault) Verify(ctx context.Context, m *backup.Manifest, done func(partitions int)) ([]Failure, error) {
+func (v *Repository) Verify(ctx context.Context, m *backup.Manifest, done func(partitions int)) ([]Failure, error) {
 	parts := make([][]Failure, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
 	group.SetLimit(spanConcurrency)
@@ -359,9 +359,9 @@ func (v *Vault) Verify(ctx context.Context, m *backup.Manifest, done func(partit
 	return all, err
 }
 
-func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Span) ([]Failure, error) {
+func (v *Repository) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Span) ([]Failure, error) {
 	x, err := v.loadIndex(ctx, s)
-	if Lost(err) {
+	if IsLost(err) {
 		return lostIndexFailures(m, s, err), nil
 	}
 	if err != nil {
@@ -382,7 +382,7 @@ func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Spa
 			}
 			return nil
 		})
-		if err != nil && !Lost(err) {
+		if err != nil && !IsLost(err) {
 			return nil, err
 		}
 		failed = append(failed, lostRecordFailures(p, wanted, err)...)

@@ -48,7 +48,7 @@ func respondError(status int, code string) responder {
 
 // newFakeStore returns a backend whose requests are handled by the responders in turn, with the last one
 // repeating. waited returns the progress messages so far.
-func newFakeStore(t *testing.T, responders ...responder) (backend Place, waited func() []string) {
+func newFakeStore(t *testing.T, responders ...responder) (backend Backend, waited func() []string) {
 	t.Helper()
 	var mu sync.Mutex
 	var shown []string
@@ -72,7 +72,7 @@ func newFakeStore(t *testing.T, responders ...responder) (backend Place, waited 
 	variables := map[string]string{varEndpoint: "http://127.0.0.1:1", varRegion: "us-east-1", varNoMetadata: "true"}
 	backend, err := Open("s3://backups/shop", Options{
 		Getenv: func(name string) string { return variables[name] }, dial: dial,
-		Waits: func(what string) {
+		OnWait: func(what string) {
 			mu.Lock()
 			defer mu.Unlock()
 			shown = append(shown, what)

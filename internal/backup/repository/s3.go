@@ -79,7 +79,7 @@ func openBucket(location string, o Options) (*Bucket, error) {
 	if prefix = strings.Trim(prefix, "/"); prefix != "" {
 		prefix += "/"
 	}
-	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, onWait: o.Waits}, nil
+	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, onWait: o.OnWait}, nil
 }
 
 // Put implements [Backend].

@@ -24,10 +24,10 @@ func setStoreEnv(t *testing.T, endpoint string) {
 }
 
 func options(getenv func(string) string) repository.Options {
-	return repository.Options{Getenv: getenv, Waits: func(string) {}}
+	return repository.Options{Getenv: getenv, OnWait: func(string) {}}
 }
 
-func open(t *testing.T, name string) repository.Place {
+func open(t *testing.T, name string) repository.Backend {
 	t.Helper()
 	backend, err := repository.Open(name, options(os.Getenv))
 	if err != nil {
@@ -62,7 +62,7 @@ func TestStoreRefuses(t *testing.T) {
 	}))
 	defer server.Close()
 	setStoreEnv(t, server.URL)
-	v := &repository.Vault{Place: open(t, "s3://backups/shop")}
+	v := &repository.Repository{Backend: open(t, "s3://backups/shop")}
 	if _, err := v.Create(t.Context(), newFilledCluster(), newFilledCluster().creation()); err == nil || !strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
 		t.Error(err)
 	}

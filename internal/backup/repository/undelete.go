@@ -24,11 +24,11 @@ type undeleter struct {
 	queue          []backup.KeyBatch
 	records, bytes int // number and size of the records in the queue
 
-	out Restored
+	out RestoreResult
 }
 
 // undeletePacks restores the wanted records of each pack, including those that were deleted since.
-func (v *Vault) undeletePacks(ctx context.Context, m Restoration, x backup.Index, wanted []map[kv.Key]backup.Entry) (Restored, error) {
+func (v *Repository) undeletePacks(ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry) (RestoreResult, error) {
 	u := &undeleter{
 		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
 	}
@@ -52,7 +52,7 @@ func (v *Vault) undeletePacks(ctx context.Context, m Restoration, x backup.Index
 
 // findPendingWrites reads the log records of groups ahead of their keys, because an acknowledged write may be in the
 // backup only as a pending write. It restores the keys of which the backup has nothing else.
-func (v *Vault) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
+func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
 	u.logs = make(map[kv.Key]backup.Record)
 	for i, p := range x.Packs {
 		logs := maps.Clone(wanted[i])
@@ -119,7 +119,7 @@ func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
 		var usable []backup.Record
 		for _, r := range u.partial[key] {
-			if backup.IsChain(r.Key) {
+			if backup.IsListOrStream(r.Key) {
 				u.out.Failed = append(u.out.Failed, Failure{r.Key, errIncompleteList})
 			} else {
 				usable = append(usable, r)

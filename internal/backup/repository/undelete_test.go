@@ -18,7 +18,7 @@ import (
 func TestUndeleteSendsAListInOrder(t *testing.T) {
 	const chunks = 2*backup.BatchRecords + 10
 	dir, c := t.TempDir(), newCluster("one")
-	v := &repository.Vault{Place: repository.Dir(dir)}
+	v := &repository.Repository{Backend: repository.Dir(dir)}
 	for i := range chunks {
 		c.put(key(1).Of(kv.ItemList, fmt.Sprintf("%08d", i)), "chunk")
 	}
@@ -27,11 +27,11 @@ func TestUndeleteSendsAListInOrder(t *testing.T) {
 	head := key(1).Of(kv.ItemList, chunklist.HeadName)
 	c.put(head, "head") // it ends up in a later pack than the chunks
 	m := c.create(t, v)
-	undelete := func(failing kv.Key) ([]backup.KeyBatch, repository.Restored) {
+	undelete := func(failing kv.Key) ([]backup.KeyBatch, repository.RestoreResult) {
 		t.Helper()
 		target := newCluster("one")
 		target.failing = failing
-		got, err := v.Restore(t.Context(), repository.Restoration{
+		got, err := v.Restore(t.Context(), repository.RestoreOptions{
 			Manifest: m, Target: target, Into: space, Deleted: true, Now: began, Done: func(int) {},
 		})
 		if err != nil {
@@ -45,8 +45,8 @@ func TestUndeleteSendsAListInOrder(t *testing.T) {
 		t.Fatalf("%d batches, %d records restored", len(batches), got.Restored)
 	}
 	for i, b := range batches {
-		if b.ChainBegun != (i > 0) || b.ChainUnfinished != (i < 2) {
-			t.Errorf("batch %d: begun %v, unfinished %v", i, b.ChainBegun, b.ChainUnfinished)
+		if b.ListBegun != (i > 0) || b.ListUnfinished != (i < 2) {
+			t.Errorf("batch %d: begun %v, unfinished %v", i, b.ListBegun, b.ListUnfinished)
 		}
 	}
 

@@ -64,7 +64,7 @@ func (c *accessFlags) setAuthentication(ctx context.Context, env *base.Env, enab
 			text = "closed: authentication is on"
 		}
 		p.Linef("%s; applied on %s", text, strings.Join(out.Known, " "))
-		printUnreached(p, out.Hearing)
+		printUnreached(p, out.Propagation)
 	})
 }
 
@@ -172,7 +172,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	var out struct {
 		schema.AccessToken
-		schema.Hearing
+		schema.Propagation
 	}
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens", body, &out); err != nil {
 		return err
@@ -189,12 +189,12 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 			until = formatExpiry(out.AccessToken)
 		}
 		p.Linef("%s %s, %s; applied on %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
-		printUnreached(p, out.Hearing)
+		printUnreached(p, out.Propagation)
 	})
 }
 
 // printUnreached lists the nodes that have not yet received an access change.
-func printUnreached(p *base.Page, h schema.Hearing) {
+func printUnreached(p *base.Page, h schema.Propagation) {
 	if len(h.Unheard) > 0 {
 		p.Linef("not yet applied on %s: a node that is down gets the change when it starts", strings.Join(h.Unheard, " "))
 	}
@@ -235,7 +235,7 @@ type tokenRevokeCmd struct {
 
 // revokedInfo is the JSON output for one revoked token.
 type revokedInfo struct {
-	schema.Hearing
+	schema.Propagation
 
 	Name string `json:"name"`
 }
@@ -251,7 +251,7 @@ func (c *tokenRevokeCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, out, func(p *base.Page) {
 		for _, r := range out {
 			p.Linef("%s... is revoked; applied on %s", r.Name, strings.Join(r.Known, " "))
-			printUnreached(p, r.Hearing)
+			printUnreached(p, r.Propagation)
 		}
 	})
 }

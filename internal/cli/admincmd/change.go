@@ -60,7 +60,7 @@ const ChangeTimeout = 35 * time.Second
 
 // submitChange asks the cluster to carry out a topology change. If confirm is not nil, the user must first
 // confirm the plan.
-func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.Order, confirm confirmFunc) error {
+func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.ChangeRequest, confirm confirmFunc) error {
 	if confirm != nil && !c.DryRun && !env.IsTerminal {
 		return base.Usagef("there is no terminal to ask for confirmation: add --yes, or --dry-run to see the plan")
 	}
@@ -132,7 +132,7 @@ func requestPlan(ctx context.Context, method, target string) (plan rebalance.Pla
 }
 
 // changeQuery encodes a change request as the query parameters of /change.
-func changeQuery(o rebalance.Order) url.Values {
+func changeQuery(o rebalance.ChangeRequest) url.Values {
 	q := url.Values{"order": {string(o.Kind)}}
 	if len(o.Nodes) > 0 {
 		q.Set("nodes", strings.Join(o.Nodes, ","))
@@ -157,7 +157,7 @@ func printPlan(p *base.Page, plan rebalance.Plan) {
 	}
 	for _, s := range plan.Shares {
 		free := "?"
-		if s.Answers {
+		if s.Responding {
 			free = humanize.Bytes(s.Free)
 		}
 		p.AddRow(s.Name, cmp.Or(s.Zone, "-"), s.Weight,
@@ -211,7 +211,7 @@ func formatEstimate(seconds float64) string {
 
 // ApplyChange submits a topology change without asking for confirmation, and waits until it is complete.
 // If accepted is not nil, it is called as soon as the cluster has accepted the change.
-func ApplyChange(ctx context.Context, env *base.Env, cluster schema.Cluster, o rebalance.Order, accepted func() error) error {
+func ApplyChange(ctx context.Context, env *base.Env, cluster schema.Cluster, o rebalance.ChangeRequest, accepted func() error) error {
 	at := base.FindAnyAdminEndpoint(ctx, cluster)
 	if at.Err != nil {
 		return at.Err
@@ -238,7 +238,7 @@ const (
 func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan) []string {
 	var urls []string
 	for _, n := range c.Nodes {
-		leaves := p.Kind != rebalance.OrderSet && p.Names(n.Name)
+		leaves := p.Kind != rebalance.KindSet && p.Includes(n.Name)
 		switch {
 		case !n.Member || n.ClientAddr == "" || leaves:
 		case n.Name == c.Node:
@@ -298,7 +298,7 @@ func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, 
 func formatWaits(c *schema.Change) string {
 	all := make([]string, len(c.Waits))
 	for i, w := range c.Waits {
-		all[i] = w.Node + " " + w.Why
+		all[i] = w.Node + " " + w.Reason
 	}
 	slices.Sort(all)
 	return strings.Join(all, ", ")

@@ -71,7 +71,7 @@ Examples:
 
 // Run adds nodes to the cluster.
 func (c *clusterJoinCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: c.Nodes}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindJoin, Nodes: c.Nodes}, c.confirmer())
 }
 
 type clusterLeaveCmd struct {
@@ -90,7 +90,7 @@ empty data directory.`
 
 // Run makes members hand over their data and leave the cluster.
 func (c *clusterLeaveCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderLeave, Nodes: c.Nodes}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindLeave, Nodes: c.Nodes}, c.confirmer())
 }
 
 type clusterSetCmd struct {
@@ -104,7 +104,7 @@ type clusterSetCmd struct {
 
 // Run changes the weight or zone of members.
 func (c *clusterSetCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.confirmer())
 }
 
 type clusterRemoveCmd struct {
@@ -156,7 +156,7 @@ func (c *clusterRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Yes.given {
 		confirm = nil
 	}
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderRemove, Nodes: c.Nodes}, confirm)
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: c.Nodes}, confirm)
 }
 
 type clusterReplaceCmd struct {
@@ -182,7 +182,7 @@ func (c *clusterReplaceCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.New != "" {
 		nodes = append(nodes, c.New)
 	}
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderReplace, Nodes: nodes}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindReplace, Nodes: nodes}, c.confirmer())
 }
 
 type clusterCancelCmd struct {
@@ -198,7 +198,7 @@ change. Nodes that were joining do not become members, and can never return with
 
 // Run cancels the topology change in progress.
 func (c *clusterCancelCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderCancel}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindCancel}, c.confirmer())
 }
 
 type clusterPauseCmd struct {
@@ -208,7 +208,7 @@ type clusterPauseCmd struct {
 
 // Run pauses the topology change in progress.
 func (c *clusterPauseCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderPause}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindPause}, c.confirmer())
 }
 
 type clusterResumeCmd struct {
@@ -218,7 +218,7 @@ type clusterResumeCmd struct {
 
 // Run resumes a paused topology change.
 func (c *clusterResumeCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderResume}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindResume}, c.confirmer())
 }
 
 type clusterShowCmd struct {
@@ -299,7 +299,7 @@ func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 	}
 	if len(leaving) > 0 {
 		return fmt.Errorf("a change is in progress (%s) and may still need %s: wait until starling cluster shows no change",
-			s.Change.What, english.WordSeries(leaving, "and"))
+			s.Change.Description, english.WordSeries(leaving, "and"))
 	}
 	return nil
 }
@@ -354,7 +354,7 @@ func printSummary(p *base.Page, s ClusterSummary) {
 // can help.
 func printChange(p *base.Page, s ClusterSummary) {
 	c := s.Change
-	p.Linef("layout %d is active; changing to layout %d for %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.What)
+	p.Linef("layout %d is active; changing to layout %d for %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.Description)
 	if len(c.InForce) > 1 {
 		numbers := make([]string, len(c.InForce))
 		for i, version := range c.InForce {
@@ -366,13 +366,13 @@ func printChange(p *base.Page, s ClusterSummary) {
 		p.Linef("%s of %s replicas left, %s to fetch", humanize.Comma(int64(c.Left)), humanize.Comma(int64(c.Replicas)), humanize.Bytes(c.Bytes))
 	}
 	printWaits(p, s)
-	if c.Still > stallSeconds {
-		p.Linef("no progress for %s", formatDuration(c.Still))
+	if c.StalledSeconds > stallSeconds {
+		p.Linef("no progress for %s", formatDuration(c.StalledSeconds))
 	}
 	if c.Phase == schema.PhasePaused {
 		p.AddRow("  paused; to resume:", "starling cluster resume")
 	}
-	if c.Back {
+	if c.Cancelable {
 		p.AddRow("  to cancel the change:", "starling cluster cancel")
 	}
 }
@@ -386,10 +386,10 @@ var waitReasons = []struct {
 	why  rebalance.Reason
 	told string
 }{
-	{rebalance.Differs, " to receive the new layout"},
-	{rebalance.Unsettled, " to finish starting"},
-	{rebalance.Copying, " to catch up"},
-	{rebalance.Owing, " to deliver its hints and empty its quarantine: see starling quarantine"},
+	{rebalance.ReasonOtherView, " to receive the new layout"},
+	{rebalance.ReasonUnregistered, " to finish starting"},
+	{rebalance.ReasonCopying, " to catch up"},
+	{rebalance.ReasonHandoff, " to deliver its hints and empty its quarantine: see starling quarantine"},
 }
 
 // printWaits prints the nodes that a topology change waits for. A node that is down gets its own line and a
@@ -397,8 +397,8 @@ var waitReasons = []struct {
 func printWaits(p *base.Page, s ClusterSummary) {
 	waits := make(map[string][]string)
 	for _, w := range s.Change.Waits {
-		if w.Why != rebalance.Silent.String() {
-			waits[w.Why] = append(waits[w.Why], w.Node)
+		if w.Reason != rebalance.ReasonUnreachable.String() {
+			waits[w.Reason] = append(waits[w.Reason], w.Node)
 			continue
 		}
 		what := "it may have writes that no other node has"
@@ -419,5 +419,5 @@ func printWaits(p *base.Page, s ClusterSummary) {
 
 // formatDuration formats a number of seconds as a rounded duration.
 func formatDuration(seconds float64) string {
-	return doctor.Lasting(time.Duration(seconds * float64(time.Second)))
+	return doctor.FormatDuration(time.Duration(seconds * float64(time.Second)))
 }

@@ -15,7 +15,7 @@ func TestClusterOnly(t *testing.T) {
 	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err != nil {
 		t.Errorf("non-members are reported as needed: %v", err)
 	}
-	s.Change = &schema.Change{What: "n3 leaves", Waits: []schema.Wait{{Node: "n3"}, {Node: "n1"}}}
+	s.Change = &schema.Change{Description: "n3 leaves", Waits: []schema.Wait{{Node: "n3"}, {Node: "n1"}}}
 	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err == nil ||
 		!strings.Contains(err.Error(), "(n3 leaves) and may still need n3 and n9") {
 		t.Errorf("a node that leaves may be stopped: %v", err)

@@ -379,7 +379,7 @@ func printRestoredRecords(p *base.Page, all []Resolution) {
 	for _, s := range all {
 		switch {
 		case s.Removed || s.Error != "":
-		case slices.ContainsFunc(s.Siblings, func(v schema.SiblingResult) bool { return v.Became == string(quarantine.Beside) }):
+		case slices.ContainsFunc(s.Siblings, func(v schema.SiblingResult) bool { return v.Became == string(quarantine.Conflicting) }):
 			beside++
 		default:
 			idle++
@@ -403,16 +403,16 @@ func printRestoredRecords(p *base.Page, all []Resolution) {
 
 // outcomeLabels holds the label for each outcome of restoring a sibling, in display order.
 var outcomeLabels = []struct {
-	became quarantine.Fate
+	became quarantine.SiblingResult
 	word   string
 }{
 	{quarantine.Restored, "restored"},
-	{quarantine.There, "already present"},
+	{quarantine.AlreadyPresent, "already present"},
 	{quarantine.Replaced, "replaced since"},
 	{quarantine.Expired, "expired"},
 	{quarantine.Deletion, "tombstone"},
-	{quarantine.Beside, "conflicts with current value"},
-	{quarantine.Nothing, "nothing to restore"},
+	{quarantine.Conflicting, "conflicts with current value"},
+	{quarantine.NotRestorable, "nothing to restore"},
 	{quarantine.Damaged, "damaged on disk"},
 }
 

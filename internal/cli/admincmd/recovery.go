@@ -236,7 +236,7 @@ func (c *clusterConfirmStartCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	switch {
-	case state.Standing.Registered:
+	case state.Sync.Registered:
 		base.Printf(env.Stdout, "%s already serves its data\n", c.Node)
 		return nil
 	case state.Copies == nil:
@@ -247,7 +247,7 @@ func (c *clusterConfirmStartCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	end := time.Now().Add(confirmTimeout)
 	err = base.CallJSON(ctx, http.MethodPost, node.URL+"/confirm-start", &state)
-	for err == nil && !state.Standing.Registered {
+	for err == nil && !state.Sync.Registered {
 		if time.Now().After(end) || deadline.Sleep(ctx, changePoll) != nil {
 			return fmt.Errorf("%s does not serve its data yet: see its log", c.Node)
 		}

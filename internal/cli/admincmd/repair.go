@@ -160,6 +160,6 @@ func printRepairResults(p *base.Page, outcomes []repairResult) {
 		if r.Error != "" {
 			result = r.Error
 		}
-		p.AddRow(r.Node, fmt.Sprintf("%d of %d", r.Done, r.Total), r.Keys, r.Heal, humanize.IBytes(r.Bytes), result)
+		p.AddRow(r.Node, fmt.Sprintf("%d of %d", r.Done, r.Total), r.Keys, r.Healed, humanize.IBytes(r.Bytes), result)
 	}
 }

@@ -88,7 +88,7 @@ func (c *StatusCmd) Run(ctx context.Context, env *base.Env) error {
 // fetchClusterState collects the repair state of the nodes for which want is true. It fails if none of them
 // is reachable.
 func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
-	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Silent: make(map[string]string)}
+	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Unresponsive: make(map[string]string)}
 	members := base.FindAdminEndpoints(ctx, c, want)
 	for _, o := range members {
 		var repairs schema.RepairState
@@ -98,7 +98,7 @@ func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.N
 		if o.Err == nil {
 			state.Repairs[o.Name] = repairs
 		} else {
-			state.Silent[o.Name] = o.Err.Error()
+			state.Unresponsive[o.Name] = o.Err.Error()
 		}
 		for i := range c.Nodes {
 			if n := &c.Nodes[i]; n.Name == o.Name {
@@ -136,11 +136,11 @@ func printNodes(p *base.Page, c doctor.State) {
 		p.Linef("access: closed (an access token is required)")
 	}
 	if len(c.Repairs) > 0 { // if no node responded, the command's error gives the reason
-		for _, name := range slices.SortedFunc(maps.Keys(c.Silent), base.CompareNames) {
-			p.Linef("%s did not report its state: %s", name, c.Silent[name])
+		for _, name := range slices.SortedFunc(maps.Keys(c.Unresponsive), base.CompareNames) {
+			p.Linef("%s did not report its state: %s", name, c.Unresponsive[name])
 		}
 	}
-	for _, line := range append(nodeRemarks(c.Nodes), doctor.Homeless(c)...) {
+	for _, line := range append(nodeRemarks(c.Nodes), doctor.ListNonLinearizable(c)...) {
 		p.Linef("%s", line)
 	}
 }
@@ -154,7 +154,7 @@ func nodeRemarks(nodes []schema.Node) []string {
 		for _, problem := range n.Problems {
 			lines = append(lines, n.Name+" is not ready: "+problem)
 		}
-		if off := time.Duration(n.ClockOff * float64(time.Second)).Round(time.Second); off != 0 {
+		if off := time.Duration(n.ClockOffset * float64(time.Second)).Round(time.Second); off != 0 {
 			lines = append(lines, fmt.Sprintf("%s: its clock is off by %v: correct it, and keep it synchronized with NTP", n.Name, off))
 		}
 		if n.Version != "" {
@@ -169,8 +169,8 @@ func nodeRemarks(nodes []schema.Node) []string {
 
 // formatStore describes the state of a node's storage.
 func formatStore(n schema.Node, r schema.RepairState) string {
-	if r.Standing.Doubted > 0 {
-		return fmt.Sprintf("%s, %d ranges damaged", cmp.Or(n.Store, "?"), r.Standing.Doubted)
+	if r.Sync.Suspect > 0 {
+		return fmt.Sprintf("%s, %d ranges damaged", cmp.Or(n.Store, "?"), r.Sync.Suspect)
 	}
 	return cmp.Or(n.Store, "?")
 }
@@ -178,12 +178,12 @@ func formatStore(n schema.Node, r schema.RepairState) string {
 // formatSyncState describes whether a node is in sync, and so counts for reads, and how many records it has
 // in quarantine.
 func formatSyncState(r schema.RepairState) string {
-	s, text := r.Standing, "in sync"
+	s, text := r.Sync, "in sync"
 	switch {
 	case !s.Registered:
 		text = "starting"
-	case s.Fallen > 0:
-		text = fmt.Sprintf("catching up, %d of %d", s.Partitions-s.Fallen, s.Partitions)
+	case s.CatchingUp > 0:
+		text = fmt.Sprintf("catching up, %d of %d", s.Partitions-s.CatchingUp, s.Partitions)
 	}
 	if r.Quarantined > 0 {
 		text += fmt.Sprintf(", %s in quarantine", humanize.Comma(int64(r.Quarantined)))

@@ -89,7 +89,7 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 		of = strings.TrimSuffix(of, "last hour") + "today"
 	}
 	if got.Surveyed+got.Timed == 0 {
-		p.Linef("%s: no samples. Each node samples one request in %d, and tracks only its busiest buckets separately.", of, whatif.Every)
+		p.Linef("%s: no samples. Each node samples one request in %d, and tracks only its busiest buckets separately.", of, whatif.SampleInterval)
 	} else {
 		p.Linef("%s (since %s UTC): about %s reads, %s surveyed; about %s writes, %s timed", of, got.Since.UTC().Format("15:04"),
 			humanize.Comma(int64(got.Reads)), humanize.Comma(int64(got.Surveyed)),
@@ -125,7 +125,7 @@ func printOptions(p *base.Page, what, letter string, options []whatif.Option) {
 		if o.Now {
 			failed += "  <- now"
 		}
-		p.AddRow(what, fmt.Sprintf("n=%d %s=%d", o.N, letter, o.Count), formatShare(o.Missed), formatShare(o.MissedAway),
+		p.AddRow(what, fmt.Sprintf("n=%d %s=%d", o.N, letter, o.Count), formatShare(o.Missed), formatShare(o.MissedRemote),
 			formatLatency(o.Oldest), formatLatency(o.P50), formatLatency(o.P99), failed)
 		what = ""
 	}

@@ -18,8 +18,8 @@ func TestWhatIfTable(t *testing.T) {
 			Since:   time.Date(2026, 3, 1, 11, 10, 0, 0, time.UTC),
 			Traffic: whatif.Traffic{Bucket: "carts", Reads: 118300, Surveyed: 1183, Writes: 100, Timed: 1},
 			ByR: []whatif.Option{
-				{N: 3, Count: 1, Missed: &some, MissedAway: &none, Oldest: 0.143, P50: 0.00091, P99: 0.004, Failed: none},
-				{N: 3, Count: 2, Now: true, Missed: &none, MissedAway: &none, P50: 0.0016, P99: 0.011, Failed: none},
+				{N: 3, Count: 1, Missed: &some, MissedRemote: &none, Oldest: 0.143, P50: 0.00091, P99: 0.004, Failed: none},
+				{N: 3, Count: 2, Now: true, Missed: &none, MissedRemote: &none, P50: 0.0016, P99: 0.011, Failed: none},
 				{N: 2, Count: 1, Failed: none},
 			},
 			ByW: []whatif.Option{{N: 3, Count: 3, Now: true, Failed: whatif.Share{Ratio: 1, Low: 0.21, High: 1}}},

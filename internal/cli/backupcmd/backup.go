@@ -50,8 +50,8 @@ type repositoryFlags struct {
 	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How to address the S3 bucket: auto, path or virtual (in the host name)."` //nolint:lll // a struct tag cannot be split
 }
 
-func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error) {
-	v := &repository.Vault{}
+func (c repositoryFlags) openRepository(env *base.Env) (*repository.Repository, error) {
+	v := &repository.Repository{}
 	if c.KeyFile != "" {
 		file, err := os.ReadFile(c.KeyFile)
 		if err != nil {
@@ -62,8 +62,8 @@ func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error
 		}
 	}
 	var err error
-	v.Place, err = repository.Open(c.Place, repository.Options{
-		Getenv: env.Getenv, Addressing: c.AddressingStyle, Waits: base.NewWaitReporter(env),
+	v.Backend, err = repository.Open(c.Place, repository.Options{
+		Getenv: env.Getenv, Addressing: c.AddressingStyle, OnWait: base.NewWaitReporter(env),
 	})
 	if err != nil {
 		return nil, base.Usagef("%w", err)
@@ -109,7 +109,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	// Record the buckets' delete counts before reading any data, so that a bucket deleted during the backup
 	// counts as deleted after it.
-	if _, err := source.Look(ctx, 0, 0); err != nil {
+	if _, err := source.Summarize(ctx, 0, 0); err != nil {
 		return err
 	}
 	creation.Deletes = source.Deletes()
@@ -131,7 +131,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	warnAboutUnreachable(env.Stderr, m)
 	source.warnAboutUnsettled(env.Stderr)
-	if source.broadcastJSON(ctx, "/backup/made", schema.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
+	if source.broadcastJSON(ctx, "/backup/made", schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}) == 0 {
 		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
 	}
 	return c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
@@ -143,7 +143,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 // warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
 // stays 0, because the backup gets any write with several replicas from the other members.
 func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
-	if len(m.Away) > 0 {
+	if len(m.Unreachable) > 0 {
 		base.Printf(to, "warning: the backup lacks any data that only %s had: see starling status, and run the same command again "+
 			"once all members are up\n", unreachableNames(m))
 	}
@@ -161,20 +161,20 @@ type backupSummary struct {
 }
 
 func summarizeBackup(m *backup.Manifest) backupSummary {
-	return backupSummary{ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Away}
+	return backupSummary{ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable}
 }
 
 // describeCoverage returns a phrase that says whether the backup read all replicas, and names the nodes that
 // it missed.
 func describeCoverage(m *backup.Manifest) string {
-	if len(m.Away) == 0 {
+	if len(m.Unreachable) == 0 {
 		return "all replicas read"
 	}
 	return fmt.Sprintf("unreachable: %s; data that only they have is missing", unreachableNames(m))
 }
 
 func unreachableNames(m *backup.Manifest) string {
-	return strings.Join(slices.SortedFunc(maps.Keys(m.Away), base.CompareNames), ", ")
+	return strings.Join(slices.SortedFunc(maps.Keys(m.Unreachable), base.CompareNames), ", ")
 }
 
 type backupRestoreCmd struct {
@@ -199,7 +199,7 @@ Examples:
 
 // RestoreResult is the JSON output of backup restore.
 type RestoreResult struct {
-	repository.Restored
+	repository.RestoreResult
 
 	ID      string         `json:"id"`
 	Deleted []string       `json:"maybe_deleted,omitempty"`
@@ -222,15 +222,15 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	target.SetRestoreSource(m, c.Deleted)
-	if _, err := target.Look(ctx, 0, 0); err != nil { // this query returns how often each bucket was deleted
+	if _, err := target.Summarize(ctx, 0, 0); err != nil { // this query returns how often each bucket was deleted
 		return err
 	}
 	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
 		return err
 	}
-	target.announceRestore(ctx, schema.RestoreHead{})
+	target.announceRestore(ctx, schema.RestoreHeader{})
 	progress := base.NewProgress(env, "restored", "partitions", len(m.Parts))
-	got, err := v.Restore(ctx, repository.Restoration{
+	got, err := v.Restore(ctx, repository.RestoreOptions{
 		Manifest: m, Target: target, Into: creation.Space, Deleted: c.Deleted, Now: env.Now(), Done: progress.Add,
 	})
 	progress.Close()
@@ -241,13 +241,13 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if len(got.Failed) == 0 { // after a failure, the operator may run another restore
-		target.announceRestore(ctx, schema.RestoreHead{Over: true})
+		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
 	if target.oldNodeCounted.Load() {
 		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"already present\"\n")
 	}
 	out := RestoreResult{
-		Restored: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
+		RestoreResult: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
 	}
 	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, c.Deleted) }); err != nil {
 		return err
@@ -256,7 +256,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return nil
 	}
 	remedy := "run the same command again once the cluster is healthy"
-	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.Lost(f.Err) }) {
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.IsLost(f.Err) }) {
 		remedy = "an older backup may have them: find it with starling backup list, and restore it with --at"
 	}
 	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
@@ -274,7 +274,7 @@ func recordNames(keys []kv.Key) (names []string) {
 // printRestoreResult prints the outcome of a restore. It lists the changed keys only after --deleted, when
 // the operator is looking for particular keys to come back.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
-	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "already present " + humanize.Comma(int64(r.There))}
+	counts := []string{"restored " + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
 	for _, skipped := range []struct {
 		label string
 		count int
@@ -285,9 +285,9 @@ func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	}
 	p.Linef("%s", strings.Join(counts, ", "))
 	if deleted {
-		listSkippedKeys(p, "changed since", r.Restored.Changed)
+		listSkippedKeys(p, "changed since", r.RestoreResult.Changed)
 	}
-	if n := listSkippedKeys(p, "maybe deleted", r.Restored.Deleted); n > 0 {
+	if n := listSkippedKeys(p, "maybe deleted", r.RestoreResult.Deleted); n > 0 {
 		p.Linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))
 	}
 	base.PrintFailures(p, r.Failed)
@@ -335,7 +335,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	out := make([]backupSummary, len(all))
 	for i, s := range all {
-		if repository.Misused(s.Err) {
+		if repository.IsUsageError(s.Err) {
 			return s.Err
 		}
 		if s.Err != nil {
@@ -351,7 +351,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 				p.AddRow(s.ID, "cannot be read: "+out[i].Error)
 				continue
 			}
-			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Away))
+			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable))
 		}
 	})
 }

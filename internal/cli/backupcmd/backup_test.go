@@ -18,7 +18,7 @@ func TestWarnAboutUnreachable(t *testing.T) {
 	if reported.Len() > 0 {
 		t.Errorf("warning for a complete backup: %s", reported.String())
 	}
-	warnAboutUnreachable(&reported, &backup.Manifest{Away: map[string]int{"n2": 3, "n10": 1}})
+	warnAboutUnreachable(&reported, &backup.Manifest{Unreachable: map[string]int{"n2": 3, "n10": 1}})
 	if !strings.Contains(reported.String(), "n2, n10") {
 		t.Errorf("%q does not name the members in order", reported.String())
 	}
@@ -38,7 +38,7 @@ func TestUndeleteAtAnOldNode(t *testing.T) {
 		t.Errorf("with --deleted: %+v, %v", got, err)
 	}
 	s.SetRestoreSource(&backup.Manifest{}, false)
-	if got, err := s.Restore(t.Context(), records); err != nil || got.There != 1 || !s.oldNodeCounted.Load() {
+	if got, err := s.Restore(t.Context(), records); err != nil || got.Present != 1 || !s.oldNodeCounted.Load() {
 		t.Errorf("without --deleted: %+v, %v, warning: %v", got, err, s.oldNodeCounted.Load())
 	}
 }

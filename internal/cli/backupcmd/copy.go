@@ -49,7 +49,7 @@ type copyResult struct {
 }
 
 // copyPageTimeout exceeds the time that a node allows itself to copy one page of keys.
-const copyPageTimeout = schema.CopyTime + 15*time.Second
+const copyPageTimeout = schema.CopyTimeout + 15*time.Second
 
 // Run copies a bucket page by page. Any member can copy a page, so the copy continues at another member if
 // one fails.
@@ -61,7 +61,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	out := copyResult{From: c.From, To: c.To}
 	progress := base.NewProgress(env, "copied", "keys", -1)
 	for after, more := "", true; more && err == nil; more = after != "" {
-		page := schema.CopiedJSON{}
+		page := schema.CopyResult{}
 		err = cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
 			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+c.pagePath(after), &page)
 		})
@@ -94,7 +94,7 @@ func (c *BucketCopyCmd) pagePath(after string) string {
 		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)
 }
 
-func (r *copyResult) addPage(page schema.CopiedJSON) {
+func (r *copyResult) addPage(page schema.CopyResult) {
 	r.Copied, r.Same, r.Deleted, r.Failed = r.Copied+page.Copied, r.Same+page.Same, r.Deleted+page.Deleted, r.Failed+len(page.Failed)
 	for _, f := range page.Failed {
 		r.Failures = append(r.Failures, base.Failure{Key: kv.Key{Bucket: r.From, Name: string(f.Key)}.String(), Error: f.Error})

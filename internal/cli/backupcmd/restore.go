@@ -27,7 +27,7 @@ const UndeletesPerRequest = 128
 
 // announceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
 // collection in between. A member that misses the end resumes it after a day.
-func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHead) {
+func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader) {
 	s.broadcastJSON(ctx, "/backup/records", head)
 }
 
@@ -54,7 +54,7 @@ func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int 
 }
 
 // Restore sends records from the backup to their owners, and returns what happened to them.
-func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.Restored, error) {
+func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.RestoreResult, error) {
 	batches := make([]backup.KeyBatch, len(records))
 	for i := range records {
 		batches[i].Records = records[i : i+1]
@@ -63,12 +63,12 @@ func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (reposit
 }
 
 // Undelete is like Restore, but also brings back data that was deleted after the backup.
-func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.Restored, error) {
+func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.RestoreResult, error) {
 	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
 }
 
 // restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
-func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.Restored, err error) {
+func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.RestoreResult, err error) {
 	var mu sync.Mutex
 	of := func(b backup.KeyBatch) int { return s.PartitionOf(b.Records[0].Key) }
 	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
@@ -85,9 +85,9 @@ func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch,
 }
 
 // countRestored adds the response of a node to the totals.
-func countRestored(out *repository.Restored, got schema.RestoredJSON) (err error) {
+func countRestored(out *repository.RestoreResult, got schema.RestoreResult) (err error) {
 	out.Restored += got.Restored
-	out.There += got.There
+	out.Present += got.Present
 	out.Expired += got.Expired
 	if out.Deleted, err = appendRestoreKeys(out.Deleted, got.Deleted); err != nil {
 		return err
@@ -105,7 +105,7 @@ func countRestored(out *repository.Restored, got schema.RestoredJSON) (err error
 	return nil
 }
 
-func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKeyJSON) ([]kv.Key, error) {
+func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKey) ([]kv.Key, error) {
 	for _, k := range names {
 		key, err := parseRestoreKey(k)
 		if err != nil {
@@ -116,20 +116,20 @@ func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKeyJSON) ([]kv.Key, 
 	return keys, nil
 }
 
-func parseRestoreKey(k schema.RestoreKeyJSON) (kv.Key, error) {
+func parseRestoreKey(k schema.RestoreKey) (kv.Key, error) {
 	j := kvjson.Record{Bucket: k.Bucket, Key: k.Key, Kind: k.Kind, Item: k.Item}
 	return j.ParseKey()
 }
 
 // restoreAt sends batches of records to one owner. It resends, with backoff, the records that the owner was
 // too busy or not ready to take.
-func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
+func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
 		got, err := s.sendBatches(ctx, o, batches)
 		if err != nil {
 			return out, err
 		}
-		out.Restored, out.There, out.Deleted = out.Restored+got.Restored, out.There+got.There, append(out.Deleted, got.Deleted...)
+		out.Restored, out.Present, out.Deleted = out.Restored+got.Restored, out.Present+got.Present, append(out.Deleted, got.Deleted...)
 		out.Expired, out.Changed = out.Expired+got.Expired, append(out.Changed, got.Changed...)
 		again := make(map[kv.Key]bool)
 		for _, k := range got.Failed {
@@ -165,7 +165,7 @@ var errCannotUndelete = errors.New("this node runs release 0.3 or older, which c
 
 // sendBatches sends one restore request to an owner, and repeats it for as long as the owner reports
 // overload.
-func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
+func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	body, err := s.encodeRestore(batches)
 	if err != nil {
 		return out, err
@@ -193,7 +193,7 @@ func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches
 
 // encodeRestore returns the body of a restore request.
 func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
-	head := schema.RestoreHead{Reap: make(map[int]uint64)}
+	head := schema.RestoreHeader{Reap: make(map[int]uint64)}
 	if s.manifest.Cluster == s.clusterID() {
 		head.Deletes = s.manifest.Deletes
 	}
@@ -202,7 +202,7 @@ func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 	}
 	for _, b := range batches {
 		partition := b.Records[0].Partition
-		if then := s.manifest.Then(s.clusterID(), partition); then > 0 {
+		if then := s.manifest.ReapNumber(s.clusterID(), partition); then > 0 {
 			head.Reap[partition] = then
 		}
 	}

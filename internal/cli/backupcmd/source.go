@@ -60,15 +60,15 @@ const (
 
 // Connect finds the cluster and the admin ports of its members. It also returns the initial description of a
 // new backup of that cluster.
-func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.Creation, error) {
+func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.CreateOptions, error) {
 	found, err := newRouter(ctx, r)
 	if err != nil {
-		return nil, repository.Creation{}, err
+		return nil, repository.CreateOptions{}, err
 	}
 	c := found.cluster
 	s := &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
 	s.unsettled = make(map[int]bool)
-	return s, repository.Creation{
+	return s, repository.CreateOptions{
 		Manifest: backup.Manifest{Cluster: c.ID, Time: env.Now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
 	}, nil
 }
@@ -81,22 +81,22 @@ func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
 
 func partitionOf(w backup.Want) int { return w.Partition }
 
-// Look returns the Merkle trees of the partitions from first to last, after an owner of each has merged the
+// Summarize returns the Merkle trees of the partitions from first to last, after an owner of each has merged the
 // other replicas' data.
-func (s *Cluster) Look(ctx context.Context, first, last int) ([]backup.Look, error) {
+func (s *Cluster) Summarize(ctx context.Context, first, last int) ([]backup.Summary, error) {
 	return s.queryPartitions(ctx, first, last, fetchTrees)
 }
 
 // Snapshot is like Look, but the owners also keep a snapshot of each partition for Read. The returned
 // function releases the snapshots.
-func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
+func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summary, func(), error) {
 	var taken sync.Map // set of URLs that release the snapshots taken so far
 	release := func() {
 		for target := range taken.Range {
 			releaseSnapshots(ctx, fmt.Sprint(target))
 		}
 	}
-	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error) {
+	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
 		got, err := fetchSnapshot(ctx, o, wants)
 		var held []backup.Want
 		for _, p := range got.Partitions {
@@ -142,36 +142,36 @@ var errUnsettled = errors.New("no consistent snapshot")
 // checkSettled rejects snapshots that may hold only part of an atomic change. It accepts such a snapshot if
 // the partition's quorum is down, because an operator must be able to save the remains of a cluster. The
 // backup then ends with a warning.
-func (s *Cluster) checkSettled(snapshots []schema.PartitionLookJSON) error {
+func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
 		switch {
 		case !p.Unsettled:
 		case !p.NoQuorum:
 			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
-		case slices.ContainsFunc(p.Away, func(name string) bool { return !s.isUnreachable(name) }):
+		case slices.ContainsFunc(p.Unreachable, func(name string) bool { return !s.isUnreachable(name) }):
 			return fmt.Errorf("%w of partition %d, because it could not be merged from %s: %s",
-				errUnsettled, p.Partition, strings.Join(p.Away, ", "), remedy)
+				errUnsettled, p.Partition, strings.Join(p.Unreachable, ", "), remedy)
 		}
 	}
 	return nil
 }
 
 // treeFetcher requests the Merkle trees of some partitions from a node's /backup/look route.
-type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error)
+type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error)
 
 func wantsQuery(wants []backup.Want) string {
 	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
 }
 
-func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.LookJSON, err error) {
+func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.BackupTrees, err error) {
 	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants), &got)
 	return got, err
 }
 
 // fetchSnapshot requests Merkle trees together with a snapshot. A node of release 0.3 rejects the snapshot
 // parameter, and is then read without a snapshot.
-func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.LookJSON, err error) {
+func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.BackupTrees, err error) {
 	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
 	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
 		return got, err
@@ -195,7 +195,7 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 
 // queryPartitions fetches the Merkle trees of the partitions from first to last, each from its first
 // reachable owner.
-func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Look, error) {
+func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Summary, error) {
 	if err := s.recheckFailedMembers(ctx, first); err != nil {
 		return nil, err
 	}
@@ -203,7 +203,7 @@ func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch tr
 	for i := range wants {
 		wants[i] = backup.Want{Partition: first + i, Leaves: make([]uint8, merkle.Leaves)}
 	}
-	out := make([]backup.Look, len(wants))
+	out := make([]backup.Summary, len(wants))
 	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
 		looks, err := s.queryOwner(ctx, o, batch, fetch)
 		for _, l := range looks {
@@ -230,18 +230,18 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
 
 // queryOwner asks one owner to merge a batch of partitions from the other replicas, and returns their Merkle
 // trees.
-func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Look, error) {
+func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
 	got, err := fetch(ctx, o, batch)
 	if err != nil {
 		return nil, err
 	}
-	if got.Hashes != merkle.HashVersion || len(got.Partitions) != len(batch) {
+	if got.HashVersion != merkle.HashVersion || len(got.Partitions) != len(batch) {
 		return nil, errors.New("the node runs an incompatible release: run this command with that release")
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maps.Copy(s.bucketDeletes, got.Deletes)
-	out := make([]backup.Look, len(batch))
+	out := make([]backup.Summary, len(batch))
 	for i, p := range got.Partitions {
 		tree, err := merkle.DecodeTree(p.Tree)
 		if err != nil {
@@ -252,17 +252,17 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		}
 		// Owners that precede this one in the layout count as missed too, because this node lacks any write
 		// that only they stored. If one of them is reachable, the layout must have changed.
-		before := p.Before
+		before := p.EarlierOwners
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
 		}
 		for _, name := range before {
-			if !slices.Contains(p.Away, name) {
-				p.Away = append(p.Away, name)
+			if !slices.Contains(p.Unreachable, name) {
+				p.Unreachable = append(p.Unreachable, name)
 			}
 		}
 		s.mergedBy[p.Partition] = o.Name
-		out[i] = backup.Look{Partition: p.Partition, Reap: p.Reap, Tree: tree, Away: p.Away, Snapshot: p.Snapshot, Unsettled: p.Unsettled}
+		out[i] = backup.Summary{Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled}
 	}
 	return out, nil
 }

@@ -46,9 +46,9 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/backup/look" {
 			var empty merkle.Tree
-			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
-			look.Before, _ = before.Load().([]string)
-			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+			look := schema.PartitionTree{Tree: merkle.AppendTree(nil, &empty)}
+			look.EarlierOwners, _ = before.Load().([]string)
+			_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
 		}
 	}))
 	defer server.Close()
@@ -56,7 +56,7 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	read := func() error {
 		return s.Read(t.Context(), []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil })
 	}
-	if looks, err := s.Look(t.Context(), 0, 0); err != nil || len(looks[0].Away) > 0 {
+	if looks, err := s.Summarize(t.Context(), 0, 0); err != nil || len(looks[0].Unreachable) > 0 {
 		t.Fatalf("%+v, %v", looks, err)
 	}
 	if err := read(); err != nil {
@@ -67,7 +67,7 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
 		t.Errorf("reading from n2, which has not merged the partition: %v", err)
 	}
-	if looks, err := s.Look(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Away, []string{"n1"}) {
+	if looks, err := s.Summarize(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Unreachable, []string{"n1"}) {
 		t.Errorf("%+v, %v", looks, err)
 	}
 	if err := read(); err != nil {
@@ -99,8 +99,8 @@ func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 			t.Error(err)
 		case r.URL.Path == "/backup/look":
 			var empty merkle.Tree
-			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty), Before: []string{}}
-			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+			look := schema.PartitionTree{Tree: merkle.AppendTree(nil, &empty), EarlierOwners: []string{}}
+			_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
 		default:
 			for _, leaf := range wants[0].Leaves {
 				sent := backup.AppendSent(nil, byLeaf[leaf], 1, value)
@@ -213,9 +213,9 @@ func TestBrokenConnection(t *testing.T) {
 	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
 	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
 	for try := range 2 {
-		looks, err := s.Look(t.Context(), 0, 0)
-		if err != nil || len(looks[0].Away) > 0 || s.mergedBy[0] != "n1" {
-			t.Fatalf("missed nodes %v, merged by %s, error %v", looks[0].Away, s.mergedBy[0], err)
+		looks, err := s.Summarize(t.Context(), 0, 0)
+		if err != nil || len(looks[0].Unreachable) > 0 || s.mergedBy[0] != "n1" {
+			t.Fatalf("missed nodes %v, merged by %s, error %v", looks[0].Unreachable, s.mergedBy[0], err)
 		}
 		err = s.Read(t.Context(), wantLeaves(4), func(backup.Record) error { return nil })
 		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {
@@ -260,12 +260,12 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 // retry unless the partition's quorum is down.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
-		first   schema.PartitionLookJSON
+		first   schema.PartitionTree
 		retried bool
 	}{
-		"another node is the home":    {schema.PartitionLookJSON{}, true},
-		"the node is cut off":         {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n2", "n3"}}, true},
-		"the other replicas are down": {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n3", "n4"}}, false},
+		"another node is the home":    {schema.PartitionTree{}, true},
+		"the node is cut off":         {schema.PartitionTree{NoQuorum: true, Unreachable: []string{"n2", "n3"}}, true},
+		"the other replicas are down": {schema.PartitionTree{NoQuorum: true, Unreachable: []string{"n3", "n4"}}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var taken, released atomic.Uint64
@@ -277,10 +277,10 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 				}
 				look := c.first
 				if look.Unsettled = taken.Add(1) == 1; !look.Unsettled {
-					look = schema.PartitionLookJSON{}
+					look = schema.PartitionTree{}
 				}
 				look.Snapshot, look.Tree = taken.Load(), merkle.AppendTree(nil, new(merkle.Tree))
-				_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+				_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
 			}))
 			defer server.Close()
 			s := newTestCluster([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")

@@ -49,7 +49,7 @@ func (r ClusterFlags) SeedURLs(ctx context.Context) []string {
 		return r.EndpointURLs()
 	}
 	local := make([]string, localNodes)
-	for i, n := range (devcluster.Plan{Nodes: localNodes, PortBase: devcluster.DefaultPortBase}).Layout() {
+	for i, n := range (devcluster.Plan{Nodes: localNodes, PortBase: devcluster.DefaultPortBase}).AllNodes() {
 		local[i] = URLFor(ctx, n.Listen)
 	}
 	return local

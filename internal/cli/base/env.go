@@ -85,7 +85,7 @@ func ExitCode(err error) int {
 	if e, ok := errors.AsType[*exitError](err); ok {
 		return e.code
 	}
-	if _, ok := errors.AsType[*kong.ParseError](err); ok || repository.Misused(err) {
+	if _, ok := errors.AsType[*kong.ParseError](err); ok || repository.IsUsageError(err) {
 		return ExitUsage
 	}
 	if _, ok := errors.AsType[*node.ConfigError](err); ok {

@@ -97,7 +97,7 @@ func NoResponseError(ctx context.Context, target string, err error) error {
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}
-	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not respond: %w", where, secret.Untrusted(err)))
+	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not respond: %w", where, secret.ExplainTLSError(err)))
 }
 
 // parseErrorResponse converts a response with an error status into an error.

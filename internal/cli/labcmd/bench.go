@@ -94,10 +94,10 @@ func NewProgram(env *base.Env) *lab.Program {
 	return &lab.Program{
 		Serve: func(plan devcluster.Plan, settings map[string]string) lab.Args {
 			dev := &devRunCmd{Set: settings}
-			return func(h devcluster.Home, n devcluster.Node) []string { return dev.serveArgs(plan, h, n) }
+			return func(h devcluster.Workspace, n devcluster.Node) []string { return dev.serveArgs(plan, h, n) }
 		},
 		Env: devEnvironment(os.Environ()),
-		Ask: func(ctx context.Context, method, target string, into any) error {
+		Request: func(ctx context.Context, method, target string, into any) error {
 			return base.StripErrorCode(base.CallJSONWithin(ctx, admincmd.ChangeTimeout, method, target, into))
 		},
 		Replicas: func(ctx context.Context, endpoint string) (json.RawMessage, error) {
@@ -111,8 +111,8 @@ func NewProgram(env *base.Env) *lab.Program {
 			}
 			return json.Marshal(report)
 		},
-		Sayf: func(format string, args ...any) { base.Printf(env.Stderr, format+"\n", args...) },
-		Count: func(what string, writes int64) (func(int), func()) {
+		Logf: func(format string, args ...any) { base.Printf(env.Stderr, format+"\n", args...) },
+		Progress: func(what string, writes int64) (func(int), func()) {
 			progress := base.NewProgress(env, what, "writes", int(writes))
 			return progress.Add, progress.Close
 		},
@@ -297,7 +297,7 @@ func newLoadProgress(env *base.Env, length time.Duration) *loadProgress {
 	return l
 }
 
-func (l *loadProgress) reportSecond(s bench.Second) {
+func (l *loadProgress) reportSecond(s bench.Interval) {
 	text := fmt.Sprintf("%s per second, p99 %.2f ms", humanize.Comma(int64(s.Rate())), s.Latency.P99)
 	if s.Failed > 0 {
 		text += fmt.Sprintf(", %s failed", humanize.Comma(s.Failed))

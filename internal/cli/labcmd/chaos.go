@@ -79,12 +79,12 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 	// A closed terminal or pipe must not end the run before it has healed its fault.
 	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE)
 	defer release()
-	s := chaos.Setup{Args: k.Args, Progress: env.Stderr, Ask: base.Open, Env: devEnvironment(os.Environ())}
+	s := chaos.Setup{Args: k.Args, Progress: env.Stderr, Request: base.Open, Env: devEnvironment(os.Environ())}
 	if len(c.Cluster) > 0 {
 		s.Staging = c.stagingConfig(base.CallerFrom(ctx))
 		return c.run(ctx, env, s)
 	}
-	s.Ask = openWithoutProxy
+	s.Request = openWithoutProxy
 	if s.Program, err = os.Executable(); err != nil {
 		return err
 	}
@@ -96,7 +96,7 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // both parent and child try, and the later one succeeds
 	if s.Dir = dir; !isolated {
-		if s.Shared = rig.CanIsolate(ctx); s.Shared == nil {
+		if s.IsolationErr = rig.CheckIsolation(ctx); s.IsolationErr == nil {
 			return runIsolated(ctx, env, s)
 		}
 	}

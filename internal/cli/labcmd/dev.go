@@ -90,10 +90,10 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 	if err != nil {
 		return err
 	}
-	if err := devcluster.CheckPorts(ctx, plan.Layout()); err != nil {
+	if err := devcluster.CheckPorts(ctx, plan.AllNodes()); err != nil {
 		return errors.Join(err, control.Close())
 	}
-	home, err := devcluster.OpenHome(c.Dir, plan)
+	home, err := devcluster.OpenWorkspace(c.Dir, plan)
 	if err != nil {
 		return errors.Join(err, control.Close())
 	}
@@ -108,19 +108,19 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 		out: env.Stdout, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
 	}
 	return devcluster.Run(ctx, devcluster.Config{
-		Nodes: nodes, Home: home,
+		Nodes: nodes, Workspace: home,
 		Program: program, Args: func(n devcluster.Node) []string { return c.serveArgs(plan, home, n) }, Env: devEnvironment(os.Environ()),
-		Report: events.printEvent, ReadyTimeout: devcluster.OrderTimeout, StopTimeout: devStopTimeout,
+		Report: events.printEvent, ReadyTimeout: devcluster.OpTimeout, StopTimeout: devStopTimeout,
 	}, control)
 }
 
 // serveArgs returns the command line of a node. Every node has all others as seeds, so that it can restart
 // while any of them are down. Node n1 bootstraps the cluster if it does not exist yet. A node that was added
 // later waits until starling dev add tells it to join.
-func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Home, n devcluster.Node) []string {
+func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcluster.Node) []string {
 	grown := p
 	grown.Nodes = max(p.Nodes, n.Number)
-	nodes := grown.Layout()
+	nodes := grown.AllNodes()
 	args := []string{
 		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name), "--secret-file=" + h.Secret(),
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
@@ -198,19 +198,19 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 			}
 			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
 		}
-	case devcluster.EventEnded:
+	case devcluster.EventExited:
 		p.printExit(e)
 	}
 }
 
 func (p *devPrinter) printExit(e devcluster.Event) {
-	base.Printf(p.out, "%-4s pid %-8d exited: %s", e.Name, e.PID, e.How)
-	if e.Asked {
+	base.Printf(p.out, "%-4s pid %-8d exited: %s", e.Name, e.PID, e.ExitStatus)
+	if e.Expected {
 		base.Printf(p.out, "\n")
 		return
 	}
 	base.Printf(p.out, "; to restart it: starling dev restart %s%s\n", e.Name, p.portFlag())
-	if strings.HasPrefix(e.How, "exit status") {
+	if strings.HasPrefix(e.ExitStatus, "exit status") {
 		for _, line := range e.Output {
 			base.Printf(p.out, "     | %s\n", line)
 		}
@@ -322,9 +322,9 @@ func (*devStopCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 }
 
 func (dev *DevCmd) sendControl(ctx context.Context, op devcluster.Op, name string) ([]devcluster.Status, error) {
-	ctx, cancel := context.WithTimeout(ctx, devcluster.OrderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, devcluster.OpTimeout)
 	defer cancel()
-	return devcluster.Ask(ctx, devcluster.SocketPath(dev.PortBase), op, name)
+	return devcluster.Send(ctx, devcluster.SocketPath(dev.PortBase), op, name)
 }
 
 func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
@@ -362,7 +362,7 @@ func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 		return err
 	}
 	slices.SortFunc(names, base.CompareNames)
-	if err := dev.changeTopology(ctx, env, before, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: names}, nil); err != nil {
+	if err := dev.changeTopology(ctx, env, before, rebalance.ChangeRequest{Kind: rebalance.KindJoin, Nodes: names}, nil); err != nil {
 		return err
 	}
 	for _, name := range names {
@@ -396,7 +396,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		return base.Usagef("at least one of %s is not a node of this cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
 	// Remove the members that are down first, because no other member can leave until then.
-	for _, o := range []rebalance.Order{{Kind: rebalance.OrderRemove, Nodes: down}, {Kind: rebalance.OrderLeave, Nodes: alive}} {
+	for _, o := range []rebalance.ChangeRequest{{Kind: rebalance.KindRemove, Nodes: down}, {Kind: rebalance.KindLeave, Nodes: alive}} {
 		if len(o.Nodes) == 0 {
 			continue
 		}
@@ -421,18 +421,18 @@ func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names [
 // changeTopology submits a topology change to the development cluster and waits until it is complete. If
 // accepted is not nil, it is called as soon as the cluster has accepted the change.
 func (*DevCmd) changeTopology(
-	ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.Order, accepted func() error,
+	ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.ChangeRequest, accepted func() error,
 ) error {
 	var r base.ClusterFlags
 	for _, s := range list {
-		if s.State == "ready" && !o.Names(s.Name) {
+		if s.State == "ready" && !o.Includes(s.Name) {
 			r.Endpoint = append(r.Endpoint, base.NodeURL(s.Client))
 		}
 	}
 	if len(r.Endpoint) == 0 {
 		return errors.New("no other node is up: see starling dev status")
 	}
-	known, err := base.ReadSecrets(list[0].Home().Secret(), "")
+	known, err := base.ReadSecrets(list[0].Workspace().Secret(), "")
 	if err != nil {
 		return err
 	}
@@ -442,7 +442,7 @@ func (*DevCmd) changeTopology(
 	if err != nil {
 		return err
 	}
-	if o.Kind != rebalance.OrderJoin && cluster.Change == nil {
+	if o.Kind != rebalance.KindJoin && cluster.Change == nil {
 		o.Nodes = slices.DeleteFunc(slices.Clone(o.Nodes), func(name string) bool {
 			n, _ := base.FindNode(cluster.Nodes, name)
 			return !n.Member

@@ -16,9 +16,9 @@ func TestDevPrinter(t *testing.T) {
 			Redis: fmt.Sprintf("127.0.0.1:1010%d", i),
 		}
 	}
-	killed, failed, asked := event(devcluster.EventEnded, 1), event(devcluster.EventEnded, 2), event(devcluster.EventEnded, 1)
-	killed.How, asked.How, asked.Asked = "signal: killed", "signal: terminated", true
-	failed.How, failed.Output = "exit status 1", []string{"one", "two"}
+	killed, failed, asked := event(devcluster.EventExited, 1), event(devcluster.EventExited, 2), event(devcluster.EventExited, 1)
+	killed.ExitStatus, asked.ExitStatus, asked.Expected = "signal: killed", "signal: terminated", true
+	failed.ExitStatus, failed.Output = "exit status 1", []string{"one", "two"}
 	var out strings.Builder
 	p := devPrinter{out: &out, nodes: 2, portBase: 9700, command: "./starling"}
 	for _, e := range []devcluster.Event{

@@ -59,7 +59,7 @@ func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) 
 	if c.Dir != "" {
 		dir = c.Dir
 	}
-	owner, inCluster, err := datadir.Owner(dir)
+	owner, inCluster, err := datadir.ReadOwner(dir)
 	if err != nil {
 		return err
 	}
@@ -113,7 +113,7 @@ func HostName() string {
 // createSecret writes a new random secret into a node's directory, which it creates if necessary. It holds
 // the directory's lock, so that two processes cannot create different secrets.
 func createSecret(dir, name, path string) error {
-	d, err := datadir.OpenDir(dir, name, func() uint64 {
+	d, err := datadir.Open(dir, name, func() uint64 {
 		var b [8]byte
 		_, _ = rand.Read(b[:]) // crypto/rand.Read never fails
 		return binary.LittleEndian.Uint64(b[:])
@@ -124,7 +124,7 @@ func createSecret(dir, name, path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return errors.Join(err, d.Close())
 	}
-	made := make([]byte, secret.Least)
+	made := make([]byte, secret.MinBytes)
 	_, _ = rand.Read(made) // crypto/rand.Read never fails
 	if err := datadir.ReplaceFile(path, []byte(hex.EncodeToString(made)+"\n")); err != nil {
 		return errors.Join(fmt.Errorf("store a new secret: %w", err), d.Close())

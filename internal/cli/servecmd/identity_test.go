@@ -64,7 +64,7 @@ func FuzzSecret(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		set, err := secret.Parse(text)
 		for _, b := range set {
-			if len(b) < secret.Least {
+			if len(b) < secret.MinBytes {
 				t.Fatalf("%q is taken for %d bytes", text, len(b))
 			}
 			if again, err := secret.Parse(hex.EncodeToString(b)); err != nil || string(again[0]) != string(b) {

@@ -25,7 +25,7 @@ func Rehearse(ctx context.Context, env *base.Env, parse ParseFunc, configFile st
 	found := []doctor.Finding{}
 	cfg, err := rehearsalConfig(env, parse, configFile, log)
 	if err == nil {
-		found = node.Rehearse(ctx, cfg, log)
+		found = node.Preflight(ctx, cfg, log)
 	} else {
 		found = append(found, doctor.Finding{Level: doctor.Fail, Row: doctor.NoStart, Text: "the node cannot start: " + err.Error()})
 	}
@@ -55,7 +55,7 @@ func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap
 	if !serve.hasIdentity { // use a dummy secret, or serve would create a secret file
 		getenv = func(name string) string {
 			if name == base.SecretVariable {
-				return strings.Repeat("00", secret.Least)
+				return strings.Repeat("00", secret.MinBytes)
 			}
 			return env.Getenv(name)
 		}

@@ -127,7 +127,7 @@ func logResources(log *zap.Logger, m memoryBudget) {
 		log.Warn("memory-limit is more than the machine has, so the kernel may kill the node: lower it",
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("machine", humanize.IBytes(has)), doctor.Memory.Field())
 	}
-	if files < node.LeastFiles {
+	if files < node.MinOpenFiles {
 		log.Warn("the open file limit is low, which restricts client connections and the size of the store: "+
 			"raise it with ulimit -n or systemd's LimitNOFILE", zap.Uint64("open_files", files), doctor.OpenFiles.Field())
 	}

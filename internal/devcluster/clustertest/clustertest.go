@@ -308,7 +308,7 @@ func FreePortBase(t *testing.T, nodes int) int {
 	}
 	for range bases {
 		plan := devcluster.Plan{Nodes: nodes, PortBase: first + (offset+int(portAttempts.Add(1)))%bases*step}
-		if devcluster.CheckPorts(t.Context(), plan.Layout()) == nil {
+		if devcluster.CheckPorts(t.Context(), plan.AllNodes()) == nil {
 			return plan.PortBase
 		}
 	}

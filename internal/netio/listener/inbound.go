@@ -24,14 +24,14 @@ type Conn interface {
 	comparable
 	// Finish ends the connection once the requests that have come in are answered.
 	Finish()
-	// Cut ends the connection at once.
-	Cut()
+	// Abort ends the connection at once.
+	Abort()
 }
 
 // Port bounds the connections of one kind.
 type Port struct {
-	Most      int
-	Strangers *preauth.Lobby // those whose clients have shown nothing yet: they give way
+	MaxConns int
+	PreAuth  *preauth.Pool // those whose clients have shown nothing yet: they give way
 
 	taken int // guarded by the mu of [Conns]
 }
@@ -106,22 +106,22 @@ func (s *Conns[C]) accept(ln net.Listener) (net.Conn, error) {
 	}
 }
 
-// Enter registers a connection until [Conns.Leave], and returns its place among the strangers
+// Add registers a connection until [Conns.Remove], and returns its place among the strangers
 // of the port. If the port is full, or the process has too many files open, a stranger gives
 // way. If there is none, or the server closes, Enter returns nil.
-func (s *Conns[C]) Enter(c C, nc net.Conn, p *Port, crowded bool) *preauth.Guest {
+func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, crowded bool) *preauth.Entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing.Load() || (crowded || p.taken >= p.Most) && !p.Strangers.MakeRoom() {
+	if s.closing.Load() || (crowded || p.taken >= p.MaxConns) && !p.PreAuth.MakeRoom() {
 		return nil
 	}
 	s.conns[c] = p
 	p.taken++
-	return p.Strangers.Enter(nc)
+	return p.PreAuth.Add(nc)
 }
 
-// Leave is called when a connection that has entered has ended.
-func (s *Conns[C]) Leave(c C) {
+// Remove is called when a connection that has entered has ended.
+func (s *Conns[C]) Remove(c C) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.conns[c].taken--
@@ -174,7 +174,7 @@ func (s *Conns[C]) Close(ctx context.Context) (ended bool, err error) {
 	}
 	s.stop()
 	for _, c := range s.All() {
-		c.Cut()
+		c.Abort()
 	}
 	select {
 	case <-s.ended:

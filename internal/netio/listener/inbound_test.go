@@ -22,8 +22,8 @@ type request struct {
 	cut chan struct{}
 }
 
-func (*request) Finish() {}
-func (r *request) Cut()  { close(r.cut) }
+func (*request) Finish()  {}
+func (r *request) Abort() { close(r.cut) }
 
 // TestClose has a server close while a request is under way, which ends by itself, or once it
 // is cut, or never.
@@ -38,13 +38,13 @@ func TestClose(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			conns := listener.New[*request](zap.NewNop())
-			port := &listener.Port{Most: 1, Strangers: preauth.New(1, new(preauth.Known))}
+			port := &listener.Port{MaxConns: 1, PreAuth: preauth.New(1, new(preauth.KnownSources))}
 			near, far := net.Pipe()
 			defer far.Close()
 			r := &request{near, make(chan struct{})}
-			guest := conns.Enter(r, near, port, false)
-			guest.Belongs()
-			if conns.Enter(r, near, port, false) != nil {
+			guest := conns.Add(r, near, port, false)
+			guest.MarkAuthenticated()
+			if conns.Add(r, near, port, false) != nil {
 				t.Errorf("%s: a full port took another one", says)
 			}
 			var running sync.WaitGroup
@@ -54,7 +54,7 @@ func TestClose(t *testing.T) {
 					<-r.cut
 				}
 				time.Sleep(c.takes)
-				conns.Leave(r)
+				conns.Remove(r)
 			})
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
@@ -62,7 +62,7 @@ func TestClose(t *testing.T) {
 			if ended != c.ended || errors.Is(err, context.DeadlineExceeded) != c.late || conns.Base.Err() == nil {
 				t.Errorf("%s: ended: %t, %v", says, ended, err)
 			}
-			if conns.Enter(r, near, port, false) != nil {
+			if conns.Add(r, near, port, false) != nil {
 				t.Errorf("%s: a closed server took a connection", says)
 			}
 		})

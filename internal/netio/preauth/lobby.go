@@ -12,14 +12,14 @@ import (
 	"sync"
 )
 
-// Lobby has the connections of a port that have shown nothing yet. It is safe for concurrent
+// Pool has the connections of a port that have shown nothing yet. It is safe for concurrent
 // use.
-type Lobby struct {
+type Pool struct {
 	most  int
-	known *Known
+	known *KnownSources
 
 	mu     sync.Mutex
-	guests []*Guest
+	guests []*Entry
 	from   map[source]*crowd
 	number uint64
 	putOut uint64
@@ -33,28 +33,28 @@ type crowd struct {
 }
 
 // New returns a lobby for most connections.
-func New(most int, known *Known) *Lobby {
-	return &Lobby{most: most, known: known, from: make(map[source]*crowd)}
+func New(most int, known *KnownSources) *Pool {
+	return &Pool{most: most, known: known, from: make(map[source]*crowd)}
 }
 
-// Guest is a connection in a lobby.
-type Guest struct {
-	in     *Lobby
+// Entry is a connection in a lobby.
+type Entry struct {
+	in     *Pool
 	conn   net.Conn
 	of     *crowd
 	number uint64
 	at     int // among the guests; -1: it has left
 }
 
-// Enter lets a connection wait, and closes another one if there is no room.
-func (l *Lobby) Enter(c net.Conn) *Guest {
+// Add lets a connection wait, and closes another one if there is no room.
+func (l *Pool) Add(c net.Conn) *Entry {
 	l.mu.Lock()
-	var out *Guest
+	var out *Entry
 	if len(l.guests) >= l.most {
 		out = l.takeOut()
 	}
 	l.number++
-	g := &Guest{in: l, conn: c, of: l.crowd(sourceOf(c.RemoteAddr())), number: l.number, at: len(l.guests)}
+	g := &Entry{in: l, conn: c, of: l.crowd(sourceOf(c.RemoteAddr())), number: l.number, at: len(l.guests)}
 	l.guests = append(l.guests, g)
 	g.of.size++
 	l.mu.Unlock()
@@ -64,7 +64,7 @@ func (l *Lobby) Enter(c net.Conn) *Guest {
 	return g
 }
 
-func (l *Lobby) crowd(from source) *crowd {
+func (l *Pool) crowd(from source) *crowd {
 	of := l.from[from]
 	if of == nil {
 		of = &crowd{from: from, known: l.known.has(from)}
@@ -74,7 +74,7 @@ func (l *Lobby) crowd(from source) *crowd {
 }
 
 // MakeRoom closes one of the connections that wait, and reports whether there was any.
-func (l *Lobby) MakeRoom() bool {
+func (l *Pool) MakeRoom() bool {
 	l.mu.Lock()
 	out := l.takeOut()
 	l.mu.Unlock()
@@ -84,15 +84,15 @@ func (l *Lobby) MakeRoom() bool {
 	return out != nil
 }
 
-// PutOut returns how many connections had to give way.
-func (l *Lobby) PutOut() uint64 {
+// Evictions returns how many connections had to give way.
+func (l *Pool) Evictions() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.putOut
 }
 
 // takeOut takes out who goes first, nil if nobody waits.
-func (l *Lobby) takeOut() *Guest {
+func (l *Pool) takeOut() *Entry {
 	out := l.leastWelcome()
 	if out != nil {
 		l.putOut++
@@ -103,19 +103,19 @@ func (l *Lobby) takeOut() *Guest {
 
 // Leave ends the waiting: the connection has ended, or is somebody else's concern. It may be
 // called again.
-func (g *Guest) Leave() {
+func (g *Entry) Leave() {
 	g.in.mu.Lock()
 	defer g.in.mu.Unlock()
 	g.in.remove(g)
 }
 
-// Belongs is Leave for who has shown that it belongs here.
-func (g *Guest) Belongs() {
+// MarkAuthenticated is Leave for who has shown that it belongs here.
+func (g *Entry) MarkAuthenticated() {
 	g.Leave()
 	g.in.known.add(g.of.from)
 }
 
-func (l *Lobby) remove(g *Guest) {
+func (l *Pool) remove(g *Entry) {
 	if g.at < 0 {
 		return
 	}
@@ -134,7 +134,7 @@ func (l *Lobby) remove(g *Guest) {
 const examined = 256
 
 // leastWelcome returns who goes first, nil if nobody waits.
-func (l *Lobby) leastWelcome() (out *Guest) {
+func (l *Pool) leastWelcome() (out *Entry) {
 	all := len(l.guests)
 	for i := range min(all, examined) {
 		if all > examined {
@@ -147,7 +147,7 @@ func (l *Lobby) leastWelcome() (out *Guest) {
 	return out
 }
 
-func (g *Guest) goesBefore(o *Guest) bool {
+func (g *Entry) goesBefore(o *Entry) bool {
 	if g.of.known != o.of.known {
 		return o.of.known
 	}
@@ -175,8 +175,8 @@ func sourceOf(a net.Addr) source {
 	return from
 }
 
-// Known remembers from where somebody has come who belonged. It is safe for concurrent use.
-type Known struct {
+// KnownSources remembers from where somebody has come who belonged. It is safe for concurrent use.
+type KnownSources struct {
 	mu   sync.Mutex
 	from map[source]struct{}
 }
@@ -185,9 +185,9 @@ type Known struct {
 const mostKnown = 4096
 
 // Add remembers the address of somebody who belongs.
-func (k *Known) Add(a net.Addr) { k.add(sourceOf(a)) }
+func (k *KnownSources) Add(a net.Addr) { k.add(sourceOf(a)) }
 
-func (k *Known) add(from source) {
+func (k *KnownSources) add(from source) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if _, known := k.from[from]; known {
@@ -205,7 +205,7 @@ func (k *Known) add(from source) {
 	k.from[from] = struct{}{}
 }
 
-func (k *Known) has(from source) bool {
+func (k *KnownSources) has(from source) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	_, known := k.from[from]

@@ -32,7 +32,7 @@ func TestWhoIsPutOut(t *testing.T) {
 		"an IPv4 address is one, however it comes":  {"", []string{"192.0.2.1", "::ffff:192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
 		"the newest is in, from whichever it comes": {"", []string{"192.0.2.1", "192.0.2.1", "192.0.2.1", "192.0.2.1"}, 0},
 	} {
-		known := new(preauth.Known)
+		known := new(preauth.KnownSources)
 		l := preauth.New(3, known)
 		if c.known != "" {
 			known.Add((&from{ip: c.known}).RemoteAddr())
@@ -40,7 +40,7 @@ func TestWhoIsPutOut(t *testing.T) {
 		all := make([]*from, len(c.come))
 		for i, ip := range c.come {
 			all[i] = &from{ip: ip}
-			l.Enter(all[i])
+			l.Add(all[i])
 		}
 		for i, one := range all {
 			if one.closed != (i == c.out) {
@@ -52,16 +52,16 @@ func TestWhoIsPutOut(t *testing.T) {
 
 // Who belongs is out of danger, and its address is known from then on.
 func TestBelongs(t *testing.T) {
-	l := preauth.New(1, new(preauth.Known))
+	l := preauth.New(1, new(preauth.KnownSources))
 	first, second, third := &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.2"}
-	l.Enter(first).Belongs()
-	waits := l.Enter(second)
+	l.Add(first).MarkAuthenticated()
+	waits := l.Add(second)
 	waits.Leave()
 	waits.Leave()
 	if l.MakeRoom() {
 		t.Error("somebody is put out, and nobody waits")
 	}
-	l.Enter(third)
+	l.Add(third)
 	if !l.MakeRoom() || !third.closed || first.closed || second.closed {
 		t.Errorf("put out: %t, %t, %t", first.closed, second.closed, third.closed)
 	}
@@ -69,14 +69,14 @@ func TestBelongs(t *testing.T) {
 
 // However many addresses a crowd has, one with most of the room is put out.
 func TestCrowd(t *testing.T) {
-	l := preauth.New(2000, new(preauth.Known))
+	l := preauth.New(2000, new(preauth.KnownSources))
 	quiet := make([]*from, 0, 100)
 	for i := range 5000 {
 		if i%50 == 0 {
 			quiet = append(quiet, &from{ip: net.IPv4(198, 51, 100, byte(i/50)).String()})
-			l.Enter(quiet[len(quiet)-1])
+			l.Add(quiet[len(quiet)-1])
 		}
-		l.Enter(&from{ip: "192.0.2.1"})
+		l.Add(&from{ip: "192.0.2.1"})
 	}
 	for _, c := range quiet {
 		if c.closed {
@@ -86,12 +86,12 @@ func TestCrowd(t *testing.T) {
 }
 
 func BenchmarkEnter(b *testing.B) {
-	l := preauth.New(10_000, new(preauth.Known))
+	l := preauth.New(10_000, new(preauth.KnownSources))
 	for i := range 10_000 {
-		l.Enter(&from{ip: net.IPv4(10, 0, byte(i>>8), byte(i)).String()})
+		l.Add(&from{ip: net.IPv4(10, 0, byte(i>>8), byte(i)).String()})
 	}
 	c := &from{ip: "192.0.2.1"}
 	for b.Loop() {
-		l.Enter(c)
+		l.Add(c)
 	}
 }

@@ -21,17 +21,17 @@ const clientHello = 0x16
 // for concurrent use, and several ports may share one.
 type Port struct {
 	// Known are the addresses from which clients have come who belong here.
-	Known preauth.Known
+	Known preauth.KnownSources
 
 	config *tls.Config
-	lobby  *preauth.Lobby
+	lobby  *preauth.Pool
 }
 
-// Lobby returns a lobby for most connections of a server whose clients may speak TLS by p,
+// NewPool returns a lobby for most connections of a server whose clients may speak TLS by p,
 // which may be nil.
-func (p *Port) Lobby(most int) *preauth.Lobby {
+func (p *Port) NewPool(most int) *preauth.Pool {
 	if p == nil {
-		return preauth.New(most, new(preauth.Known))
+		return preauth.New(most, new(preauth.KnownSources))
 	}
 	return preauth.New(most, &p.Known)
 }
@@ -50,7 +50,7 @@ func half(threads, processors int) int { return max(1, min(threads, processors)/
 // New returns a port that makes handshakes by config.
 func New(config *tls.Config) *Port {
 	p := &Port{config: config}
-	p.lobby = p.Lobby(maxHandshakes)
+	p.lobby = p.NewPool(maxHandshakes)
 	return p
 }
 
@@ -59,7 +59,7 @@ func New(config *tls.Config) *Port {
 // read from TLS then. It waits for the first byte by the deadline that c has, and leaves
 // c with another one.
 func (p *Port) Open(c net.Conn, in *bufio.Reader, within time.Duration) (net.Conn, error) {
-	if first, err := in.Peek(1); err != nil || !Begins(first) {
+	if first, err := in.Peek(1); err != nil || !IsHandshake(first) {
 		return c, err
 	}
 	early, _ := in.Peek(in.Buffered())
@@ -71,13 +71,13 @@ func (p *Port) Open(c net.Conn, in *bufio.Reader, within time.Duration) (net.Con
 	return secured, nil
 }
 
-// Begins reports whether a connection on which this came first is one of TLS.
-func Begins(early []byte) bool { return len(early) > 0 && early[0] == clientHello }
+// IsHandshake reports whether a connection on which this came first is one of TLS.
+func IsHandshake(early []byte) bool { return len(early) > 0 && early[0] == clientHello }
 
 // Handshake is for who reads without a [bufio.Reader]: it returns TLS over c, of which early
 // has been read.
 func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.Conn, error) {
-	defer p.lobby.Enter(c).Leave()
+	defer p.lobby.Add(c).Leave()
 	end := time.Now().Add(within)
 	if err := c.SetDeadline(end); err != nil {
 		return nil, err

@@ -50,11 +50,11 @@ type Config struct {
 	Local Local
 	Peers Peers
 	// StoreBusy reports whether client requests are keeping the node busy.
-	Pressure func() bool
+	StoreBusy func() bool
 	// SchedulerLag returns how late this node's timers fire, or 0 while the node has no clients. It must not
 	// block. Nil means always 0.
-	Late func() time.Duration
-	Log  *zap.Logger
+	SchedulerLag func() time.Duration
+	Log          *zap.Logger
 
 	// Interval is the longest time between two passes. Passes are more frequent right after a topology
 	// change. Default 10 s.
@@ -66,7 +66,7 @@ type Config struct {
 }
 
 // Cleaner removes the records that this node stores but does not own.
-type Handover struct {
+type Cleaner struct {
 	Config
 
 	woken           chan struct{} // signaled when the layouts have changed
@@ -74,33 +74,33 @@ type Handover struct {
 }
 
 // New returns a Cleaner. It does nothing until Run is called.
-func New(c Config) *Handover {
+func New(c Config) *Cleaner {
 	c.Interval = cmp.Or(c.Interval, 10*time.Second)
 	c.Rate = cmp.Or(c.Rate, 5_000)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
-	if c.Late == nil {
-		c.Late = func() time.Duration { return 0 }
+	if c.SchedulerLag == nil {
+		c.SchedulerLag = func() time.Duration { return 0 }
 	}
-	return &Handover{Config: c, woken: make(chan struct{}, 1)}
+	return &Cleaner{Config: c, woken: make(chan struct{}, 1)}
 }
 
 // Wake notifies the cleaner that the layouts have changed.
-func (h *Handover) Wake() { notify.Set(h.woken) }
+func (h *Cleaner) Wake() { notify.Set(h.woken) }
 
 // Stats holds a cleaner's statistics. Dropped and Failed count from the start of the process.
 type Stats struct {
-	Surplus uint64 // records that the node currently stores but does not own
+	Unowned uint64 // records that the node currently stores but does not own
 	Dropped uint64 // records removed
 	Failed  uint64 // batches for which a replica did not reply or lacked a record
 }
 
 // Stats returns the cleaner's current statistics.
-func (h *Handover) Stats() Stats {
-	return Stats{Surplus: h.Surplus(), Dropped: h.dropped.Load(), Failed: h.failed.Load()}
+func (h *Cleaner) Stats() Stats {
+	return Stats{Unowned: h.Unowned(), Dropped: h.dropped.Load(), Failed: h.failed.Load()}
 }
 
 // Unowned returns the number of records that the node stores but does not own.
-func (h *Handover) Surplus() uint64 {
+func (h *Cleaner) Unowned() uint64 {
 	var all uint64
 	v := h.View()
 	for p := range v.Partitions() {
@@ -110,9 +110,9 @@ func (h *Handover) Surplus() uint64 {
 }
 
 // Run removes unowned records until ctx is canceled.
-func (h *Handover) Run(ctx context.Context) {
+func (h *Cleaner) Run(ctx context.Context) {
 	for rest := initialInterval; ctx.Err() == nil; rest = min(2*rest, h.Interval) {
-		if v := h.View(); isStableMember(v, h.Self) || Leaves(v, h.Self) {
+		if v := h.View(); isStableMember(v, h.Self) || IsLeaving(v, h.Self) {
 			h.runPass(ctx, v)
 		}
 		select {
@@ -139,7 +139,7 @@ const (
 )
 
 // runPass cleans up every partition once. It stops early if the view changes from v.
-func (h *Handover) runPass(ctx context.Context, v ring.View) {
+func (h *Cleaner) runPass(ctx context.Context, v ring.View) {
 	batch := make([]Record, 0, batchLen)
 	for p := range v.Partitions() {
 		least := minOwnedN(v, h.Self, ring.Partition(p))
@@ -165,7 +165,7 @@ var errFull = errors.New("the batch is full")
 
 // fillBatch appends the partition's next records with an NMax below least to the batch. If the batch fills
 // up, more is true and the scan can resume after the key last.
-func (h *Handover) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
+func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
 		if len(*batch) == batchLen {
@@ -185,7 +185,7 @@ func (h *Handover) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Recor
 
 // cleanBatch has the replicas fetch any records of the batch that they lack, and then removes the records
 // that all of their replicas hold.
-func (h *Handover) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
+func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 	if len(batch) == 0 || ctx.Err() != nil {
 		return
 	}
@@ -209,7 +209,7 @@ func (h *Handover) cleanBatch(ctx context.Context, v ring.View, batch []Record) 
 		h.failed.Add(1)
 		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
-	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began), h.Late())))
+	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began), h.SchedulerLag())))
 }
 
 // backoffAfter returns how long to sleep after a batch, given the batch's duration and the scheduler lag.
@@ -231,7 +231,7 @@ const (
 	maxBackoff = time.Second
 )
 
-func (h *Handover) removeRecords(ctx context.Context, v ring.View, records []Record) (int, error) {
+func (h *Cleaner) removeRecords(ctx context.Context, v ring.View, records []Record) (int, error) {
 	if len(records) == 0 {
 		return 0, nil
 	}
@@ -245,7 +245,7 @@ var (
 
 // confirmRecords has a replica fetch the records that it lacks, and returns which records it then has on
 // disk. The replica always fetches at least one record, because that makes it sync the others too.
-func (h *Handover) confirmRecords(ctx context.Context, v ring.View, a replicaQuery, batch []Record) ([]bool, error) {
+func (h *Cleaner) confirmRecords(ctx context.Context, v ring.View, a replicaQuery, batch []Record) ([]bool, error) {
 	if !h.Peers.Connected(a.to) {
 		return nil, errNotConnected
 	}
@@ -296,8 +296,8 @@ func retryIfOverloaded(ctx context.Context, send func() ([]bool, error)) (held [
 }
 
 // yieldToClients waits briefly while client requests keep the node busy.
-func (h *Handover) yieldToClients(ctx context.Context) {
-	for i := 0; i < maxBusyDelays && h.Pressure(); i++ {
+func (h *Cleaner) yieldToClients(ctx context.Context) {
+	for i := 0; i < maxBusyDelays && h.StoreBusy(); i++ {
 		_ = deadline.Sleep(ctx, busyDelay)
 	}
 }
@@ -319,7 +319,7 @@ func isStableMember(v ring.View, self kv.NodeID) bool {
 
 // IsLeaving reports whether a node is a member of v but not of its newest layout. The topology change waits
 // until a leaving node has handed off its records, because it may have the last copy of some.
-func Leaves(v ring.View, self kv.NodeID) bool {
+func IsLeaving(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	newest := v.Newest()
 	if !member || newest == nil {

@@ -50,7 +50,7 @@ type peer struct {
 
 // withCleaner calls fn while a cleaner runs on node 1, after the cluster has grown from three nodes to six.
 // Node 1 still holds its old records. The other nodes hold the records that they own, not yet synced to disk.
-func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Handover)) {
+func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Cleaner)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		before := addLayout(t, ring.View{}, 1, 2, 3)
@@ -75,10 +75,10 @@ func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Handover)) {
 		}
 		h := New(Config{
 			Self: self, Local: w, Peers: w, Log: zap.NewNop(),
-			View:     func() ring.View { defer w.lock()(); return w.view },
-			Pressure: func() bool { defer w.lock()(); return w.busy },
+			View:      func() ring.View { defer w.lock()(); return w.view },
+			StoreBusy: func() bool { defer w.lock()(); return w.busy },
 		})
-		w.counted = h.Surplus()
+		w.counted = h.Unowned()
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		running.Go(func() { h.Run(ctx) })
@@ -114,7 +114,7 @@ func (w *fakeCluster) countRecords() (owned, unowned int) {
 
 // Unowned records are removed once all replicas hold them, and owned records stay.
 func TestUnownedRecordsAreRemoved(t *testing.T) {
-	withCleaner(t, 1500, func(w *fakeCluster, h *Handover) {
+	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
 		owned, _ := w.countRecords() // the cleaner may already have removed unowned records
 		time.Sleep(5 * time.Second)
 		if left, still := w.countRecords(); left != owned || still != 0 {
@@ -133,7 +133,7 @@ func TestUnownedRecordsAreRemoved(t *testing.T) {
 
 // A replica first fetches the records that it lacks, even if this node is busy.
 func TestReplicaLacksRecords(t *testing.T) {
-	withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+	withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
 		w.update(func() {
 			w.busy = true
 			clear(w.peers[4].holds)
@@ -155,7 +155,7 @@ func TestReplicaUnavailable(t *testing.T) {
 		"full": func(p *peer, still bool) { p.full = still },
 	} {
 		t.Run(name, func(t *testing.T) {
-			withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+			withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
 				w.update(func() { is(w.peers[2], true); clear(w.peers[2].holds) })
 				_, before := w.countRecords()
 				time.Sleep(time.Minute)
@@ -174,7 +174,7 @@ func TestReplicaUnavailable(t *testing.T) {
 
 // Nothing is removed if the view changes after the replicas have confirmed.
 func TestViewChanges(t *testing.T) {
-	withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+	withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
 		next := addLayout(t, w.view, 1, 2, 3)
 		w.update(func() { w.before = func() { w.update(func() { w.view = next }) } })
 		owned, unowned := w.countRecords()
@@ -187,7 +187,7 @@ func TestViewChanges(t *testing.T) {
 
 // A record that changes after the replicas have confirmed stays until they have the new version.
 func TestRecordChanges(t *testing.T) {
-	withCleaner(t, 300, func(w *fakeCluster, _ *Handover) {
+	withCleaner(t, 300, func(w *fakeCluster, _ *Cleaner) {
 		changes := 3
 		w.update(func() {
 			w.before = func() {
@@ -380,7 +380,7 @@ func TestIsLeaving(t *testing.T) {
 		"there is no layout":   {ring.View{}, 1, false},
 		"nothing changes":      {three, 3, false},
 	} {
-		if got := Leaves(c.view, c.self); got != c.want {
+		if got := IsLeaving(c.view, c.self); got != c.want {
 			t.Errorf("%s: IsLeaving = %v", name, got)
 		}
 	}

@@ -19,11 +19,11 @@ import (
 type Records interface {
 	// ScanActive calls fn for the slot of every record outside quarantine, including fallback records and
 	// damaged records. fn may move them to quarantine.
-	Held(fn func(kv.Slot) error) error
+	ScanActive(fn func(kv.Slot) error) error
 	// MoveToQuarantine moves the record in each slot to the quarantine slot of its key, atomically per
 	// record, and merges it with any record already there. Empty slots are skipped. Damaged records are
 	// deleted, because the other replicas have them.
-	PutAway(ctx context.Context, slots []kv.Slot) error
+	MoveToQuarantine(ctx context.Context, slots []kv.Slot) error
 	// Get returns the record in a slot.
 	Get(slot kv.Slot) (kv.Record, error)
 	// Value returns the bytes of the sibling v of the record in a slot. The error matches [ErrDamaged] if the
@@ -45,7 +45,7 @@ type Records interface {
 	// [ErrChanged].
 	Discard(ctx context.Context, slot kv.Slot, digest uint64) error
 	// ReapNumber returns the partition's current round of tombstone garbage collection.
-	Number(partition uint16) uint64
+	ReapNumber(partition uint16) uint64
 }
 
 // Implementations of [Records] return these errors.
@@ -61,23 +61,23 @@ type SyncTracker interface {
 	Registered() bool
 	// PendingSources returns the owners from which a partition must still be merged, and the number of the
 	// node's latest data loss.
-	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
+	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 }
 
 // Requests performs reads and writes on the cluster, as a client would.
 type Requests interface {
-	Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error)
-	Put(ctx context.Context, req coordinator.Put) (coordinator.PutDone, error)
-	Look(ctx context.Context, req coordinator.Look) (coordinator.Looked, error)
-	Edit(ctx context.Context, req coordinator.Edit) (coordinator.Edited, error)
+	Get(ctx context.Context, req coordinator.Get) (coordinator.GetResult, error)
+	Put(ctx context.Context, req coordinator.Put) (coordinator.PutResult, error)
+	Query(ctx context.Context, req coordinator.Query) (coordinator.QueryResult, error)
+	Mutate(ctx context.Context, req coordinator.Mutation) (coordinator.MutationResult, error)
 }
 
 // Config configures a [Quarantine]. All fields are required.
 type Config struct {
 	Self     kv.NodeID
 	Records  Records
-	Facts    MetadataStore
-	Standing SyncTracker
+	Metadata MetadataStore
+	Tracker  SyncTracker
 	Requests Requests
 	// Partition returns the partition of a key. Owners returns the first n owners of a partition in every
 	// active layout.
@@ -85,9 +85,9 @@ type Config struct {
 	Owners    func(partition uint16, n int) []kv.NodeID
 	// LastWriteWins reports whether a bucket shows only the latest value of each key, instead of all
 	// siblings.
-	Latest func(bucket string) bool
+	LastWriteWins func(bucket string) bool
 	// IsMember reports whether this node is a member of its cluster.
-	Member func() bool
+	IsMember func() bool
 	// Name returns the name of a member.
 	Name   func(kv.NodeID) string
 	Now    func() time.Time
@@ -129,21 +129,21 @@ const batchLen = 256
 // QuarantineAll moves all records on the disk to quarantine, including fallback records, and returns their
 // number. It stores each partition's reap number before it moves the partition's first record. If it fails or
 // is interrupted, it must be called again.
-func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
+func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	noted := make(map[uint16]bool)
 	batch := make([]kv.Slot, 0, batchLen)
 	move := func() error {
 		if len(batch) == 0 || ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if err := q.Records.PutAway(ctx, batch); err != nil {
+		if err := q.Records.MoveToQuarantine(ctx, batch); err != nil {
 			return err
 		}
 		moved += len(batch)
 		batch = batch[:0]
 		return nil
 	}
-	err = q.Records.Held(func(slot kv.Slot) error {
+	err = q.Records.ScanActive(func(slot kv.Slot) error {
 		if !noted[slot.Partition] {
 			if err := q.recordPartitionInfo(slot.Partition); err != nil {
 				return err
@@ -170,8 +170,8 @@ func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 // entry, the earlier time and the lower reap number are kept. A lower number makes the quarantine keep more
 // records, never fewer.
 func (q *Quarantine) recordPartitionInfo(partition uint16) error {
-	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.Number(partition), since: q.Now()}
-	return q.Facts.Update(name, func(old []byte) ([]byte, error) {
+	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.ReapNumber(partition), since: q.Now()}
+	return q.Metadata.Update(name, func(old []byte) ([]byte, error) {
 		if old != nil {
 			before, err := decodePartitionInfo(old)
 			if err != nil {
@@ -190,7 +190,7 @@ type Reason string
 const (
 	// AwaitingMerge means that the record will be reviewed automatically, once its partition has been merged
 	// from all other replicas.
-	Waits Reason = "waits"
+	AwaitingMerge Reason = "waits"
 	// MaybeDeleted means that no other replica has the record, and tombstones have been garbage-collected
 	// since. It is either the only copy of a write or a value that was deleted.
 	MaybeDeleted Reason = "maybe_deleted"
@@ -205,7 +205,7 @@ type Entry struct {
 
 	Record kv.Record
 	Since  time.Time // when the record's partition was quarantined; zero if unknown
-	Why    Reason
+	Reason Reason
 }
 
 // errPageFull stops the scan in List when the page is full.
@@ -235,7 +235,7 @@ func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page [
 
 func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 	e := Entry{Slot: slot, Record: r}
-	noted, _, err := loadPartitionInfo(q.Facts, slot.Partition)
+	noted, _, err := loadPartitionInfo(q.Metadata, slot.Partition)
 	if err != nil {
 		return e, err
 	}
@@ -243,7 +243,7 @@ func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 	if err != nil {
 		return e, err
 	}
-	e.Since, e.Why = noted.since, q.reasonFor(slot, r, present, noted.reapNumber)
+	e.Since, e.Reason = noted.since, q.reasonFor(slot, r, present, noted.reapNumber)
 	return e, nil
 }
 
@@ -251,12 +251,12 @@ func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 // oldReapNumber is the partition's round of tombstone garbage collection when it was quarantined.
 func (q *Quarantine) reasonFor(slot kv.Slot, quarantined, present kv.Record, oldReapNumber uint64) Reason {
 	missing, _ := q.pendingSources(slot.Partition)
-	reapNumber := q.Records.Number(slot.Partition)
+	reapNumber := q.Records.ReapNumber(slot.Partition)
 	switch {
 	case !q.ownsPartition(slot.Partition):
 		return NotOwner
 	case len(missing) > 0 || q.decideLocally(slot.Partition, slot.Key, quarantined, present, oldReapNumber, reapNumber) != Keep:
-		return Waits
+		return AwaitingMerge
 	case oldReapNumber != reapNumber:
 		return MaybeDeleted
 	}

@@ -92,7 +92,7 @@ func (s *fakeRecords) slots(want func(kv.Slot) bool) []kv.Slot {
 }
 
 // ScanActive implements [Records].
-func (s *fakeRecords) Held(fn func(kv.Slot) error) error {
+func (s *fakeRecords) ScanActive(fn func(kv.Slot) error) error {
 	for _, slot := range s.slots(func(slot kv.Slot) bool { return slot.Target != kv.Quarantine }) {
 		if err := fn(slot); err != nil {
 			return err
@@ -102,7 +102,7 @@ func (s *fakeRecords) Held(fn func(kv.Slot) error) error {
 }
 
 // MoveToQuarantine implements [Records].
-func (s *fakeRecords) PutAway(_ context.Context, slots []kv.Slot) error {
+func (s *fakeRecords) MoveToQuarantine(_ context.Context, slots []kv.Slot) error {
 	if len(s.batches) == s.fail {
 		return errDisk
 	}
@@ -168,7 +168,7 @@ func (s *fakeRecords) Decide(
 }
 
 // ReapNumber implements [Records].
-func (s *fakeRecords) Number(partition uint16) uint64 { return s.numbers[partition] }
+func (s *fakeRecords) ReapNumber(partition uint16) uint64 { return s.numbers[partition] }
 
 // put stores a record that was written count times.
 func (s *fakeRecords) put(target kv.NodeID, partition uint16, name string, count int, n uint8) {
@@ -190,17 +190,19 @@ type syncedTracker struct{}
 // Registered implements [SyncTracker].
 func (syncedTracker) Registered() bool { return true }
 
-// Sources implements [SyncTracker].
-func (syncedTracker) Sources(uint16, []kv.NodeID) (missing []kv.NodeID, epoch uint64) { return nil, 1 }
+// PendingSources implements [SyncTracker].
+func (syncedTracker) PendingSources(uint16, []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
+	return nil, 1
+}
 
 // newTestQuarantine returns the Quarantine of node 1, which is the last of the three owners of every
 // partition.
 func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
 	f := &fakeMetadata{of: make(map[string][]byte)}
 	return New(Config{
-		Self: 1, Records: s, Facts: f, Standing: syncedTracker{}, Now: time.Now, Log: zap.NewNop(),
-		Latest: func(string) bool { return false },
-		Owners: func(_ uint16, n int) []kv.NodeID { return []kv.NodeID{3, 2, 1}[:min(n, 3)] },
+		Self: 1, Records: s, Metadata: f, Tracker: syncedTracker{}, Now: time.Now, Log: zap.NewNop(),
+		LastWriteWins: func(string) bool { return false },
+		Owners:        func(_ uint16, n int) []kv.NodeID { return []kv.NodeID{3, 2, 1}[:min(n, 3)] },
 	}), f
 }
 
@@ -220,7 +222,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	s.put(0, last, "replaced here", 1, 3)
 	s.put(2, last, "held for another", 1, 1) // with n=1, this node is not a replica
 
-	moved, err := q.PutAway(t.Context())
+	moved, err := q.QuarantineAll(t.Context())
 	if err != nil || moved != 3*batchLen+5 || slices.Max(s.batches) > batchLen {
 		t.Fatalf("moved %d in %v, %v", moved, s.batches, err)
 	}
@@ -258,7 +260,7 @@ func TestReleaseEnds(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
 	s.put(0, 4, "k", 1, 3)
-	if _, err := q.PutAway(t.Context()); err != nil {
+	if _, err := q.QuarantineAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []releaseCount{{restored: 1}, {}} {
@@ -280,7 +282,7 @@ func TestQuarantineAllTwice(t *testing.T) {
 		s.put(0, 4, strconv.Itoa(i), 1, 3)
 	}
 	s.numbers[4], s.fail = 5, 1
-	if moved, err := q.PutAway(t.Context()); !errors.Is(err, errDisk) || moved != batchLen {
+	if moved, err := q.QuarantineAll(t.Context()); !errors.Is(err, errDisk) || moved != batchLen {
 		t.Fatalf("moved %d, %v", moved, err)
 	}
 	began, _, _ := loadPartitionInfo(f, 4)
@@ -289,7 +291,7 @@ func TestQuarantineAllTwice(t *testing.T) {
 	}
 	q.Now = func() time.Time { return began.since.Add(time.Hour) }
 	s.numbers[4], s.fail = 6, -1
-	if moved, err := q.PutAway(t.Context()); err != nil || moved != batchLen {
+	if moved, err := q.QuarantineAll(t.Context()); err != nil || moved != batchLen {
 		t.Fatalf("moved %d, %v", moved, err)
 	}
 	if got, _, err := loadPartitionInfo(f, 4); err != nil || got != began {
@@ -305,7 +307,7 @@ func TestQuarantineAllTwice(t *testing.T) {
 	}
 	f.broken = true
 	s.put(0, 4, "more", 1, 3)
-	if moved, err := q.PutAway(t.Context()); !errors.Is(err, errDisk) || moved != 0 {
+	if moved, err := q.QuarantineAll(t.Context()); !errors.Is(err, errDisk) || moved != 0 {
 		t.Errorf("moved %d without storing the reap number, %v", moved, err)
 	}
 }
@@ -327,38 +329,38 @@ func TestOneDecisionAtATime(t *testing.T) {
 // errs, in order.
 type fakeRequests struct {
 	values []coordinator.Value
-	got    coordinator.Got // the result of Get, apart from its values
+	got    coordinator.GetResult // the result of Get, apart from its values
 	errs   []error
 	ids    []kv.WriteID
 	ttl    time.Duration // TTL of the last Put
-	looked coordinator.Looked
-	edits  []coordinator.Edit
+	looked coordinator.QueryResult
+	edits  []coordinator.Mutation
 }
 
 // Get implements [Requests].
-func (r *fakeRequests) Get(context.Context, coordinator.Get) (coordinator.Got, error) {
+func (r *fakeRequests) Get(context.Context, coordinator.Get) (coordinator.GetResult, error) {
 	got := r.got
 	got.Values = r.values
 	return got, nil
 }
 
 // Put implements [Requests].
-func (r *fakeRequests) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (r *fakeRequests) Put(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 	r.ids, r.ttl = append(r.ids, p.WriteID), p.TTL
 	err := r.errs[0]
 	r.errs = r.errs[1:]
-	return coordinator.PutDone{}, err
+	return coordinator.PutResult{}, err
 }
 
-// Look implements [Requests].
-func (r *fakeRequests) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
+// Query implements [Requests].
+func (r *fakeRequests) Query(context.Context, coordinator.Query) (coordinator.QueryResult, error) {
 	return r.looked, nil
 }
 
-// Edit implements [Requests].
-func (r *fakeRequests) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+// Mutate implements [Requests].
+func (r *fakeRequests) Mutate(_ context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	r.edits = append(r.edits, e)
-	return coordinator.Edited{}, r.errs[0]
+	return coordinator.MutationResult{}, r.errs[0]
 }
 
 // TestRestoreIsOneWrite checks that retrying a restore with an unknown outcome reuses its write ID.
@@ -375,7 +377,7 @@ func TestRestoreIsOneWrite(t *testing.T) {
 		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.retryIDs)
 	}
 	out, err := q.Restore(t.Context(), key, hash)
-	if err != nil || !out.Removed || !slices.Equal(out.Became, []Fate{Restored}) || len(q.retryIDs) != 0 {
+	if err != nil || !out.Removed || !slices.Equal(out.Results, []SiblingResult{Restored}) || len(q.retryIDs) != 0 {
 		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.retryIDs)
 	}
 	if len(asked.ids) != 2 || asked.ids[0] != asked.ids[1] || asked.ids[0].IsZero() {
@@ -395,13 +397,13 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 		there  []kv.HLC
 		err    error
 		latest bool
-		want   []Fate
+		want   []SiblingResult
 	}{
-		{nil, nil, true, []Fate{Replaced, Restored}},
-		{[]kv.HLC{6}, nil, true, []Fate{Replaced, Restored}},
-		{[]kv.HLC{9}, nil, true, []Fate{Replaced, Replaced}},
-		{nil, met, true, []Fate{Replaced, Replaced}}, // another write arrives between the read and the restore
-		{[]kv.HLC{9}, nil, false, []Fate{Restored, Restored}},
+		{nil, nil, true, []SiblingResult{Replaced, Restored}},
+		{[]kv.HLC{6}, nil, true, []SiblingResult{Replaced, Restored}},
+		{[]kv.HLC{9}, nil, true, []SiblingResult{Replaced, Replaced}},
+		{nil, met, true, []SiblingResult{Replaced, Replaced}}, // another write arrives between the read and the restore
+		{[]kv.HLC{9}, nil, false, []SiblingResult{Restored, Restored}},
 	} {
 		asked := &fakeRequests{errs: []error{tt.err, tt.err}}
 		for _, stamp := range tt.there {
@@ -421,13 +423,13 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 func TestCheckWithOwners(t *testing.T) {
 	s := newFakeRecords()
 	q, _ := newTestQuarantine(s)
-	q.Member = func() bool { return true }
+	q.IsMember = func() bool { return true }
 	s.put(0, 4, "seen", 1, 2) // with n=2, this node is not a replica
 	s.put(0, 4, "unseen", 3, 2)
 	s.put(0, 4, "own", 1, 3)
 	s.put(0, 5, "away", 1, 3)
 	s.put(0, 6, "last", 1, 3)
-	if _, err := q.PutAway(t.Context()); err != nil {
+	if _, err := q.QuarantineAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	known := map[uint16]progress{4: {records: 3}, 5: {records: 1}, 6: {records: 1}}
@@ -455,12 +457,12 @@ func TestCheckWithOwners(t *testing.T) {
 func TestKeyOwnedAfterReview(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
-	q.Member = func() bool { return true }
+	q.IsMember = func() bool { return true }
 	order := []kv.NodeID{2, 3, 1}
 	q.Owners = func(_ uint16, n int) []kv.NodeID { return order[:min(n, 3)] }
 	s.put(0, 4, "known", 1, 2)
 	s.put(0, 4, "lost", 3, 2)
-	if _, err := q.PutAway(t.Context()); err != nil {
+	if _, err := q.QuarantineAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	known := make(map[uint16]progress)
@@ -495,26 +497,26 @@ type fakeOwners struct {
 }
 
 // Get implements [Requests].
-func (o fakeOwners) Get(_ context.Context, req coordinator.Get) (coordinator.Got, error) {
+func (o fakeOwners) Get(_ context.Context, req coordinator.Get) (coordinator.GetResult, error) {
 	if req.Key.Name == o.failingKey {
-		return coordinator.Got{}, errDisk
+		return coordinator.GetResult{}, errDisk
 	}
-	return coordinator.Got{Token: vclock.Token{Seen: o.seen}}, o.err
+	return coordinator.GetResult{Token: vclock.Token{Seen: o.seen}}, o.err
 }
 
 // Put implements [Requests].
-func (fakeOwners) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
-	return coordinator.PutDone{}, errDisk
+func (fakeOwners) Put(context.Context, coordinator.Put) (coordinator.PutResult, error) {
+	return coordinator.PutResult{}, errDisk
 }
 
-// Look implements [Requests].
-func (fakeOwners) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
-	return coordinator.Looked{}, errDisk
+// Query implements [Requests].
+func (fakeOwners) Query(context.Context, coordinator.Query) (coordinator.QueryResult, error) {
+	return coordinator.QueryResult{}, errDisk
 }
 
-// Edit implements [Requests].
-func (fakeOwners) Edit(context.Context, coordinator.Edit) (coordinator.Edited, error) {
-	return coordinator.Edited{}, errDisk
+// Mutate implements [Requests].
+func (fakeOwners) Mutate(context.Context, coordinator.Mutation) (coordinator.MutationResult, error) {
+	return coordinator.MutationResult{}, errDisk
 }
 
 // FuzzPartitionInfo checks that every accepted input encodes to the same bytes.

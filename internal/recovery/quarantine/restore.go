@@ -15,8 +15,8 @@ import (
 
 // Outcome is the result of restoring or discarding a quarantined record.
 type Outcome struct {
-	Record kv.Record // the record as it was in quarantine
-	Became []Fate    // one result per sibling in Record.Live
+	Record  kv.Record       // the record as it was in quarantine
+	Results []SiblingResult // one result per sibling in Record.Live
 	// Removed is true if the record was removed from quarantine.
 	Removed bool
 }
@@ -52,7 +52,7 @@ func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outc
 func (q *Quarantine) Discard(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
 	err := q.withRecord(key, hash, func(c selection) error {
-		out = Outcome{Record: c.Record, Became: slices.Repeat([]Fate{Discarded}, len(c.Live)), Removed: true}
+		out = Outcome{Record: c.Record, Results: slices.Repeat([]SiblingResult{Discarded}, len(c.Live)), Removed: true}
 		return q.removeRecord(ctx, c)
 	})
 	return out, err
@@ -97,7 +97,7 @@ func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 		return c, &kv.Error{Code: kv.CodeNotFound, Message: "the key is not in quarantine on this node: see starling quarantine"}
 	case c.Hash() != hash:
 		return c, ErrChanged
-	case len(missing) > 0 || !q.Standing.Registered():
+	case len(missing) > 0 || !q.Tracker.Registered():
 		return c, &kv.Error{
 			Code: kv.CodeNotReady, RetryAfter: time.Second,
 			Message: "the record is waiting for the node to merge its partition from the other replicas, " + q.describeSources(missing) +
@@ -111,7 +111,7 @@ func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, error) {
 	out, id := Outcome{Record: c.Record}, q.writeIDFor(c)
 	var err error
-	w := Writer{Requests: q.Requests, Now: q.Now, LastWriteWins: q.Latest(c.slot.Key.Bucket)}
+	w := Writer{Requests: q.Requests, Now: q.Now, LastWriteWins: q.LastWriteWins(c.slot.Key.Bucket)}
 	if c.slot.Key.Kind != 0 {
 		own := c.slot
 		own.Key = own.Key.Own()
@@ -119,7 +119,7 @@ func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, e
 			return out, err
 		}
 	}
-	out.Became, err = w.Write(ctx, c.slot.Key, c.Record, id, func(v kv.Version) ([]byte, error) {
+	out.Results, err = w.Write(ctx, c.slot.Key, c.Record, id, func(v kv.Version) ([]byte, error) {
 		return q.Records.Value(c.slot, v)
 	})
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
@@ -145,8 +145,8 @@ func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 // removeIfRestored removes c from quarantine if at least one of its values is live, and none is damaged or
 // conflicting.
 func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Outcome) error {
-	lives := slices.ContainsFunc(out.Became, func(f Fate) bool { return f == Restored || f == There })
-	if !lives || slices.Contains(out.Became, Damaged) || slices.Contains(out.Became, Beside) {
+	lives := slices.ContainsFunc(out.Results, func(f SiblingResult) bool { return f == Restored || f == AlreadyPresent })
+	if !lives || slices.Contains(out.Results, Damaged) || slices.Contains(out.Results, Conflicting) {
 		return nil
 	}
 	err := q.removeRecord(ctx, c)

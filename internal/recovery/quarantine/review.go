@@ -71,7 +71,7 @@ func (q *Quarantine) Run(ctx context.Context) {
 
 // releaseAll reviews every partition that is ready for it, and records its progress in known.
 func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) error {
-	noted, err := listPartitions(q.Facts)
+	noted, err := listPartitions(q.Metadata)
 	if err != nil {
 		return err
 	}
@@ -132,7 +132,7 @@ func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state pro
 	missing, epoch := q.pendingSources(partition)
 	owners := q.Owners(partition, kv.MaxN)
 	judged := state.reviewedEpoch >= epoch && (state.reviewedEpoch == 0 || slices.Equal(state.owners, owners))
-	if len(missing) > 0 || !q.ownsPartition(partition) || judged || !q.Standing.Registered() || ctx.Err() != nil {
+	if len(missing) > 0 || !q.ownsPartition(partition) || judged || !q.Tracker.Registered() || ctx.Err() != nil {
 		return state, ctx.Err()
 	}
 	done, err := q.releasePartition(ctx, partition)
@@ -156,7 +156,7 @@ func (q *Quarantine) pendingSources(partition uint16) (from []kv.NodeID, epoch u
 	if !q.ownsPartition(partition) {
 		return nil, 0
 	}
-	return q.Standing.Sources(partition, q.Owners(partition, kv.MaxN))
+	return q.Tracker.PendingSources(partition, q.Owners(partition, kv.MaxN))
 }
 
 // releaseCount counts the verdicts on the quarantined records of a partition.
@@ -166,7 +166,7 @@ type releaseCount struct{ dropped, restored, kept int }
 // from every other replica since they were quarantined.
 func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (releaseCount, error) {
 	var out releaseCount
-	info, ok, err := loadPartitionInfo(q.Facts, partition)
+	info, ok, err := loadPartitionInfo(q.Metadata, partition)
 	if err != nil || !ok {
 		return out, err
 	}
@@ -174,7 +174,7 @@ func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (re
 		return q.decideBatch(ctx, partition, keys, info.reapNumber, &out)
 	})
 	if err == nil && out.kept == 0 {
-		err = q.Facts.Update(metadataKey(partition), func([]byte) ([]byte, error) { return nil, nil })
+		err = q.Metadata.Update(metadataKey(partition), func([]byte) ([]byte, error) { return nil, nil })
 	}
 	if err != nil {
 		return out, fmt.Errorf("release partition %d from quarantine: %w", partition, err)
@@ -233,17 +233,17 @@ func (q *Quarantine) subtractHeld(records int) { q.held.Add(-uint64(records)) }
 // Verdict is the decision about a quarantined record: keep it, drop it, or merge it back.
 type Verdict = reap.Verdict
 
-// [reap.Judge] explains when each verdict applies.
+// [reap.ClassifyOld] explains when each verdict applies.
 const (
 	Keep    = reap.Keep
 	Drop    = reap.Drop
 	Restore = reap.Restore
 )
 
-// decideLocally returns the verdict of [reap.Judge], except that it keeps a record that this node does not
+// decideLocally returns the verdict of [reap.ClassifyOld], except that it keeps a record that this node does not
 // own, such as a fallback record. If that were merged back here, no read would find it.
 func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, present kv.Record, oldReapNumber, reapNumber uint64) Verdict {
-	verdict := reap.Judge(key, quarantined, present, oldReapNumber, reapNumber)
+	verdict := reap.ClassifyOld(key, quarantined, present, oldReapNumber, reapNumber)
 	if verdict == Restore && !slices.Contains(q.Owners(partition, int(max(quarantined.NMax, present.NMax))), q.Self) {
 		return Keep
 	}
@@ -261,7 +261,7 @@ const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	if spent || reap.Judge(key.Own(), quarantined, present, 0, 1) == Drop { // different reap numbers rule out the verdict Restore
+	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop { // different reap numbers rule out the verdict Restore
 		return Drop
 	}
 	return Keep
@@ -285,10 +285,10 @@ const (
 // that were already checked with their current owners, and records its progress in known. It reports whether
 // it checked any partition. A failure in one partition does not stop the others.
 func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progress) (asked bool, err error) {
-	if !q.Standing.Registered() || !q.Member() {
+	if !q.Tracker.Registered() || !q.IsMember() {
 		return false, nil
 	}
-	parts, err := listPartitions(q.Facts)
+	parts, err := listPartitions(q.Metadata)
 	if err != nil {
 		return false, err
 	}

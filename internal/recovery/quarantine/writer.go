@@ -15,35 +15,35 @@ import (
 )
 
 // SiblingResult describes what happened to one sibling of a record that an operator restored or discarded.
-type Fate string
+type SiblingResult string
 
 // These values appear in the JSON of the admin API.
 const (
 	// Restored means that the value was written again, and a quorum of replicas has it.
-	Restored Fate = "restored"
+	Restored SiblingResult = "restored"
 	// AlreadyPresent means that a quorum of replicas already has the value, or an equal one.
-	There Fate = "there"
+	AlreadyPresent SiblingResult = "there"
 	// Replaced means that a later write or delete has superseded the value.
-	Replaced Fate = "replaced"
+	Replaced SiblingResult = "replaced"
 	// Expired means that the value's TTL has run out.
-	Expired Fate = "expired"
+	Expired SiblingResult = "expired"
 	// Deletion means that the sibling is a tombstone, so there is nothing to restore.
-	Deletion Fate = "delete"
+	Deletion SiblingResult = "delete"
 	// Conflicting means that the item or counter has a different value now, and can hold only one. The
 	// operator can set the wanted value by hand.
-	Beside Fate = "beside"
+	Conflicting SiblingResult = "beside"
 	// NotRestorable means that the sibling is bookkeeping without a value of its own, such as a key's expiry
 	// or the receipt of an increment.
-	Nothing Fate = "nothing"
+	NotRestorable SiblingResult = "nothing"
 	// Damaged means that the value cannot be read from the disk.
-	Damaged Fate = "damaged"
+	Damaged SiblingResult = "damaged"
 	// Discarded means that the value was permanently deleted from quarantine.
-	Discarded Fate = "discarded"
+	Discarded SiblingResult = "discarded"
 )
 
 // classifySibling decides what restoring does with v, a sibling of old, given the result of a quorum read of
 // its key. It returns Restored if v must be written, because the replicas neither hold it nor have seen it.
-func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.Time) Fate {
+func classifySibling(old kv.Record, v kv.Version, got coordinator.GetResult, now time.Time) SiblingResult {
 	lives := func(o coordinator.Value) bool {
 		return o.Dot == v.Dot || !v.Value.WriteID.IsZero() && o.Value.WriteID == v.Value.WriteID
 	}
@@ -52,9 +52,9 @@ func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.
 	case v.Value.Kind == kv.KindTombstone:
 		return Deletion
 	case v.Value.Kind != kv.KindValue:
-		return Nothing
+		return NotRestorable
 	case slices.ContainsFunc(got.Values, lives):
-		return There
+		return AlreadyPresent
 	// replacing one attempt at a write replaces all of its attempts
 	case seen(v.Dot), slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen):
 		return Replaced
@@ -90,7 +90,7 @@ type Writer struct {
 // writes.
 func (w Writer) Write(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
-) ([]Fate, error) {
+) ([]SiblingResult, error) {
 	if isSingleValued(key, old) {
 		return w.writeSingle(ctx, key, old, id, value)
 	}
@@ -99,7 +99,7 @@ func (w Writer) Write(
 	if err != nil {
 		return nil, err
 	}
-	results := make([]Fate, len(old.Live))
+	results := make([]SiblingResult, len(old.Live))
 	for i, v := range old.Live {
 		results[i] = classifySibling(old, v, got, w.Now())
 		if results[i] != Restored {
@@ -121,7 +121,7 @@ func (w Writer) Write(
 			got.Values = append(got.Values, candidate)
 		}
 	}
-	if slices.Contains(results, There) {
+	if slices.Contains(results, AlreadyPresent) {
 		err = w.ensureOnQuorum(ctx, key, old, got)
 	}
 	return results, err
@@ -146,11 +146,11 @@ func applyKeyExpiry(old kv.Record) kv.Record {
 // restoreValue writes a value that the replicas have never seen. It skips the write if the read result got
 // contains an equal value, or a newer value that the write would hide.
 func (w Writer) restoreValue(
-	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, got coordinator.Got,
-) (Fate, error) {
+	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, got coordinator.GetResult,
+) (SiblingResult, error) {
 	switch {
 	case slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return isEquivalent(o, v) }):
-		return There, nil
+		return AlreadyPresent, nil
 	case w.LastWriteWins && hasNewerValue(old, v.Version, got):
 		return Replaced, nil
 	}
@@ -163,14 +163,14 @@ func (w Writer) restoreValue(
 }
 
 // hasNewerValue reports whether old or the read result got contains a newer value than v.
-func hasNewerValue(old kv.Record, v kv.Version, got coordinator.Got) bool {
+func hasNewerValue(old kv.Record, v kv.Version, got coordinator.GetResult) bool {
 	last, _ := old.Latest(0)
 	return last.Dot != v.Dot || slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return o.Value.Stamp >= v.Value.Stamp })
 }
 
 // writeCondition returns the precondition for restoring a value. In a last-write-wins bucket the key must be
 // unchanged since the read got, so that the restore cannot hide a newer value.
-func (w Writer) writeCondition(got coordinator.Got) coordinator.Condition {
+func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition {
 	switch {
 	case !w.LastWriteWins:
 		return coordinator.Condition{}
@@ -183,7 +183,7 @@ func (w Writer) writeCondition(got coordinator.Got) coordinator.Condition {
 // ensureOnQuorum returns once a quorum of replicas holds the values in got, which may come from a write that
 // was never acknowledged. It uses the replication factor of those values, because that of old may be larger
 // than the key's current one.
-func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.Got) error {
+func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.GetResult) error {
 	o := optionsOf(old)
 	o.N = 1
 	if len(got.Values) == 0 { // a counter has no values, only totals
@@ -236,15 +236,15 @@ func isSingleValued(key kv.Key, old kv.Record) bool {
 
 // targetState is the current state of the item or counter that is being restored, as read from a quorum.
 type targetState struct {
-	got           coordinator.Got // the result of reading the record itself
-	current       coordinator.Shown
+	got           coordinator.GetResult // the result of reading the record itself
+	current       coordinator.Entry
 	expiredBefore kv.HLC // values with an earlier timestamp have expired
 	keyEmpty      bool   // the key has neither a value nor any collection
 }
 
 // readTarget reads the current state of an item or counter from a quorum.
 func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at targetState, err error) {
-	l := coordinator.Look{Options: optionsOf(old), Key: key.Own(), Kinds: true}
+	l := coordinator.Query{Options: optionsOf(old), Key: key.Own(), Kinds: true}
 	if key.Kind != 0 {
 		l.Items = []coordinator.Item{{Kind: key.Kind, Name: key.Item}}
 	}
@@ -252,7 +252,7 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if err != nil || key.Kind == kv.ItemReceipt {
 		return at, err
 	}
-	looked, err := w.Requests.Look(ctx, l)
+	looked, err := w.Requests.Query(ctx, l)
 	if err != nil {
 		return at, err
 	}
@@ -260,35 +260,35 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if at.current = looked.Own; key.Kind != 0 {
 		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	at.expiredBefore = max(looked.Over, own.Over(kv.Instant(w.Now().UnixMilli())))
-	at.keyEmpty = !looked.Own.There && !at.current.There && len(looked.Kinds) == 0
+	at.expiredBefore = max(looked.Cutoff, own.Over(kv.Instant(w.Now().UnixMilli())))
+	at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0
 	return at, nil
 }
 
 // classifySibling decides what restoring does with v, a sibling of old, given the current state. id is the
 // write ID of the restore.
-func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) Fate {
+func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) SiblingResult {
 	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue
 	switch {
 	case v.Value.Kind == kv.KindTombstone:
 		return Deletion
 	case !value && v.Value.Kind != kv.KindTotal:
-		return Nothing
+		return NotRestorable
 	case at.containsValue(v, id):
-		return There
+		return AlreadyPresent
 	case at.hasSeen(old, v):
 		return Replaced
 	case v.Value.Stamp < at.expiredBefore:
 		return Expired
 	case value && v.Dot != latest.Dot:
 		return Replaced
-	case !at.current.There:
+	case !at.current.Exists:
 		return Restored
 	case value && at.current.Stamp >= v.Value.Stamp:
 		return Replaced
 	}
-	return Beside
+	return Conflicting
 }
 
 // hasSeen reports whether the replicas have seen v, a sibling of old, or another attempt at the same write.
@@ -302,10 +302,10 @@ func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 // For a counter an equal number is not enough, because it may be the sum of other increments.
 func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	if v.Value.Kind == kv.KindTotal {
-		if at.current.There && at.got.Token.Seen.Covers(v.Dot) {
+		if at.current.Exists && at.got.Token.Seen.Covers(v.Dot) {
 			return true
 		}
-	} else if s := at.current; s.There && kv.Checksum(s.Data) == v.Value.Checksum && uint64(len(s.Data)) == v.Value.Length &&
+	} else if s := at.current; s.Exists && kv.Checksum(s.Data) == v.Value.Checksum && uint64(len(s.Data)) == v.Value.Length &&
 		s.ContentType == v.Value.ContentType && slices.Equal(s.Meta, v.Value.Meta) {
 		return true
 	}
@@ -315,12 +315,12 @@ func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 // writeSingle implements [Writer.Write] for a collection item or a counter.
 func (w Writer) writeSingle(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
-) ([]Fate, error) {
+) ([]SiblingResult, error) {
 	at, err := w.readTarget(ctx, key, old)
 	if err != nil {
 		return nil, err
 	}
-	results := make([]Fate, len(old.Live))
+	results := make([]SiblingResult, len(old.Live))
 	for i, v := range old.Live {
 		results[i] = at.classifySibling(old, v, id)
 	}
@@ -335,7 +335,7 @@ func (w Writer) writeSingle(
 			return results, err
 		}
 	}
-	if slices.Contains(results, There) {
+	if slices.Contains(results, AlreadyPresent) {
 		err = w.ensureOnQuorum(ctx, key, old, at.got)
 	}
 	return results, err
@@ -343,7 +343,7 @@ func (w Writer) writeSingle(
 
 // siblingsToRestore returns old, reduced to the siblings whose result is Restored and the sibling that holds
 // the rest of a long item name.
-func siblingsToRestore(old kv.Record, results []Fate) kv.Record {
+func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
 		return results[i] != Restored && !kv.IsNameTail(v)
@@ -354,7 +354,7 @@ func siblingsToRestore(old kv.Record, results []Fate) kv.Record {
 // result. Restoring the first item of an empty key also restores the key's expiry.
 func (w Writer) writeIfAbsent(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at targetState, value func(kv.Version) ([]byte, error),
-) (Fate, error) {
+) (SiblingResult, error) {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: key.Kind, Name: key.Item}, Exclusive: true}
 	if v, ok := old.Latest(at.expiredBefore); ok {
 		data, err := value(v)
@@ -387,9 +387,9 @@ func (w Writer) writeIfAbsent(
 	} else if at.keyEmpty && end != 0 {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: end})
 	}
-	_, err := w.Requests.Edit(ctx, coordinator.Edit{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})
+	_, err := w.Requests.Mutate(ctx, coordinator.Mutation{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})
 	if kvErr, ok := errors.AsType[*kv.Error](err); ok && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
-		return Beside, nil // another value was written after readTarget
+		return Conflicting, nil // another value was written after readTarget
 	}
 	return Restored, err
 }

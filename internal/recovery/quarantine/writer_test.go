@@ -23,14 +23,14 @@ func TestClassifySibling(t *testing.T) {
 		return kv.Sibling{Kind: kv.KindValue, Expires: now.Add(in).UnixMilli()}
 	}
 	both := kv.Record{IDs: []kv.IssuedID{{ID: id, Dots: []vclock.Dot{first, second}}}}
-	seen := func(dots ...vclock.Dot) coordinator.Got {
-		var got coordinator.Got
+	seen := func(dots ...vclock.Dot) coordinator.GetResult {
+		var got coordinator.GetResult
 		for _, d := range dots {
 			got.Token.Seen = got.Token.Seen.With(d)
 		}
 		return got
 	}
-	living := func(d vclock.Dot, s kv.Sibling) coordinator.Got {
+	living := func(d vclock.Dot, s kv.Sibling) coordinator.GetResult {
 		got := seen(d)
 		got.Values = []coordinator.Value{{Version: kv.Version{Dot: d, Value: s}}}
 		return got
@@ -38,12 +38,12 @@ func TestClassifySibling(t *testing.T) {
 	for name, c := range map[string]struct {
 		quarantined kv.Record
 		sibling     kv.Sibling
-		got         coordinator.Got
-		want        Fate
+		got         coordinator.GetResult
+		want        SiblingResult
 	}{
 		"nobody has seen it":           {sibling: value, got: seen(other), want: Restored},
-		"it is live":                   {sibling: value, got: living(first, value), want: There},
-		"another attempt is live":      {sibling: value, got: living(second, value), want: There},
+		"it is live":                   {sibling: value, got: living(first, value), want: AlreadyPresent},
+		"another attempt is live":      {sibling: value, got: living(second, value), want: AlreadyPresent},
 		"it was replaced":              {sibling: value, got: seen(first), want: Replaced},
 		"another attempt was replaced": {quarantined: both, sibling: value, got: seen(second), want: Replaced},
 		"another attempt is unknown":   {quarantined: both, sibling: value, got: seen(other), want: Restored},
@@ -131,41 +131,41 @@ func TestWriteSingle(t *testing.T) {
 	added, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, authorAt(6))
 	ended, _ := kv.Record{}.Expire(1<<41, authorAt(4))
 	over, _ := kv.Record{}.Expire(1000, authorAt(4))
-	shown := func(stamp kv.HLC, value string) coordinator.Shown {
-		return coordinator.Shown{There: true, Data: []byte(value), Stamp: stamp}
+	shown := func(stamp kv.HLC, value string) coordinator.Entry {
+		return coordinator.Entry{Exists: true, Data: []byte(value), Stamp: stamp}
 	}
 	refused := &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied}
 	for name, c := range map[string]struct {
 		key      kv.Key
 		old, own kv.Record
-		shown    coordinator.Shown
+		shown    coordinator.Entry
 		seen     vclock.Clock
 		err      error
-		want     []Fate
+		want     []SiblingResult
 		written  string // the value that must be written; empty if there must be no write
 		ops      int
 	}{
-		"nothing is there":             {key: item, old: field(5, "old"), want: []Fate{Restored}, written: "old", ops: 1},
-		"the key had an expiry":        {key: item, old: field(5, "old"), own: ended, want: []Fate{Restored}, written: "old", ops: 2},
-		"the key has expired":          {key: item, old: field(5, "old"), own: over, want: []Fate{Expired}},
-		"an equal value":               {key: item, old: field(5, "old"), shown: shown(9, "old"), want: []Fate{There}},
-		"a later value":                {key: item, old: field(5, "old"), shown: shown(9, "new"), want: []Fate{Replaced}},
-		"an earlier value":             {key: item, old: field(5, "old"), shown: shown(3, "new"), want: []Fate{Beside}},
-		"it was removed":               {key: item, old: field(5, "old"), seen: field(5, "old").Clock, want: []Fate{Replaced}},
-		"a value was written just now": {key: item, old: field(5, "old"), err: refused, want: []Fate{Beside}, written: "old", ops: 1},
-		"the later of two values":      {key: item, old: both, want: []Fate{Replaced, Restored}, written: "late", ops: 1},
-		"a number that was added to":   {key: item, old: added, want: []Fate{Restored, Restored}, written: "17", ops: 1},
-		"a counter":                    {key: key, old: counter, want: []Fate{Restored, Restored}, written: "12", ops: 1},
-		"a counter beside another":     {key: key, old: counter, shown: shown(9, "12"), want: []Fate{Beside, Beside}},
-		"a counter that has advanced":  {key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock, want: []Fate{There, There}},
+		"nothing is there":             {key: item, old: field(5, "old"), want: []SiblingResult{Restored}, written: "old", ops: 1},
+		"the key had an expiry":        {key: item, old: field(5, "old"), own: ended, want: []SiblingResult{Restored}, written: "old", ops: 2},
+		"the key has expired":          {key: item, old: field(5, "old"), own: over, want: []SiblingResult{Expired}},
+		"an equal value":               {key: item, old: field(5, "old"), shown: shown(9, "old"), want: []SiblingResult{AlreadyPresent}},
+		"a later value":                {key: item, old: field(5, "old"), shown: shown(9, "new"), want: []SiblingResult{Replaced}},
+		"an earlier value":             {key: item, old: field(5, "old"), shown: shown(3, "new"), want: []SiblingResult{Conflicting}},
+		"it was removed":               {key: item, old: field(5, "old"), seen: field(5, "old").Clock, want: []SiblingResult{Replaced}},
+		"a value was written just now": {key: item, old: field(5, "old"), err: refused, want: []SiblingResult{Conflicting}, written: "old", ops: 1},
+		"the later of two values":      {key: item, old: both, want: []SiblingResult{Replaced, Restored}, written: "late", ops: 1},
+		"a number that was added to":   {key: item, old: added, want: []SiblingResult{Restored, Restored}, written: "17", ops: 1},
+		"a counter":                    {key: key, old: counter, want: []SiblingResult{Restored, Restored}, written: "12", ops: 1},
+		"a counter beside another":     {key: key, old: counter, shown: shown(9, "12"), want: []SiblingResult{Conflicting, Conflicting}},
+		"a counter that has advanced":  {key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock, want: []SiblingResult{AlreadyPresent, AlreadyPresent}},
 		"a counter of which a part is lost": {
-			key: key, old: counter, shown: shown(9, "5"), seen: counter.Clock[:1], want: []Fate{There, Beside},
+			key: key, old: counter, shown: shown(9, "5"), seen: counter.Clock[:1], want: []SiblingResult{AlreadyPresent, Conflicting},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			asked := &fakeRequests{got: coordinator.Got{Token: vclock.Token{Seen: c.seen}}, errs: []error{c.err}}
+			asked := &fakeRequests{got: coordinator.GetResult{Token: vclock.Token{Seen: c.seen}}, errs: []error{c.err}}
 			if asked.looked.Own = c.shown; c.key.Kind != 0 {
-				asked.looked = coordinator.Looked{Items: []coordinator.Shown{c.shown}}
+				asked.looked = coordinator.QueryResult{Items: []coordinator.Entry{c.shown}}
 			}
 			w := Writer{Requests: asked, Now: time.Now, KeyRecord: c.own}
 			got, err := w.Write(t.Context(), c.key, c.old, kv.NewWriteID(time.Now(), rand.Uint64),
@@ -191,13 +191,13 @@ func TestWriteSingle(t *testing.T) {
 func TestWriteSingleFailures(t *testing.T) {
 	item := kv.Key{Bucket: "b", Name: "k"}.Of(kv.ItemHash, "f")
 	asked := &fakeRequests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}}}
-	asked.looked.Items = make([]coordinator.Shown, 1)
+	asked.looked.Items = make([]coordinator.Entry, 1)
 	w := Writer{Requests: asked, Now: time.Now}
 	for _, c := range []struct {
 		read error
-		want []Fate
+		want []SiblingResult
 		err  bool
-	}{{ErrDamaged, []Fate{Damaged}, false}, {errDisk, []Fate{Restored}, true}, {nil, []Fate{Restored}, true}} {
+	}{{ErrDamaged, []SiblingResult{Damaged}, false}, {errDisk, []SiblingResult{Restored}, true}, {nil, []SiblingResult{Restored}, true}} {
 		got, err := w.Write(t.Context(), item, field(5, "old"), kv.NewWriteID(time.Now(), rand.Uint64),
 			func(kv.Version) ([]byte, error) { return nil, c.read })
 		if !slices.Equal(got, c.want) || (err != nil) != c.err || c.read != nil && c.err && !errors.Is(err, c.read) {
@@ -212,8 +212,8 @@ func TestValueExpiresWithItsKey(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	for _, c := range []struct {
 		left time.Duration
-		want []Fate
-	}{{time.Hour, []Fate{Restored, Nothing}}, {-time.Hour, []Fate{Expired, Nothing}}} {
+		want []SiblingResult
+	}{{time.Hour, []SiblingResult{Restored, NotRestorable}}, {-time.Hour, []SiblingResult{Expired, NotRestorable}}} {
 		old, _ := field(5, "old").Expire(now.Add(c.left).UnixMilli(), authorAt(6))
 		asked := &fakeRequests{errs: []error{nil}}
 		w := Writer{Requests: asked, Now: func() time.Time { return now }}

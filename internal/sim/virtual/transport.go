@@ -344,7 +344,7 @@ func performHandshake(from, target *Endpoint) error {
 
 // admitPeer accepts o as the process of its node, unless the node refuses o or is still connected to another
 // process with the same node ID. byOther is true if o is the caller. A peer that has since been removed from
-// the cluster is refused, like a connection that [transport.TCP.Review] closes.
+// the cluster is refused, like a connection that [transport.TCP.RecheckPeers] closes.
 func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	known := e.peers[o.id]
 	if known.endpoint == o && !e.HasRemoved(o) {

@@ -25,10 +25,10 @@ import (
 type Backups interface {
 	// Summarize brings partitions that this node owns up to date from their other replicas, and then returns
 	// the hash tree of each.
-	Look(ctx context.Context, partitions []uint16) ([]backup.Look, error)
+	Summarize(ctx context.Context, partitions []uint16) ([]backup.Summary, error)
 	// Snapshot is like Summarize, but also pins the current records for later calls of Read. Each result
 	// contains the id of the snapshot.
-	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error)
+	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error)
 	// Release frees a snapshot in all its partitions. It ignores an unknown id.
 	Release(snapshot uint64)
 	// Deletes returns how many times each bucket has been deleted. It omits buckets that were never deleted.
@@ -38,17 +38,17 @@ type Backups interface {
 	Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error
 	// ReportRestore tells the cluster that a restore is in progress or, if finished is true, that it has
 	// ended. During a restore the cluster does not garbage-collect tombstones or expired values.
-	Restoring(over bool) error
+	ReportRestore(over bool) error
 	// RecordBackup remembers that a backup has been completed.
-	Made(info schema.BackupMade) error
+	RecordBackup(info schema.BackupInfo) error
 	// Restore merges records from a backup as if they were delayed replication messages, and returns the
 	// outcome for each. If deleted is true, it also rewrites data that was deleted since the backup, as new
 	// versions.
-	Restore(ctx context.Context, records []Late, deleted bool) []Fate
+	Restore(ctx context.Context, records []BackupRecord, deleted bool) []RestoreOutcome
 }
 
 // BackupRecord is a record from a backup that is to be restored.
-type Late struct {
+type BackupRecord struct {
 	Key    kv.Key
 	Record kv.Record
 	Blobs  []kv.Blob
@@ -62,22 +62,22 @@ type Late struct {
 }
 
 // RestoreOutcome is the result of restoring one record.
-type Fate struct {
-	What LateFate
-	Err  error // the cause, if the status is RestoreFailed
+type RestoreOutcome struct {
+	Status RestoreStatus
+	Err    error // the cause, if the status is RestoreFailed
 }
 
 // RestoreStatus says whether a record was restored, and if not, why.
-type LateFate uint8
+type RestoreStatus uint8
 
 // The values of [RestoreStatus].
 const (
-	LateFailed   LateFate = iota
-	LateRestored          // the record was merged
-	LateThere             // the cluster already has the record's data, or the record has no data
-	LateDeleted           // the data is missing, and may have been deleted since the backup
-	LateChanged           // newer data has replaced the record's data
-	LateExpired           // the record's TTL has run out
+	RestoreFailed     RestoreStatus = iota
+	RestoreMerged                   // the record was merged
+	RestorePresent                  // the cluster already has the record's data, or the record has no data
+	RestoreDeleted                  // the data is missing, and may have been deleted since the backup
+	RestoreSuperseded               // newer data has replaced the record's data
+	RestoreExpired                  // the record's TTL has run out
 )
 
 // Time limits of the backup requests.
@@ -86,9 +86,9 @@ const (
 	restoreTimeout   = time.Minute
 )
 
-func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
+func newRestoreKey(key kv.Key, err error) schema.RestoreKey {
 	j := kvjson.New(key, 0, kv.Record{})
-	out := schema.RestoreKeyJSON{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
+	out := schema.RestoreKey{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
 	if err != nil {
 		out.Error = err.Error()
 		if kvErr, ok := errors.AsType[*kv.Error](err); ok {
@@ -146,8 +146,8 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(summarizeTimeout)
 	defer cancel()
-	out := schema.LookJSON{Node: s.Inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.Backups.Deletes()}
-	summarize := s.Backups.Look
+	out := schema.BackupTrees{Node: s.Inspector.Cluster().Node, HashVersion: merkle.HashVersion, Deletes: s.Backups.Deletes()}
+	summarize := s.Backups.Summarize
 	if params.snapshot {
 		summarize = s.Backups.Snapshot
 	}
@@ -156,9 +156,9 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 		return err
 	}
 	for _, l := range summaries {
-		out.Partitions = append(out.Partitions, schema.PartitionLookJSON{
+		out.Partitions = append(out.Partitions, schema.PartitionTree{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree),
-			Away: l.Away, Before: append([]string{}, l.Before...),
+			Unreachable: l.Unreachable, EarlierOwners: append([]string{}, l.Preceding...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
 		})
 	}
@@ -202,15 +202,15 @@ func (s *Service) getBackupRecords(x *httpd.Exchange) error {
 
 // recordBackup handles the notice that a backup has been completed.
 func (s *Service) recordBackup(x *httpd.Exchange) error {
-	var info schema.BackupMade
+	var info schema.BackupInfo
 	if err := readObject(x, &info, backupInfoExample); err != nil {
 		return err
 	}
 	if info.Time.IsZero() {
 		return httpd.BadRequest("missing field \"time\": send JSON such as " + backupInfoExample)
 	}
-	info.Before = nil // the node knows the time of the previous backup itself
-	if err := s.Backups.Made(info); err != nil {
+	info.Previous = nil // the node knows the time of the previous backup itself
+	if err := s.Backups.RecordBackup(info); err != nil {
 		return err
 	}
 	x.RespondJSON(fasthttp.StatusOK, info)
@@ -233,23 +233,23 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
 	// Tombstone garbage collection must pause before any record is merged.
-	if err := s.Backups.Restoring(head.Over); err != nil {
+	if err := s.Backups.ReportRestore(head.Finished); err != nil {
 		return err
 	}
 	ctx, cancel := x.WithTimeout(restoreTimeout)
 	defer cancel()
-	out := schema.RestoredJSON{Changed: []schema.RestoreKeyJSON{}}
+	out := schema.RestoreResult{Changed: []schema.RestoreKey{}}
 	for i, f := range s.Backups.Restore(ctx, records, head.Deleted || len(head.Undelete) > 0) {
-		switch f.What {
-		case LateRestored:
+		switch f.Status {
+		case RestoreMerged:
 			out.Restored++
-		case LateThere:
-			out.There++
-		case LateDeleted:
+		case RestorePresent:
+			out.Present++
+		case RestoreDeleted:
 			out.Deleted = append(out.Deleted, newRestoreKey(records[i].Key, nil))
-		case LateChanged:
+		case RestoreSuperseded:
 			out.Changed = append(out.Changed, newRestoreKey(records[i].Key, nil))
-		case LateExpired:
+		case RestoreExpired:
 			out.Expired++
 		default:
 			out.Failed = append(out.Failed, newRestoreKey(records[i].Key, f.Err))
@@ -259,7 +259,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	return nil
 }
 
-func parseRestoreBody(body []byte) (head schema.RestoreHead, out []Late, err error) {
+func parseRestoreBody(body []byte) (head schema.RestoreHeader, out []BackupRecord, err error) {
 	first, rest, _ := bytes.Cut(body, []byte("\n"))
 	if err := json.Unmarshal(first, &head); err != nil {
 		return head, nil, err
@@ -272,7 +272,7 @@ func parseRestoreBody(body []byte) (head schema.RestoreHead, out []Late, err err
 		if err != nil {
 			return head, nil, err
 		}
-		out = append(out, Late{
+		out = append(out, BackupRecord{
 			Key: r.Key, Record: r.Record, Blobs: r.Blobs, Reap: head.Reap[r.Partition], Deletes: head.Deletes[r.Key.Bucket],
 		})
 	}
@@ -280,7 +280,7 @@ func parseRestoreBody(body []byte) (head schema.RestoreHead, out []Late, err err
 
 // assignBatches sets the Batch field of each record, if the request has batches. Each batch must cover
 // consecutive records of one key.
-func assignBatches(records []Late, batches []backup.KeyBatch) error {
+func assignBatches(records []BackupRecord, batches []backup.KeyBatch) error {
 	if len(batches) == 0 {
 		return nil
 	}

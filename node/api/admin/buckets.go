@@ -50,7 +50,7 @@ func (s *Service) listBuckets(x *httpd.Exchange) error {
 		Buckets []schema.Bucket `json:"buckets"`
 	}{Buckets: []schema.Bucket{}}
 	for _, name := range table.Names() {
-		if e, _ := table.Get(name); x.Visitor().Sees(name) {
+		if e, _ := table.Get(name); x.Visitor().CanRead(name) {
 			out.Buckets = append(out.Buckets, s.describeBucket(name, e))
 		}
 	}
@@ -89,10 +89,10 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if e.TTL != 0 {
 		out.TTL = shortDuration(e.TTL)
 	}
-	if e.Homed {
-		out.Home = &e.Homed
+	if e.HasHomes {
+		out.Home = &e.HasHomes
 	}
-	if all := e.Widths.All(); len(all) > 1 {
+	if all := e.Factors.All(); len(all) > 1 {
 		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
 	}
 	// The properties were validated when they were stored, although possibly by another release.
@@ -131,7 +131,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	if err != nil {
 		return bucketChangeError(x, err)
 	}
-	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
+	if e, _ := s.Buckets.Table().Get(name); !change.KeepPolicy && e.Policy() != change.Policy {
 		x.Attempted = true // the properties other than the policy may have been applied
 		return refusedError(fmt.Sprintf(
 			"the bucket was created concurrently with policy=%v, which cannot be changed: GET the bucket to see its properties", e.Policy()))
@@ -152,13 +152,13 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
 	}
 	c.Properties = bucket.Properties{N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings}
-	if c.Keep = in.Policy == ""; !c.Keep {
+	if c.KeepPolicy = in.Policy == ""; !c.KeepPolicy {
 		if c.Policy, err = bucket.ParsePolicy(in.Policy); err != nil {
 			return c, httpd.BadRequest(err.Error())
 		}
 	}
 	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
-		if e, _ := s.Buckets.Table().Get(name); e.Homed {
+		if e, _ := s.Buckets.Table().Get(name); e.HasHomes {
 			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
 		}
 	}

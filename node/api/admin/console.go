@@ -61,9 +61,9 @@ func (s *Service) callDevCluster(x *httpd.Exchange, op devcluster.Op, name strin
 	if s.DevSocket == "" {
 		return errNoDev
 	}
-	ctx, cancel := x.WithTimeout(devcluster.OrderTimeout)
+	ctx, cancel := x.WithTimeout(devcluster.OpTimeout)
 	defer cancel()
-	list, err := devcluster.Ask(ctx, s.DevSocket, op, name)
+	list, err := devcluster.Send(ctx, s.DevSocket, op, name)
 	if err != nil && ctx.Err() == nil {
 		return refusedError(err.Error())
 	}

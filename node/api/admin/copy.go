@@ -56,14 +56,14 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	if err := s.checkCopy(p, to); err != nil {
 		return err
 	}
-	if err := httpd.AccessError(x.Visitor().May(access.Read, p.from)); err != nil {
+	if err := httpd.AccessError(x.Visitor().Authorize(access.Read, p.from)); err != nil {
 		return err
 	}
 	if _, err := s.Server.Enter(0); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
-	ctx, cancel := x.WithTimeout(schema.CopyTime)
+	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
 	keys, next, err := s.keysToCopy(ctx, p, to)
 	if err != nil {
@@ -111,7 +111,7 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 		return nil, "", &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
 			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
-	var target coordinator.Listed
+	var target coordinator.ListResult
 	if p.missing || p.deleteExtra {
 		if target, err = s.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPageSize}); err != nil {
 			return nil, "", err
@@ -123,7 +123,7 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 
 // mergeKeyLists merges a page of the source bucket with a page of the target bucket, up to the last name that
 // both pages cover. It includes keys that exist only in the target if deleteExtra is true.
-func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []keyToCopy, next string) {
+func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys []keyToCopy, next string) {
 	next = from.Next
 	if target.Next != "" && (next == "" || target.Next < next) {
 		next = target.Next
@@ -160,7 +160,7 @@ func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (c
 	return changed, err
 }
 
-func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
+func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopyResult {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
 	all.SetLimit(copyConcurrency)
@@ -178,7 +178,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		})
 	}
 	_ = all.Wait() // the goroutines report their errors in errs
-	out := schema.CopiedJSON{Failed: []schema.FailedKey{}}
+	out := schema.CopyResult{Failed: []schema.FailedKey{}}
 	for i, k := range keys {
 		switch {
 		case errs[i] != nil:

@@ -9,8 +9,8 @@ import (
 )
 
 // keyList returns a page with the space-separated key names and the cursor next.
-func keyList(names, next string) coordinator.Listed {
-	l := coordinator.Listed{Next: next}
+func keyList(names, next string) coordinator.ListResult {
+	l := coordinator.ListResult{Next: next}
 	for name := range strings.FieldsSeq(names) {
 		l.Keys = append(l.Keys, coordinator.ListedKey{Name: name, Presence: coordinator.Presence{Values: 1}})
 	}
@@ -19,7 +19,7 @@ func keyList(names, next string) coordinator.Listed {
 
 func TestMergeKeyLists(t *testing.T) {
 	for _, c := range []struct {
-		from, target coordinator.Listed
+		from, target coordinator.ListResult
 		deleteExtra  bool
 		want         string
 	}{

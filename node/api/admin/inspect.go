@@ -29,18 +29,18 @@ type Inspector interface {
 	Secrets() schema.Secrets
 	// Replica returns all records that this node stores for a key: as a current or former owner, as hints,
 	// and in quarantine. If values is true, it also reads the values that are stored outside their records.
-	Replica(ctx context.Context, key kv.Key, values bool) ([]Held, error)
+	Replica(ctx context.Context, key kv.Key, values bool) ([]StoredRecord, error)
 	// Partitions calls fn with each of this node's records in the partitions from first to last, in partition
 	// order. If hints is true, it passes the hints for these partitions instead. It stops at the first error
 	// from fn and returns it. The record is valid only until fn returns.
-	Partitions(ctx context.Context, first, last int, hints bool, fn func(Held) error) error
+	Partitions(ctx context.Context, first, last int, hints bool, fn func(StoredRecord) error) error
 	// Explain fetches a key's record from every node in its preference list. n is the number of replicas, or
 	// 0 for the default.
 	Explain(ctx context.Context, key kv.Key, n int) (coordinator.Explanation, error)
 }
 
 // StoredRecord is a record on this node's disk, with its key and location.
-type Held struct {
+type StoredRecord struct {
 	Key       kv.Key
 	Partition int
 	// Target is the name of the node for which the record is kept as a hint. It is empty for this node's own
@@ -160,7 +160,7 @@ func (s *Service) dumpPartitions(x *httpd.Exchange) error {
 	}
 	x.RespondStream(fasthttp.StatusOK, typeNDJSON, httpd.ChunkedLength, func(w io.Writer) error {
 		var line []byte
-		return s.Inspector.Partitions(s.Server.BaseContext(), p.first, p.last, p.hints, func(h Held) error {
+		return s.Inspector.Partitions(s.Server.BaseContext(), p.first, p.last, p.hints, func(h StoredRecord) error {
 			if p.brief {
 				line = httpd.AppendJSON(line[:0], newRecordDigest(h))
 			} else {
@@ -198,17 +198,17 @@ func (s *Service) explainKey(x *httpd.Exchange) error {
 	}
 	out := schema.Explanation{
 		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), KeyHash: fmt.Sprintf("%016x", key.Hash()),
-		Partition: int(e.Partition), N: e.N, Preference: make([]schema.ReplicaState, len(e.Holdings)),
+		Partition: int(e.Partition), N: e.N, Preference: make([]schema.ReplicaState, len(e.Replicas)),
 	}
-	for i, h := range e.Holdings {
+	for i, h := range e.Replicas {
 		out.Preference[i] = newReplicaState(h)
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-func newReplicaState(h coordinator.Holding) schema.ReplicaState {
-	out := schema.ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
+func newReplicaState(h coordinator.ReplicaState) schema.ReplicaState {
+	out := schema.ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.InSync, Behind: h.Stale}
 	if h.Err != nil {
 		out.Error = h.Err.Error()
 	}
@@ -227,7 +227,7 @@ func newReplicaState(h coordinator.Holding) schema.ReplicaState {
 // formatChecksum formats the checksum of a value in the same way as the header X-Starling-Checksum.
 func formatChecksum(sum uint64) string { return fmt.Sprintf("xxh64:%016x", sum) }
 
-func newRecordDigest(h Held) schema.RecordDigest {
+func newRecordDigest(h StoredRecord) schema.RecordDigest {
 	brief := schema.RecordDigest{
 		Bucket: h.Key.Bucket, Key: kv.EscapeName(h.Key.Name), Partition: h.Partition, Target: h.Target,
 		Hash: h.Record.Hash(), NMax: h.Record.NMax,
@@ -240,7 +240,7 @@ func newRecordDigest(h Held) schema.RecordDigest {
 
 // newRecordJSON converts a stored record to its JSON form. It includes inline values, and the external values
 // that were read.
-func newRecordJSON(h Held) *kvjson.Record {
+func newRecordJSON(h StoredRecord) *kvjson.Record {
 	out := kvjson.New(h.Key, h.Partition, h.Record)
 	out.Target = h.Target
 	for i, v := range h.Record.Live {

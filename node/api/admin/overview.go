@@ -23,27 +23,27 @@ import (
 type Overview interface {
 	// QueryNodes sends a GET request for target to all other nodes concurrently, with the admin role, and
 	// returns the replies by node name. It does not wait long for a slow node.
-	Ask(ctx context.Context, target string) map[string]Told
+	QueryNodes(ctx context.Context, target string) map[string]NodeReply
 	// History returns this node's samples that are later than the given Unix time in seconds.
 	History(after int64) schema.History
 	// Diagnose returns the cluster's problems and their remedies, as "starling doctor -o json" prints them.
 	// Both maps are keyed by node name: repairs holds the state of each node that replied, and silent the
 	// reason why each other node did not.
-	Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
+	Diagnose(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
 	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Diagnose.
 	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
 	// KeysWithSiblings returns the keys on this node that gained siblings since the node started and still
 	// have them.
-	Several() []schema.Several
+	Several() []schema.KeyWithSiblings
 	// WhatIf returns a copy of this node's request samples for the period, from which /whatif computes its
 	// estimates.
 	WhatIf(p whatif.Period) whatif.Buckets
 }
 
 // NodeReply is another node's response body, or the reason why there is none.
-type Told struct {
-	Answer json.RawMessage
-	Silent string
+type NodeReply struct {
+	Body    json.RawMessage
+	Failure string
 }
 
 // selfParams are the query parameters of the routes that report on all nodes, or with self=true only on this
@@ -79,14 +79,14 @@ func (s *Service) getNodes(x *httpd.Exchange) error {
 	if known.Layout != nil {
 		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.Defaults.N)
 	}
-	out.Findings = s.Overview.Examine(splitStates(known, out.Nodes))
+	out.Findings = s.Overview.Diagnose(splitStates(known, out.Nodes))
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // gatherStates requests the state of the other nodes, and returns one entry for each of known.Nodes.
 func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
-	own, replies := s.localState(known), s.Overview.Ask(ctx, "/nodes?self=true")
+	own, replies := s.localState(known), s.Overview.QueryNodes(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
 		if n.Name == known.Node && n.ID == own.ID {
@@ -132,13 +132,13 @@ func (s *Service) localState(known schema.Cluster) schema.NodeState {
 }
 
 // mergeNodeState combines this node's knowledge of another node with that node's reply about itself.
-func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
-	out := schema.NodeState{Node: known, Silent: reply.Silent}
+func mergeNodeState(known schema.Node, reply NodeReply) schema.NodeState {
+	out := schema.NodeState{Node: known, Silent: reply.Failure}
 	if out.Silent != "" {
 		return out
 	}
 	var self schema.NodeState
-	if err := json.Unmarshal(reply.Answer, &self); err != nil {
+	if err := json.Unmarshal(reply.Body, &self); err != nil {
 		out.Silent = "its response cannot be decoded: " + err.Error()
 		return out
 	}
@@ -158,7 +158,7 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	counts := make([]int, n+1)
 	states := make(map[string]*schema.RepairState)
 	for i := range nodes {
-		if r := nodes[i].Repairs; r != nil && nodes[i].Member && r.Standing.Registered {
+		if r := nodes[i].Repairs; r != nil && nodes[i].Member && r.Sync.Registered {
 			states[nodes[i].Name] = r
 		}
 	}
@@ -166,7 +166,7 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 		good := 0
 		for _, name := range owners[:min(n, len(owners))] {
 			if r := states[name]; r != nil {
-				if _, catchingUp := slices.BinarySearch(r.Standing.FallenIn, p); !catchingUp {
+				if _, catchingUp := slices.BinarySearch(r.Sync.CatchingUpPartitions, p); !catchingUp {
 					good++
 				}
 			}
@@ -189,30 +189,30 @@ func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	if !p.self {
 		ctx, cancel := x.WithTimeout(inspectTimeout)
 		defer cancel()
-		for _, reply := range s.Overview.Ask(ctx, "/siblings?self=true") {
+		for _, reply := range s.Overview.QueryNodes(ctx, "/siblings?self=true") {
 			var more struct {
-				Siblings []schema.Several `json:"siblings"`
+				Siblings []schema.KeyWithSiblings `json:"siblings"`
 			}
-			if reply.Silent == "" && json.Unmarshal(reply.Answer, &more) == nil {
+			if reply.Failure == "" && json.Unmarshal(reply.Body, &more) == nil {
 				all = append(all, more.Siblings...)
 			}
 		}
 	}
-	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.Visitor().Sees(k.Bucket) })
-	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latestPerKey(all)})
+	all = slices.DeleteFunc(all, func(k schema.KeyWithSiblings) bool { return !x.Visitor().CanRead(k.Bucket) })
+	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.KeyWithSiblings{"siblings": latestPerKey(all)})
 	return nil
 }
 
 // latestPerKey keeps the most recent report of each key, and returns up to maxSiblingKeys of them, newest
 // first.
-func latestPerKey(all []schema.Several) []schema.Several {
-	slices.SortFunc(all, func(a, b schema.Several) int {
+func latestPerKey(all []schema.KeyWithSiblings) []schema.KeyWithSiblings {
+	slices.SortFunc(all, func(a, b schema.KeyWithSiblings) int {
 		if c := b.Since.Compare(a.Since); c != 0 {
 			return c
 		}
 		return strings.Compare(a.Bucket+"/"+a.Key, b.Bucket+"/"+b.Key)
 	})
-	known, out := make(map[[2]string]bool), make([]schema.Several, 0, min(len(all), maxSiblingKeys))
+	known, out := make(map[[2]string]bool), make([]schema.KeyWithSiblings, 0, min(len(all), maxSiblingKeys))
 	for _, k := range all {
 		if name := [2]string{k.Bucket, k.Key}; !known[name] && len(out) < maxSiblingKeys {
 			known[name] = true
@@ -246,9 +246,9 @@ func (s *Service) getHistory(x *httpd.Exchange) error {
 	all := map[string]any{s.Inspector.Cluster().Node: own}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	for name, reply := range s.Overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
-		if reply.Silent == "" && json.Valid(reply.Answer) {
-			all[name] = reply.Answer
+	for name, reply := range s.Overview.QueryNodes(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
+		if reply.Failure == "" && json.Valid(reply.Body) {
+			all[name] = reply.Body
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
@@ -292,7 +292,7 @@ func (s *Service) getWhatIf(x *httpd.Exchange) error {
 		return err
 	}
 	out.Report = whatif.Estimate(buckets)
-	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.Visitor().Sees(name) })
+	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.Visitor().CanRead(name) })
 	out.Busiest = buckets.Busiest()
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
@@ -332,15 +332,15 @@ func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whati
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	replies := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
+	replies := s.Overview.QueryNodes(ctx, "/samples?period="+string(p.period))
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
 		var more whatif.Buckets
 		switch t := replies[node]; {
-		case strings.HasPrefix(t.Silent, httpd.NoRouteMessage):
+		case strings.HasPrefix(t.Failure, httpd.NoRouteMessage):
 			out.Silent[node] = "it runs an older release, which collects no samples"
-		case t.Silent != "":
-			out.Silent[node] = t.Silent
-		case json.Unmarshal(t.Answer, &more) != nil:
+		case t.Failure != "":
+			out.Silent[node] = t.Failure
+		case json.Unmarshal(t.Body, &more) != nil:
 			out.Silent[node] = "its response cannot be decoded"
 		default:
 			out.Nodes = append(out.Nodes, node)

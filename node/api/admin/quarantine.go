@@ -97,7 +97,7 @@ func (s *Service) listQuarantine(x *httpd.Exchange) error {
 
 func newQuarantinedRecord(q quarantine.Entry) schema.QuarantinedRecord {
 	out := schema.QuarantinedRecord{
-		Bucket: q.Key.Bucket, Key: kv.EscapeName(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
+		Bucket: q.Key.Bucket, Key: kv.EscapeName(q.Key.Name), Partition: int(q.Partition), Why: string(q.Reason), Hash: q.Record.Hash(),
 		Siblings: make([]schema.QuarantinedSibling, len(q.Record.Live)),
 	}
 	out.ItemKind, out.Item = formatItem(q.Key)
@@ -215,11 +215,11 @@ func (s *Service) resolveQuarantined(x *httpd.Exchange, do resolveFunc) error {
 	}
 	out := schema.QuarantineResult{
 		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hash: p.hash, Removed: done.Removed,
-		Siblings: make([]schema.SiblingResult, len(done.Became)),
+		Siblings: make([]schema.SiblingResult, len(done.Results)),
 	}
 	out.ItemKind, out.Item = formatItem(key)
 	for i, v := range done.Record.Live {
-		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSibling(v), Became: string(done.Became[i])}
+		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSibling(v), Became: string(done.Results[i])}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil

@@ -15,27 +15,27 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// Orders plans and starts the changes of the cluster's layout that operators request, such as adding a node.
-type Orders interface {
+// Rebalancer plans and starts the changes of the cluster's layout that operators request, such as adding a node.
+type Rebalancer interface {
 	// Plan returns what a change request would do, without changing anything. The error may be a
 	// [*rebalance.RefusedError].
-	Plan(ctx context.Context, o rebalance.Order) (rebalance.Plan, error)
+	Plan(ctx context.Context, o rebalance.ChangeRequest) (rebalance.Plan, error)
 	// Apply starts a change. If basis is not empty and differs from the basis of the current plan, it fails
 	// with [ErrPlanChanged]. It returns once the members know of the change, which then proceeds in the
 	// background.
-	Obey(ctx context.Context, o rebalance.Order, basis string) (rebalance.Plan, error)
+	Apply(ctx context.Context, o rebalance.ChangeRequest, basis string) (rebalance.Plan, error)
 }
 
 // ErrPlanChanged means that the cluster has changed since the operator saw the plan, so the new plan must be
 // reviewed first.
-var ErrReplanned = errors.New("the cluster has changed since the plan was made: review the new plan")
+var ErrPlanChanged = errors.New("the cluster has changed since the plan was made: review the new plan")
 
 // changeTimeout limits a change request, which contacts all members and may retry.
 const changeTimeout = 30 * time.Second
 
 // changeParams are the query parameters of /change.
 type changeParams struct {
-	rebalance.Order
+	rebalance.ChangeRequest
 
 	basis string
 }
@@ -60,14 +60,14 @@ var knownChangeParams = []parse.Param[changeParams]{
 // planChange responds with the plan for a change of the layout, without starting it.
 func (s *Service) planChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
-		return s.Rebalancer.Plan(ctx, p.Order)
+		return s.Rebalancer.Plan(ctx, p.ChangeRequest)
 	})
 }
 
 // applyChange starts a change of the layout, and responds with its plan.
 func (s *Service) applyChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
-		return s.Rebalancer.Obey(ctx, p.Order, p.basis)
+		return s.Rebalancer.Apply(ctx, p.ChangeRequest, p.basis)
 	})
 }
 
@@ -90,11 +90,11 @@ func (s *Service) handleChange(x *httpd.Exchange, do func(context.Context, chang
 func changeError(err error) error {
 	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {
-	case ok && refused.Mistaken:
+	case ok && refused.Invalid:
 		return httpd.BadRequest(err.Error())
 	case ok:
 		return refusedError(err.Error())
-	case errors.Is(err, ErrReplanned):
+	case errors.Is(err, ErrPlanChanged):
 		return &httpd.Error{Status: fasthttp.StatusConflict, Code: codeReplanned, Message: err.Error()}
 	}
 	return err

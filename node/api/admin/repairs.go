@@ -21,7 +21,7 @@ type Repairs interface {
 	Repairs() schema.RepairState
 	// Repair starts anti-entropy for the given scope in the background. If it cannot start, it returns a
 	// [kv.Error] with the reason.
-	Repair(s Selection) error
+	Repair(s RepairScope) error
 	// AcknowledgeLoss durably clears this node's report of lost partitions.
 	AcknowledgeLoss() error
 	// ConfirmStart lets this node serve requests until it stops, although too few members are up to confirm
@@ -35,7 +35,7 @@ type Repairs interface {
 }
 
 // RepairScope restricts a repair. The zero value repairs all of the node's data.
-type Selection struct {
+type RepairScope struct {
 	Bucket    string // only this bucket; empty for all
 	Partition *int   // only this partition; nil for all
 	Node      string // compare only with this node; empty for all
@@ -47,12 +47,12 @@ func (s *Service) getRepairs(x *httpd.Exchange) error {
 	return nil
 }
 
-var knownRepairParams = []parse.Param[Selection]{
-	{Name: "bucket", Set: func(p *Selection, v string) error {
+var knownRepairParams = []parse.Param[RepairScope]{
+	{Name: "bucket", Set: func(p *RepairScope, v string) error {
 		p.Bucket = v
 		return kv.Key{Bucket: v, Name: "any"}.Validate()
 	}},
-	{Name: paramPartition, Set: func(p *Selection, v string) error {
+	{Name: paramPartition, Set: func(p *RepairScope, v string) error {
 		partition, err := strconv.Atoi(v)
 		if err != nil || partition < 0 {
 			return fmt.Errorf("%q: use a partition number, as shown by starling status --key", v)
@@ -60,7 +60,7 @@ var knownRepairParams = []parse.Param[Selection]{
 		p.Partition = &partition
 		return nil
 	}},
-	{Name: "node", Set: func(p *Selection, v string) error {
+	{Name: "node", Set: func(p *RepairScope, v string) error {
 		p.Node = v
 		return nil
 	}},

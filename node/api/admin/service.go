@@ -23,13 +23,13 @@ type Service struct {
 	Server     *httpd.Server
 	Inspector  Inspector
 	Repairs    Repairs
-	Rebalancer Orders
+	Rebalancer Rebalancer
 	Backups    Backups
 	Buckets    Buckets
 	Access     Access
 	Overview   Overview
 	// List returns a page of the keys of a bucket, and Copy copies one key. Only /copy/ uses them.
-	List func(context.Context, coordinator.List) (coordinator.Listed, error)
+	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
 	Copy Copier
 	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
 	Reach func(ctx context.Context, node string) (net.Conn, error)

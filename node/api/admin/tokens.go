@@ -21,11 +21,11 @@ type Access interface {
 	// Table returns this node's copy of the bucket table without contacting other nodes.
 	Table() access.Table
 	// Create creates a token and returns its secret text, which cannot be retrieved later.
-	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error)
+	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error)
 	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
-	Revoke(ctx context.Context, name string) (schema.Hearing, error)
+	Revoke(ctx context.Context, name string) (schema.Propagation, error)
 	// Set turns authentication on if closed is true, and off otherwise.
-	Set(ctx context.Context, closed bool) (schema.Hearing, error)
+	Set(ctx context.Context, closed bool) (schema.Propagation, error)
 }
 
 // accessTimeout limits a change of the access table, which contacts all nodes and may retry.
@@ -42,7 +42,7 @@ const (
 const defaultTokenTTL = 90 * 24 * time.Hour
 
 func newAccessToken(t access.Token) schema.AccessToken {
-	out := schema.AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
+	out := schema.AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Created.UTC())}
 	if !t.Until.IsZero() {
 		out.Until = new(t.Until.UTC())
 	}
@@ -86,7 +86,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	case in.TTL.Duration > 0:
 		g.Until = now.Add(in.TTL.Duration)
 	}
-	if _, err := g.Checked(time.Now()); err != nil {
+	if _, err := g.Normalize(time.Now()); err != nil {
 		return httpd.BadRequest(err.Error())
 	}
 	ctx, cancel := x.WithTimeout(accessTimeout)
@@ -98,7 +98,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	x.AuditDetail = " " + token.Name + ", " + token.Grant.String()
 	out := struct {
 		schema.AccessToken
-		schema.Hearing
+		schema.Propagation
 	}{newAccessToken(token), h}
 	out.Token = text
 	x.RespondJSON(fasthttp.StatusOK, out)
@@ -145,7 +145,7 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 		return accessChangeError(x, err)
 	}
 	x.AuditDetail = fmt.Sprintf(" closed=%t", *in.Closed)
-	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
+	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Propagation: h, Closed: in.Closed})
 	return nil
 }
 

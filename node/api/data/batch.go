@@ -113,7 +113,7 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 	}
 	err := c.parseBatchRequest(&r)
 	if err == nil {
-		if err = c.visitor.May(r.requiredRole(), c.key.Bucket); err != nil {
+		if err = c.visitor.Authorize(r.requiredRole(), c.key.Bucket); err != nil {
 			s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 		}
 		err = httpd.AccessError(err)
@@ -151,7 +151,7 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 
 func (s *Service) runBatchRead(c *call, share *batchShare) batchResult {
 	result, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
-		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Room: share,
+		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Memory: share,
 	})
 	if err == nil {
 		size := 0
@@ -202,7 +202,7 @@ func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	return contextError(err)
 }
 
-func (c *call) batchReadResult(result coordinator.Got) batchResult {
+func (c *call) batchReadResult(result coordinator.GetResult) batchResult {
 	a := batchResult{Status: http.StatusOK, Context: c.sealToken(result.Token), values: result.Values}
 	switch len(result.Values) {
 	case 0:

@@ -26,7 +26,7 @@ type call struct {
 	params     keyParams
 	keyring    *vclock.Keyring
 	token      vclock.Token
-	visitor    access.Visitor // the client's identity; set only in a batch
+	visitor    access.Session // the client's identity; set only in a batch
 	remoteAddr net.Addr       // the client's address; set only in a batch
 }
 
@@ -88,18 +88,18 @@ func (c *call) addContext(x *httpd.Exchange, t vclock.Token) {
 }
 
 // readValues reads the call's key through the coordinator.
-func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.Got, error) {
+func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.GetResult, error) {
 	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
 		Exact: c.params.exact, NoValues: x.IsHead(),
-		Room: x,
+		Memory: x,
 	})
 }
 
 // writeValue completes p from the call's key, parameters and headers, and passes it to the coordinator.
-func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutResult, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
-	p.WriteID, p.First, p.Condition = c.writeID, c.firstAttempt, c.writeCondition()
+	p.WriteID, p.FirstAttempt, p.Condition = c.writeID, c.firstAttempt, c.writeCondition()
 	x.Attempted = true
 	return s.KV.Put(s.Server.BaseContext(), p)
 }

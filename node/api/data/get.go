@@ -81,7 +81,7 @@ func (s *Service) convertToWallTime(values []coordinator.Value) {
 }
 
 // checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
-func (c *call) checkIfMatch(result coordinator.Got) error {
+func (c *call) checkIfMatch(result coordinator.GetResult) error {
 	if !c.ifMatch.given || c.ifMatch.matchesTag(result.ETag, len(result.Values) > 0) {
 		return nil
 	}
@@ -92,7 +92,7 @@ func (c *call) checkIfMatch(result coordinator.Got) error {
 
 // notFoundError returns the error for a key without a value. The error includes the key's context token, so
 // that the client's next write can replace the tombstone.
-func (c *call) notFoundError(result coordinator.Got) error {
+func (c *call) notFoundError(result coordinator.GetResult) error {
 	e := &kv.Error{Code: kv.CodeNotFound, Message: "the key has no value", Context: c.sealToken(result.Token)}
 	if result.Deleted {
 		e.Message = "the key was deleted"
@@ -101,7 +101,7 @@ func (c *call) notFoundError(result coordinator.Got) error {
 }
 
 // valueBytes returns the total size of the values, which stay in memory until they are sent.
-func valueBytes(result coordinator.Got) (n int) {
+func valueBytes(result coordinator.GetResult) (n int) {
 	for _, v := range result.Values {
 		n += len(v.Data)
 	}

@@ -31,14 +31,14 @@ func (c *fieldValue) UnmarshalJSON(b []byte) error {
 
 // maxMutationJSON is the size limit of a JSON request body. JSON needs up to six bytes to escape one byte of
 // data.
-const maxMutationJSON = 6*coordinator.MaxEditBytes + 64<<10
+const maxMutationJSON = 6*coordinator.MaxMutationBytes + 64<<10
 
 // readJSON reads the request body and decodes it into the given object. The error for an invalid body shows
 // the example.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxEditBytes))
+		return httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxMutationBytes))
 	}
 	if err != nil {
 		return err

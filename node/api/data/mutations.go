@@ -35,22 +35,22 @@ func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams])
 }
 
 // newMutation returns the coordinator request that applies ops to the call's key.
-func (c *call) newMutation(ops []coordinator.Op) coordinator.Edit {
-	return coordinator.Edit{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
+func (c *call) newMutation(ops []coordinator.Op) coordinator.Mutation {
+	return coordinator.Mutation{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
 }
 
 // applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. If ops
 // is empty, the error shows the example.
-func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.MutationResult, error) {
 	if len(ops) == 0 {
-		return coordinator.Edited{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
+		return coordinator.MutationResult{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
 	}
 	if err := s.admitCall(c); err != nil {
-		return coordinator.Edited{}, err
+		return coordinator.MutationResult{}, err
 	}
 	defer s.Server.Leave()
 	x.Attempted = true
-	done, err := s.KV.Edit(s.Server.BaseContext(), c.newMutation(ops))
+	done, err := s.KV.Mutate(s.Server.BaseContext(), c.newMutation(ops))
 	if err == nil {
 		c.addWriteHeaders(x, done.Acked, nil)
 	}

@@ -98,7 +98,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 
 // respondWritten responds to a successful write with 204 and the context token for the client's next request
 // on the key.
-func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutDone) {
+func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutResult) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	c.addContext(x, done.Token)
 	// There is an ETag only if the client knows all of the key's values.
@@ -113,7 +113,7 @@ func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutDone) {
 
 // siblingsAfter returns the number of values that the key has after a write or delete, or 0 if it has only
 // the value just written.
-func siblingsAfter(done coordinator.PutDone, deleted bool) int {
+func siblingsAfter(done coordinator.PutResult, deleted bool) int {
 	if done.Siblings == 1 && !deleted {
 		return 0
 	}
@@ -141,11 +141,11 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 		op.Ends = s.Clock.EndAfter(c.params.ttl)
 	}
 	x.Attempted = true
-	done, err := s.KV.Edit(s.Server.BaseContext(), c.newMutation([]coordinator.Op{op}))
+	done, err := s.KV.Mutate(s.Server.BaseContext(), c.newMutation([]coordinator.Op{op}))
 	if err != nil {
 		return err
 	}
-	c.respondWritten(x, coordinator.PutDone{Token: done.Token, ETag: done.ETag, Siblings: 1, Acked: done.Acked})
+	c.respondWritten(x, coordinator.PutResult{Token: done.Token, ETag: done.ETag, Siblings: 1, Acked: done.Acked})
 	return nil
 }
 

@@ -113,9 +113,9 @@ func (s *itemSelection) validate() error {
 }
 
 // queryItems reads the key's own value and, unless kind is 0, the items of that kind that the call selects.
-func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
+func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.QueryResult, error) {
 	selection := c.params.itemSelection()
-	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
+	l := coordinator.Query{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Memory: x}
 	switch {
 	case kind == 0:
 	case len(selection.names) > 0:
@@ -133,18 +133,18 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 		l.Ranges = []coordinator.Range{r}
 	}
 	if err := s.admitCall(c); err != nil {
-		return coordinator.Looked{}, err
+		return coordinator.QueryResult{}, err
 	}
 	defer s.Server.Leave()
-	result, err := s.KV.Look(s.Server.BaseContext(), l)
+	result, err := s.KV.Query(s.Server.BaseContext(), l)
 	// The query does not return the tails of long names, so take them from the request.
 	for i := range result.Items {
 		if result.Items[i].NameTail = ""; i < len(selection.names) && len(selection.names[i]) > kv.MaxItemBytes {
 			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
 		}
 	}
-	if err == nil && result.Ends != 0 {
-		x.AddHeader(schema.HeaderExpires, time.UnixMilli(s.Clock.DayOf(result.Ends)).UTC().Format(timeMillis))
+	if err == nil && result.Expiry != 0 {
+		x.AddHeader(schema.HeaderExpires, time.UnixMilli(s.Clock.DayOf(result.Expiry)).UTC().Format(timeMillis))
 	}
 	return result, err
 }
@@ -159,7 +159,7 @@ func storedCursor(after string) string {
 	return kv.StoredName(after)
 }
 
-func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
+func fullName(item *coordinator.Entry) string { return kv.FullName(item.Name, item.NameTail) }
 
 // newItemQueryCall parses and validates a request that reads a set, hash or sorted set.
 func (s *Service) newItemQueryCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
@@ -178,7 +178,7 @@ func (s *Service) newItemQueryCall(x *httpd.Exchange, known []parse.Param[keyPar
 // readCounter returns the value of the counter, or 0 if the key has no value.
 func (s *Service) readCounter(x *httpd.Exchange, c *call) (n kv.Number, err error) {
 	result, err := s.queryItems(x, c, 0)
-	if err != nil || !result.Own.There {
+	if err != nil || !result.Own.Exists {
 		return n, err
 	}
 	if n, err = kv.ParseNumber(string(result.Own.Data)); err != nil {
@@ -202,9 +202,9 @@ func (s *Service) getCounter(x *httpd.Exchange) error {
 
 // existingItems returns the items of a query result that exist, and the cursor for the next page if there is
 // one.
-func existingItems(result coordinator.Looked) (items []coordinator.Shown, next jsontext.Text) {
+func existingItems(result coordinator.QueryResult) (items []coordinator.Entry, next jsontext.Text) {
 	if len(result.Pages) == 0 {
-		return slices.DeleteFunc(result.Items, func(i coordinator.Shown) bool { return !i.There }), ""
+		return slices.DeleteFunc(result.Items, func(i coordinator.Entry) bool { return !i.Exists }), ""
 	}
 	page := result.Pages[0]
 	if page.Next != "" && len(page.Items) > 0 {
@@ -215,11 +215,11 @@ func existingItems(result coordinator.Looked) (items []coordinator.Shown, next j
 
 // singleItem returns the item if the request names exactly one, or a not-found error if that item does not
 // exist. For other requests it returns nil.
-func (c *call) singleItem(result coordinator.Looked) (item *coordinator.Shown, err error) {
+func (c *call) singleItem(result coordinator.QueryResult) (item *coordinator.Entry, err error) {
 	if len(c.params.itemSelection().names) != 1 {
 		return nil, nil //nolint:nilnil // none was named alone
 	}
-	if !result.Items[0].There {
+	if !result.Items[0].Exists {
 		return nil, &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("there is no item %.100q under the key", result.Items[0].Name)}
 	}
 	return &result.Items[0], nil
@@ -281,7 +281,7 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 }
 
 // respondItem responds with the raw value of one item, unless err is not nil. It returns err.
-func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Shown, err error) error {
+func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Entry, err error) error {
 	if err == nil {
 		x.RespondBytes(fasthttp.StatusOK, contentType, item.Data)
 	}
@@ -328,7 +328,7 @@ func (s *Service) getZSet(x *httpd.Exchange) error {
 
 func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	selection := c.params.itemSelection()
-	q := coordinator.ByScore{
+	q := coordinator.ScoreQuery{
 		Options: c.params.Options, Key: c.key,
 		Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: selection.reverse, Limit: coordinator.MaxRange},
 	}
@@ -384,7 +384,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: true}
+	l := coordinator.Query{Options: c.params.Options, Key: c.key, NoValues: true}
 	for _, kind := range []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream} {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: kind, Limit: 1})
 	}
@@ -392,14 +392,14 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	defer s.Server.Leave()
-	result, err := s.KV.Look(s.Server.BaseContext(), l)
+	result, err := s.KV.Query(s.Server.BaseContext(), l)
 	if err != nil {
 		return err
 	}
-	if !result.Own.There && !slices.ContainsFunc(result.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
+	if !result.Own.Exists && !slices.ContainsFunc(result.Pages, func(p coordinator.EntryPage) bool { return len(p.Items) > 0 }) {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "the key does not exist"}
 	}
-	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Ends)))
+	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Expiry)))
 }
 
 // countParam is the query parameter that asks for the number of items instead of the items.

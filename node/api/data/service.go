@@ -22,16 +22,16 @@ import (
 // default timeout, itself. It may keep using the memory of a request after it has returned, except for the
 // Room of a Get.
 type KV interface {
-	Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error)
-	Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error)
+	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
+	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
 
-	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
-	Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error)
-	Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (expiry int64, err error)
-	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
-	ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error)
+	Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error)
+	Clear(ctx context.Context, e coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error)
+	Expire(ctx context.Context, e coordinator.Mutation, after time.Duration) (expiry int64, err error)
+	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
+	ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error)
 	Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error)
-	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
+	List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error)
 }
 
 // Service handles the requests on keys. All fields are required and must not change once it serves requests.

@@ -145,7 +145,7 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 			Code: kv.CodeBadContext, Message: "since is not a valid cursor for this bucket and prefix: omit it to start over",
 		}
 	}
-	return watch.Resumed(token), false, nil
+	return watch.CursorFromToken(token), false, nil
 }
 
 // followEvents calls deliver with each batch of events and the cursor that follows it. A batch may be empty.
@@ -154,8 +154,8 @@ func (v *watchSession) followEvents(
 	ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error,
 ) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
-		if !v.exchange.Visitor().Sees(v.Bucket) {
-			return &access.RefusedError{Why: access.Lacks, Needs: access.Read, Bucket: v.Bucket}
+		if !v.exchange.Visitor().CanRead(v.Bucket) {
+			return &access.RefusedError{Reason: access.Forbidden, Needs: access.Read, Bucket: v.Bucket}
 		}
 		return deliver(events, c)
 	}
@@ -272,8 +272,8 @@ func (v *watchSession) formatEvent(e *watch.Event) eventJSON {
 	}
 	out := eventJSON{Key: jsontext.Text(e.Key), Deleted: e.Gone(), Expired: e.ExpiredAt != 0}
 	c := call{key: kv.Key{Bucket: v.Bucket, Name: e.Key}, keyring: v.keyring}
-	out.Context = c.sealToken(e.Got.Token)
-	for _, sibling := range e.Got.Values {
+	out.Context = c.sealToken(e.Result.Token)
+	for _, sibling := range e.Result.Values {
 		value := valueJSON{ContentType: sibling.Value.ContentType, Meta: kvjson.MetaMap(sibling.Value.Meta)}
 		if sibling.Value.External {
 			value.Length = sibling.Value.Length

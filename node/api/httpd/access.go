@@ -22,12 +22,12 @@ const codeHTTPSRequired kv.Code = "https_required"
 // it from eviction.
 func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
 	err := s.checkAccess(x, role, scope)
-	if err != nil && !access.Passes(err) {
+	if err != nil && !access.IsTransient(err) {
 		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.methodAndPath(), err)
 	}
 	if err == nil && role != access.None && !x.conn.authorized {
 		x.conn.authorized = true
-		x.conn.preauth.Belongs()
+		x.conn.preauth.MarkAuthenticated()
 	}
 	return AccessError(err)
 }
@@ -35,10 +35,10 @@ func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) er
 // checkAccess returns an error unless the client has the role in the given scope. Where a token is required,
 // so is a secure connection.
 func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err error) {
-	if role == access.None || scope != ScopeAuthenticated && s.gate.LetsAll(role) {
+	if role == access.None || scope != ScopeAuthenticated && s.gate.AllowsAll(role) {
 		return nil
 	}
-	if (scope == ScopeAuthenticated || s.gate.Closed()) && !x.conn.isSecure() {
+	if (scope == ScopeAuthenticated || s.gate.AuthRequired()) && !x.conn.isSecure() {
 		return httpsRequiredError(x)
 	}
 	bucket := ""
@@ -51,12 +51,12 @@ func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err er
 	x.identifyClient()
 	switch scope {
 	case ScopeAuthenticated:
-		return x.conn.visitor.Proves(role, bucket)
+		return x.conn.visitor.RequireToken(role, bucket)
 	case ScopeDeferred:
-		return x.conn.visitor.Known()
+		return x.conn.visitor.Authenticate()
 	case ScopeCluster, ScopeBucket:
 	}
-	return x.conn.visitor.May(role, bucket)
+	return x.conn.visitor.Authorize(role, bucket)
 }
 
 func httpsRequiredError(x *Exchange) error {
@@ -67,7 +67,7 @@ func httpsRequiredError(x *Exchange) error {
 // identifyClient passes the request's bearer token to the connection's visitor, which makes the access
 // decisions.
 func (x *Exchange) identifyClient() {
-	x.conn.visitor.Show(bearerToken(x.Header.Peek(fasthttp.HeaderAuthorization)))
+	x.conn.visitor.SetToken(bearerToken(x.Header.Peek(fasthttp.HeaderAuthorization)))
 }
 
 // methodAndPath describes the request for the audit log. It omits the query, which may contain anything, even
@@ -104,16 +104,16 @@ func AccessError(err error) error {
 	if !ok {
 		return err
 	}
-	e := &kv.Error{Code: kv.CodeNoAccess, Message: r.Error(), RetryAfter: r.After}
-	switch r.Why {
-	case access.ShowsNone:
+	e := &kv.Error{Code: kv.CodeNoAccess, Message: r.Error(), RetryAfter: r.RetryAfter}
+	switch r.Reason {
+	case access.NoToken:
 		e.Message += "; send the header Authorization: Bearer TOKEN, or give the command --token-file (admins can use --secret-file)"
-	case access.Unknown, access.Expired:
-	case access.Lacks:
+	case access.UnknownToken, access.Expired:
+	case access.Forbidden:
 		e.Code = kv.CodeLacksRole
-	case access.TooMany:
+	case access.RateLimited:
 		e.Code = kv.CodeOverRate
-	case access.NotHeard:
+	case access.NotSynced:
 		e.Code = kv.CodeNotReady
 	}
 	return e
@@ -135,7 +135,7 @@ func (c *conn) isSecure() bool {
 }
 
 // Visitor returns the client's identity, for handlers that check access to individual buckets.
-func (x *Exchange) Visitor() *access.Visitor { return &x.conn.visitor }
+func (x *Exchange) Visitor() *access.Session { return &x.conn.visitor }
 
 // RemoteAddr returns the address of the client.
 func (x *Exchange) RemoteAddr() net.Addr { return x.conn.RemoteAddr() }

@@ -34,10 +34,10 @@ type conn struct {
 	server     *Server
 	port       Port
 	forwarded  bool // the connection comes from another node that forwards an operator's request
-	visitor    access.Visitor
+	visitor    access.Session
 	date       []byte // cached value of the Date header
 	dateSecond int64  // Unix time for which date was formatted
-	preauth    *preauth.Guest
+	preauth    *preauth.Entry
 	authorized bool // a request was authorized, so the connection has left the pre-auth pool
 	overloaded bool // the last response was a 503
 	in         *bufio.Reader
@@ -58,7 +58,7 @@ var (
 )
 
 func newConn(s *Server, nc net.Conn, p Port) *conn {
-	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
+	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.NewSession()}
 }
 
 // appendDate appends the Date header. It formats the text at most once per second.
@@ -161,8 +161,8 @@ func (c *conn) Finish() {
 	}
 }
 
-// Cut closes the connection immediately. The listener calls it when the server stops waiting for requests.
-func (c *conn) Cut() { _ = c.raw.Close() }
+// Abort closes the connection immediately. The listener calls it when the server stops waiting for requests.
+func (c *conn) Abort() { _ = c.raw.Close() }
 
 // serveRequest reads one request and sends its response. It reports whether the connection can serve another
 // request.

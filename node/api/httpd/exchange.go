@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var _ coordinator.Room = (*Exchange)(nil)
+var _ coordinator.MemoryBudget = (*Exchange)(nil)
 
 // An Exchange is one request and its response. A handler reads the request from it and sets the response on
 // it, which the server sends after the handler has returned. The server reuses exchanges, so nothing may keep

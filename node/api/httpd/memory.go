@@ -61,7 +61,7 @@ func (x *Exchange) Reserve(n int) error {
 	return nil
 }
 
-var _ coordinator.SharingRoom = (*Exchange)(nil)
+var _ coordinator.SharingBudget = (*Exchange)(nil)
 
 // sharedValues are the large values that responses are sending. Clients that download the same version at the same time
 // share one copy, which is dropped with the last of their responses. This is not a cache: every request still asks the

@@ -167,7 +167,7 @@ const latencyBuckets = 20
 // Load summarizes the HTTP requests on keys since the node started.
 type Load struct {
 	Reads, Writes Latencies
-	Refused       uint32 // requests that ended with status 429 or 5xx
+	Failed        uint32 // requests that ended with status 429 or 5xx
 }
 
 // Load sums the request metrics of the routes with the given paths.
@@ -178,7 +178,7 @@ func (s *Server) Load(routes []string) (out Load) {
 			continue
 		}
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
-			out.Refused += uint32(readMetric(c.requests).GetCounter().GetValue())
+			out.Failed += uint32(readMetric(c.requests).GetCounter().GetValue())
 		}
 		histogram := responseLabels{route: k.route, method: k.method} // all statuses share one histogram
 		if seen[histogram] {

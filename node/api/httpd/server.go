@@ -77,7 +77,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s.base = s.conns.Base
 	for _, p := range []Port{DataPort, AdminPort} {
-		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: cfg.TLS.Lobby(limits.Connections)}
+		s.ports[p] = listener.Port{MaxConns: limits.Connections, PreAuth: cfg.TLS.NewPool(limits.Connections)}
 	}
 	return s, m.registerLimit(cfg.Registry, s.limiter)
 }
@@ -96,7 +96,7 @@ func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, shortOfFiles := newConn(s, nc, p), s.limits.isShortOfFiles(nc, p)
 	c.forwarded = forwarded
-	c.preauth = s.conns.Enter(c, nc, &s.ports[p], shortOfFiles)
+	c.preauth = s.conns.Add(c, nc, &s.ports[p], shortOfFiles)
 	switch {
 	case c.preauth != nil:
 		s.metrics.connections.Inc()
@@ -116,7 +116,7 @@ func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 func (s *Server) removeConn(c *conn) {
 	c.preauth.Leave()
 	s.metrics.connections.Dec()
-	s.conns.Leave(c)
+	s.conns.Remove(c)
 }
 
 // Close stops listening, waits for the responses to requests in flight, and closes all connections. If ctx

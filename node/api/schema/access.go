@@ -4,7 +4,7 @@ import "time"
 
 // Propagation lists, by name, the nodes that have confirmed a change (Known) and the nodes that have not
 // (Unheard).
-type Hearing struct {
+type Propagation struct {
 	Known   []string `json:"known"`
 	Unheard []string `json:"unheard,omitempty"`
 }
@@ -12,7 +12,7 @@ type Hearing struct {
 // AccessState is the request and response body of PUT /access. Closed is true if clients need an access
 // token.
 type AccessState struct {
-	Hearing
+	Propagation
 
 	Closed *bool `json:"closed"`
 }

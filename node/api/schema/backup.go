@@ -14,20 +14,20 @@ import (
 )
 
 // BackupTrees is the response to /backup/look: the hash trees of the requested partitions at one node.
-type LookJSON struct {
-	Node       string              `json:"node"`
-	Hashes     int                 `json:"hash_version"`
-	Deletes    map[string]uint64   `json:"deletes"`
-	Partitions []PartitionLookJSON `json:"partitions"`
+type BackupTrees struct {
+	Node        string            `json:"node"`
+	HashVersion int               `json:"hash_version"`
+	Deletes     map[string]uint64 `json:"deletes"`
+	Partitions  []PartitionTree   `json:"partitions"`
 }
 
 // PartitionTree summarizes one replica's copy of a partition for a backup.
-type PartitionLookJSON struct {
-	Partition int      `json:"partition"`
-	Reap      uint64   `json:"reap"`
-	Tree      []byte   `json:"tree"` // hash tree, encoded by [merkle.AppendTree]
-	Away      []string `json:"away,omitempty"`
-	Before    []string `json:"before"` // owners that precede this node in the preference list; never null
+type PartitionTree struct {
+	Partition     int      `json:"partition"`
+	Reap          uint64   `json:"reap"`
+	Tree          []byte   `json:"tree"` // hash tree, encoded by [merkle.AppendTree]
+	Unreachable   []string `json:"away,omitempty"`
+	EarlierOwners []string `json:"before"` // owners that precede this node in the preference list; never null
 	// Snapshot, Unsettled and NoQuorum are set only if the request has snapshot=true. Snapshot identifies the
 	// pinned records. Package backup documents the other two.
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
@@ -37,7 +37,7 @@ type PartitionLookJSON struct {
 
 // RestoreHeader is the first line of the body of PUT /backup/records. It describes the state of the cluster
 // when the backup was made. The records follow, in the format of a backup's pack files.
-type RestoreHead struct {
+type RestoreHeader struct {
 	Reap    map[int]uint64    `json:"reap"`    // tombstone garbage collection round, by partition
 	Deletes map[string]uint64 `json:"deletes"` // number of deletions, by bucket
 	// Undelete asks to restore data that was deleted since the backup, too. It divides the records that
@@ -47,23 +47,23 @@ type RestoreHead struct {
 	// lists and streams.
 	Deleted bool `json:"deleted,omitempty"`
 	// Finished marks the end of the restore. No records follow.
-	Over bool `json:"over,omitempty"`
+	Finished bool `json:"over,omitempty"`
 }
 
 // RestoreResult is the response to PUT /backup/records. It counts or lists the records by their outcome.
-type RestoredJSON struct {
-	Restored uint64           `json:"restored"`
-	There    uint64           `json:"there"`
-	Deleted  []RestoreKeyJSON `json:"deleted"`
-	Failed   []RestoreKeyJSON `json:"failed"`
-	Expired  uint64           `json:"expired"`
+type RestoreResult struct {
+	Restored uint64       `json:"restored"`
+	Present  uint64       `json:"there"`
+	Deleted  []RestoreKey `json:"deleted"`
+	Failed   []RestoreKey `json:"failed"`
+	Expired  uint64       `json:"expired"`
 	// Changed lists the records that newer data has replaced. It is never null. Nodes of release 0.3 omit it,
 	// and count changed, expired and deleted records as Present.
-	Changed []RestoreKeyJSON `json:"changed"`
+	Changed []RestoreKey `json:"changed"`
 }
 
 // RestoreKey identifies a record that was not restored, with the error if there was one.
-type RestoreKeyJSON struct {
+type RestoreKey struct {
 	Bucket string `json:"bucket"`
 	Key    string `json:"key"`
 	Kind   string `json:"item_kind,omitempty"`
@@ -74,11 +74,11 @@ type RestoreKeyJSON struct {
 }
 
 // BackupInfo describes a completed backup. The backup command sends it to the nodes.
-type BackupMade struct {
-	Time  time.Time `json:"time"`  // when the backup started
-	Whole bool      `json:"whole"` // all replicas were reachable
+type BackupInfo struct {
+	Time     time.Time `json:"time"`  // when the backup started
+	Complete bool      `json:"whole"` // all replicas were reachable
 	// Previous is when the preceding backup started, or null if the node knows of none.
-	Before *time.Time `json:"before,omitempty"`
+	Previous *time.Time `json:"before,omitempty"`
 }
 
 // ParseWants parses the format of [FormatWants].

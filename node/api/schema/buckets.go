@@ -60,11 +60,11 @@ func (n NumberOrString) MarshalJSON() ([]byte, error) {
 }
 
 // CopyTimeout is the server's time limit for copying one page of keys to another bucket.
-const CopyTime = time.Minute
+const CopyTimeout = time.Minute
 
 // CopyResult is the response to POST /copy/{bucket}, which copies one page of keys. If more keys may follow,
 // Next is the parameter "after" for the next page.
-type CopiedJSON struct {
+type CopyResult struct {
 	Copied  int           `json:"copied"`
 	Same    int           `json:"same"` // keys that were already equal or, with missing=true, already existed
 	Deleted int           `json:"deleted"`

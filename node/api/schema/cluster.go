@@ -24,15 +24,15 @@ type Cluster struct {
 
 // Node describes a member of the cluster, or a node that has been seen but is not a member.
 type Node struct {
-	Name       string    `json:"name"`
-	ID         kv.NodeID `json:"id"`
-	Zone       string    `json:"zone,omitempty"`
-	ClientAddr string    `json:"client_addr,omitempty"`
-	AdminAddr  string    `json:"admin_addr,omitempty"`
-	PeerAddr   string    `json:"peer_addr,omitempty"`
-	Alive      bool      `json:"alive"` // according to gossip
-	Member     bool      `json:"member"`
-	Start      uint64    `json:"incarnation"`
+	Name        string    `json:"name"`
+	ID          kv.NodeID `json:"id"`
+	Zone        string    `json:"zone,omitempty"`
+	ClientAddr  string    `json:"client_addr,omitempty"`
+	AdminAddr   string    `json:"admin_addr,omitempty"`
+	PeerAddr    string    `json:"peer_addr,omitempty"`
+	Alive       bool      `json:"alive"` // according to gossip
+	Member      bool      `json:"member"`
+	Incarnation uint64    `json:"incarnation"`
 	// Gone is set for a member that was removed or replaced, while the layout still lists it.
 	Gone bool `json:"gone,omitempty"`
 	// Weight is the member's share of the data, relative to the weights of the other members.
@@ -42,7 +42,7 @@ type Node struct {
 	Partitions int `json:"partitions"`
 	// ClockOffset is how many seconds the node's clock is ahead of most members' clocks, or behind if
 	// negative. It is zero unless the offset exceeds a minute.
-	ClockOff float64 `json:"clock_off_seconds,omitempty"`
+	ClockOffset float64 `json:"clock_off_seconds,omitempty"`
 
 	// AdminAddr and the remaining fields are set only in a node's description of itself.
 	Version  string   `json:"version,omitempty"`  // release of Starling
@@ -65,7 +65,7 @@ type Copies struct {
 	Fewest int `json:"fewest"` // lowest number of reachable replicas of any partition
 	// BelowQuorum counts the partitions of which at most half of the replicas are reachable. Requests that
 	// need a quorum fail on them.
-	Short int `json:"short"`
+	BelowQuorum int `json:"short"`
 }
 
 // The phases of a rebalancing, as reported in [Change.Phase].
@@ -80,13 +80,13 @@ type Change struct {
 	Layout uint64 `json:"layout"` // version of the target layout
 	From   uint64 `json:"from"`   // version of the layout at the start
 	// InForce lists the versions of the layouts in each of which a request needs its quorum.
-	InForce []uint64 `json:"in_force"`
-	What    string   `json:"what"` // such as "n4 joins"
-	Phase   string   `json:"phase"`
-	Back    bool     `json:"can_be_cancelled"`
-	Seconds float64  `json:"seconds"` // time since the rebalancing started
+	InForce     []uint64 `json:"in_force"`
+	Description string   `json:"what"` // such as "n4 joins"
+	Phase       string   `json:"phase"`
+	Cancelable  bool     `json:"can_be_cancelled"`
+	Seconds     float64  `json:"seconds"` // time since the rebalancing started
 	// StalledSeconds is the time since the rebalancing last made progress.
-	Still float64 `json:"seconds_without_progress"`
+	StalledSeconds float64 `json:"seconds_without_progress"`
 	// Left is the number of partition replicas that still have to catch up, out of a total of Replicas. Bytes
 	// estimates the data that new owners still have to fetch.
 	Left     uint64 `json:"replicas_left"`
@@ -98,7 +98,7 @@ type Change struct {
 // Wait identifies a member that is holding up a rebalancing.
 type Wait struct {
 	Node    string  `json:"node"`
-	Why     string  `json:"why"` // a short phrase for operators
+	Reason  string  `json:"why"` // a short phrase for operators
 	Seconds float64 `json:"seconds"`
 }
 

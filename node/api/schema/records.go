@@ -68,7 +68,7 @@ type SiblingSummary struct {
 }
 
 // KeyWithSiblings is an entry in the response to /siblings: a key that has several concurrent values.
-type Several struct {
+type KeyWithSiblings struct {
 	Bucket string    `json:"bucket"`
 	Key    string    `json:"key"` // percent-encoded, as in a request path
 	Values int       `json:"values"`

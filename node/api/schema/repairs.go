@@ -10,8 +10,8 @@ import (
 type RepairState struct {
 	Node string `json:"node"`
 	// Sync says whether this node's replies count toward read quorums, and if not, why.
-	Standing StandingState `json:"standing"`
-	Hints    []HintState   `json:"hints"` // pending hints, by target node
+	Sync  SyncState   `json:"standing"`
+	Hints []HintState `json:"hints"` // pending hints, by target node
 	// Found and Healed count the keys that were found to differ between replicas, and that were repaired,
 	// since the node started.
 	Found  uint64 `json:"found"`
@@ -32,21 +32,21 @@ type RepairState struct {
 	// Copies says whether data was lost. It is absent on nodes of release 0.3.
 	Copies *CopyState `json:"copies,omitempty"`
 	// Backup is the last backup of the cluster that was reported to the node, or null if none was.
-	Backup *BackupMade `json:"backup"`
+	Backup *BackupInfo `json:"backup"`
 	// WithoutHomes lists the Redis databases whose keys have no home, the replica that orders a key's writes.
 	// Each value is the reason why homes cannot be turned on, or empty if they can.
-	Homeless map[string]string `json:"databases_without_homes,omitempty"`
+	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
 }
 
 // SyncState says whether a node's replies count toward read quorums.
-type StandingState struct {
-	Registered bool   `json:"registered"` // enough members have confirmed this start of the node
-	Fallen     int    `json:"fallen"`     // partitions that do not count for reads until they have caught up
-	Partitions int    `json:"partitions"` // partitions that the node owns
-	FallenIn   []int  `json:"fallen_partitions,omitempty"`
-	Cause      string `json:"cause,omitempty"`
-	Doubted    int    `json:"doubted"` // key ranges that contain damaged records
-	Pulled     uint64 `json:"pulled"`  // records fetched to catch up since the node started
+type SyncState struct {
+	Registered           bool   `json:"registered"` // enough members have confirmed this start of the node
+	CatchingUp           int    `json:"fallen"`     // partitions that do not count for reads until they have caught up
+	Partitions           int    `json:"partitions"` // partitions that the node owns
+	CatchingUpPartitions []int  `json:"fallen_partitions,omitempty"`
+	Cause                string `json:"cause,omitempty"`
+	Suspect              int    `json:"doubted"` // key ranges that contain damaged records
+	Pulled               uint64 `json:"pulled"`  // records fetched to catch up since the node started
 }
 
 // HintState describes the hints that wait for delivery to one node.
@@ -70,14 +70,14 @@ type ReapState struct {
 
 // RepairRun is the progress of a repair that an operator started.
 type RepairRun struct {
-	Began time.Time `json:"began"`
-	Done  int       `json:"done"`  // finished comparisons, each of one partition with one other node
-	Total int       `json:"total"` // number of comparisons in the whole repair
-	Keys  uint64    `json:"keys"`  // keys that differed
-	Heal  uint64    `json:"healed"`
-	Bytes uint64    `json:"bytes"` // bytes exchanged
-	Ended bool      `json:"ended"`
-	Error string    `json:"error,omitempty"`
+	Began  time.Time `json:"began"`
+	Done   int       `json:"done"`  // finished comparisons, each of one partition with one other node
+	Total  int       `json:"total"` // number of comparisons in the whole repair
+	Keys   uint64    `json:"keys"`  // keys that differed
+	Healed uint64    `json:"healed"`
+	Bytes  uint64    `json:"bytes"` // bytes exchanged
+	Ended  bool      `json:"ended"`
+	Error  string    `json:"error,omitempty"`
 }
 
 // Machine describes a node's host and its connectivity to the other members.
@@ -89,42 +89,42 @@ type Machine struct {
 	OpenFiles   uint64 `json:"open_files"`
 	FilesNeeded uint64 `json:"open_files_needed"`
 	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
-	DiskFree  uint64 `json:"disk_free_bytes"`
-	DiskLeast uint64 `json:"disk_least_bytes"`
+	DiskFree    uint64 `json:"disk_free_bytes"`
+	DiskMinimum uint64 `json:"disk_least_bytes"`
 	// Sync is the typical duration of recent synced writes, or 0 before the first one.
 	Sync float64 `json:"sync_seconds"`
 	// ClockAhead is how far the node's clock is ahead of most members' clocks.
 	ClockAhead float64 `json:"clock_ahead_seconds"`
 	// CertificateExpiry is when the node's TLS certificate for clients expires. CertificateFile is the file
 	// that the operator has supplied, or empty if the node issues and renews its own certificate.
-	CertificateEnd  time.Time `json:"certificate_end"`
-	CertificateFile string    `json:"certificate_file,omitempty"`
+	CertificateExpiry time.Time `json:"certificate_end"`
+	CertificateFile   string    `json:"certificate_file,omitempty"`
 	// Unreachable lists the members to which this node cannot connect.
-	Unreached []Unreached `json:"unreached,omitempty"`
+	Unreachable []UnreachablePeer `json:"unreached,omitempty"`
 	// GossipBlocked lists the live nodes with which all gossip packets are lost.
-	Deaf []string `json:"deaf,omitempty"`
+	GossipBlocked []string `json:"deaf,omitempty"`
 	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
 	// node's disk was emptied, or a second node was given the same name.
-	Usurped []string `json:"usurped,omitempty"`
+	NameConflicts []string `json:"usurped,omitempty"`
 }
 
 // UnreachablePeer is a member to which a node cannot connect.
-type Unreached struct {
+type UnreachablePeer struct {
 	Node    string `json:"node"`
 	Address string `json:"address"` // address that the node dials
 	// Reason is "refused" if nothing listens at the address, and "silent" if nothing responds. Otherwise it
 	// says why the handshake failed, such as "secret".
-	Why string `json:"why"`
+	Reason string `json:"why"`
 	// Inbound is true if the member has a connection to this node, which proves that the member is running.
-	Calls bool `json:"calls,omitempty"`
+	Inbound bool `json:"calls,omitempty"`
 }
 
 // Values of [UnreachablePeer.Reason]. UnreachableSecret means that the two nodes have different cluster
 // secrets.
 const (
-	UnreachedRefused = "refused"
-	UnreachedSilent  = "silent"
-	UnreachedSecret  = "secret"
+	UnreachableRefused = "refused"
+	UnreachableSilent  = "silent"
+	UnreachableSecret  = "secret"
 )
 
 // CopyState says whether a node's copies of its partitions descend from the cluster's original data, or may

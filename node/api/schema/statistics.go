@@ -5,11 +5,11 @@ import "github.com/starling-kv/starling/internal/whatif"
 // History is a time series of a node's activity. The slices are parallel, and each sample covers the time
 // since the previous one.
 type History struct {
-	At      []int64  `json:"at"` // time of each sample, in Unix seconds
-	Refused []uint32 `json:"refused"`
-	Stale   []uint32 `json:"stale"` // replies from replicas that lacked a version that others had
-	Healed  []uint32 `json:"healed"`
-	Owed    []uint32 `json:"owed"` // hints waiting for delivery at the time of the sample
+	At           []int64  `json:"at"` // time of each sample, in Unix seconds
+	Refused      []uint32 `json:"refused"`
+	Stale        []uint32 `json:"stale"` // replies from replicas that lacked a version that others had
+	Healed       []uint32 `json:"healed"`
+	PendingHints []uint32 `json:"owed"` // hints waiting for delivery at the time of the sample
 	// Reads and Writes hold a latency histogram for each sample, without trailing zeros. The first bucket
 	// ends at 128 µs, and each further one doubles the bound.
 	Reads  [][]uint32 `json:"reads"`

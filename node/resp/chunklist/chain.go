@@ -14,9 +14,9 @@ const (
 	Back  End = true
 )
 
-// Chain is a row of elements while a program reads and changes it. It is for one goroutine. Nobody
+// List is a row of elements while a program reads and changes it. It is for one goroutine. Nobody
 // may write to the elements that it is given, or returns.
-type Chain struct {
+type List struct {
 	head
 
 	read    func(numbers []uint64) ([][]byte, error)
@@ -34,19 +34,19 @@ const (
 
 // Open returns the chain with a head, which is nil if there is none yet. read returns chunks, nil for
 // those that are not there.
-func Open(head []byte, read func(numbers []uint64) ([][]byte, error)) (*Chain, error) {
+func Open(head []byte, read func(numbers []uint64) ([][]byte, error)) (*List, error) {
 	h, err := decodeHead(head)
-	return &Chain{head: h, read: read, chunks: map[uint64][][]byte{}, changed: map[uint64]bool{}}, err
+	return &List{head: h, read: read, chunks: map[uint64][][]byte{}, changed: map[uint64]bool{}}, err
 }
 
 // Len returns how many elements there are.
-func (c *Chain) Len() int { return c.length }
+func (c *List) Len() int { return c.length }
 
-// Rests reports whether chunks are still to be removed by later changes.
-func (c *Chain) Rests() bool { return len(c.dead) > 0 }
+// HasDeadChunks reports whether chunks are still to be removed by later changes.
+func (c *List) HasDeadChunks() bool { return len(c.dead) > 0 }
 
 // Chunks returns how many chunks there are.
-func (c *Chain) Chunks() int { return c.runs.count() }
+func (c *List) Chunks() int { return c.runs.count() }
 
 // outermost returns the first part seen from an end.
 func outermost(end End) uint64 {
@@ -57,7 +57,7 @@ func outermost(end End) uint64 {
 }
 
 // next returns the part that follows one towards an end. Behind the last one is none.
-func (c *Chain) next(at uint64, to End) (next uint64, ok bool) {
+func (c *List) next(at uint64, to End) (next uint64, ok bool) {
 	if to == Front {
 		return c.before(at)
 	}
@@ -72,7 +72,7 @@ func (c *Chain) next(at uint64, to End) (next uint64, ok bool) {
 	return backPart, true
 }
 
-func (c *Chain) before(at uint64) (uint64, bool) {
+func (c *List) before(at uint64) (uint64, bool) {
 	if at == frontPart {
 		return 0, false
 	}
@@ -86,7 +86,7 @@ func (c *Chain) before(at uint64) (uint64, bool) {
 
 // part returns the elements of a part. A caller that walks the chain names its direction, so that the chunks that
 // follow are read, too: more each time.
-func (c *Chain) part(at uint64, to End) ([][]byte, error) {
+func (c *List) part(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
 		return c.front, nil
@@ -112,7 +112,7 @@ func (c *Chain) part(at uint64, to End) ([][]byte, error) {
 // mostAhead bounds how many chunks are read at once.
 const mostAhead = 256
 
-func (c *Chain) load(at uint64, to End) error {
+func (c *List) load(at uint64, to End) error {
 	c.ahead = max(1, min(4*c.ahead, mostAhead))
 	numbers := make([]uint64, 0, c.ahead)
 	for more := true; more && at != frontPart && at != backPart && len(numbers) < c.ahead; at, more = c.next(at, to) {
@@ -136,7 +136,7 @@ func (c *Chain) load(at uint64, to End) error {
 }
 
 // set gives a part other elements. A chunk without any is removed.
-func (c *Chain) set(at uint64, elements [][]byte) {
+func (c *List) set(at uint64, elements [][]byte) {
 	switch at {
 	case frontPart:
 		c.front = elements
@@ -155,7 +155,7 @@ func (c *Chain) set(at uint64, elements [][]byte) {
 }
 
 // untrim forgets how many elements of a chunk were popped, since the chunk is replaced or removed.
-func (c *Chain) untrim(at uint64) {
+func (c *List) untrim(at uint64) {
 	if at == c.first() {
 		c.skip = 0
 	}
@@ -165,7 +165,7 @@ func (c *Chain) untrim(at uint64) {
 }
 
 // Push adds elements at an end, one after the other.
-func (c *Chain) Push(end End, elements ...[]byte) error {
+func (c *List) Push(end End, elements ...[]byte) error {
 	c.length += len(elements)
 	if end == Back {
 		c.back = append(c.back, elements...)
@@ -178,7 +178,7 @@ func (c *Chain) Push(end End, elements ...[]byte) error {
 }
 
 // Pop removes at most n elements from an end, and returns them: the outermost first.
-func (c *Chain) Pop(end End, n int) (gone [][]byte, err error) {
+func (c *List) Pop(end End, n int) (gone [][]byte, err error) {
 	from := outermost(end)
 	for n = min(n, c.length); n > 0; {
 		all, err := c.part(from, !end)
@@ -207,7 +207,7 @@ func (c *Chain) Pop(end End, n int) (gone [][]byte, err error) {
 
 // shorten takes n elements away from an end of the outermost part that has any: rest is left. A
 // chunk stays as it is until none is.
-func (c *Chain) shorten(at uint64, end End, n int, rest [][]byte) {
+func (c *List) shorten(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
 		c.set(at, rest)
@@ -219,7 +219,7 @@ func (c *Chain) shorten(at uint64, end End, n int, rest [][]byte) {
 }
 
 // settle makes chunks of the elements in the head if these are too many.
-func (c *Chain) settle() error {
+func (c *List) settle() error {
 	if len(c.front) >= most {
 		if err := c.spill(Front); err != nil {
 			return err
@@ -243,7 +243,7 @@ func (c *Chain) settle() error {
 
 // spill makes chunks of the elements that the head has of an end. An outermost chunk of which a part
 // is gone is written anew with them.
-func (c *Chain) spill(end End) error {
+func (c *List) spill(end End) error {
 	at, elements, gone := c.last(), c.back, c.cut
 	if end == Front {
 		at, elements, gone = c.first(), c.front, c.skip

@@ -18,7 +18,7 @@ type shelf struct {
 
 func newShelf() *shelf { return &shelf{records: map[uint64][]byte{}} }
 
-func (s *shelf) open(t interface{ Fatal(args ...any) }) *Chain {
+func (s *shelf) open(t interface{ Fatal(args ...any) }) *List {
 	c, err := Open(s.records[0], func(numbers []uint64) (all [][]byte, err error) {
 		s.reads += len(numbers)
 		for _, n := range numbers {
@@ -32,7 +32,7 @@ func (s *shelf) open(t interface{ Fatal(args ...any) }) *Chain {
 	return c
 }
 
-func (s *shelf) store(c *Chain) {
+func (s *shelf) store(c *List) {
 	changes := c.Changes()
 	if len(changes) > 1 {
 		s.edits++
@@ -76,7 +76,7 @@ func TestChainIsASlice(t *testing.T) {
 	})
 }
 
-func change(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+func change(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
 	end := ends.Draw(t, "end")
 	if rapid.Bool().Draw(t, "push") {
 		some := rapid.SliceOfN(element, 0, 150).Draw(t, "some")
@@ -107,7 +107,7 @@ func change(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[[]byte
 	return rest
 }
 
-func changeWithin(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+func changeWithin(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
 	if len(want) == 0 {
 		return want
 	}
@@ -137,7 +137,7 @@ func changeWithin(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[
 	return want
 }
 
-func (c *Chain) at(t *rapid.T, i int) []byte {
+func (c *List) at(t *rapid.T, i int) []byte {
 	got, err := c.Range(i, i+1)
 	if err != nil || len(got) != 1 {
 		t.Fatalf("element %d: %d elements, %v", i, len(got), err)
@@ -176,7 +176,7 @@ func check(t *rapid.T, s *shelf, want [][]byte) {
 func TestQueueStaysSmall(t *testing.T) {
 	for _, stuck := range []int{0, 1} { // one that is never taken
 		s := newShelf()
-		do := func(do func(*Chain) error) {
+		do := func(do func(*List) error) {
 			c := s.open(t)
 			if err := do(c); err != nil {
 				t.Fatal(err)
@@ -184,15 +184,15 @@ func TestQueueStaysSmall(t *testing.T) {
 			s.store(c)
 		}
 		for i := range stuck {
-			do(func(c *Chain) error { return c.Push(Front, fmt.Append(nil, "stuck", i)) })
+			do(func(c *List) error { return c.Push(Front, fmt.Append(nil, "stuck", i)) })
 		}
 		const waiting, all = 200, 100_000
 		for i := range all {
-			do(func(c *Chain) error { return c.Push(Back, fmt.Append(nil, i)) })
+			do(func(c *List) error { return c.Push(Back, fmt.Append(nil, i)) })
 			if i < waiting {
 				continue
 			}
-			do(func(c *Chain) error {
+			do(func(c *List) error {
 				if stuck == 0 {
 					_, err := c.Pop(Front, 1)
 					return err
@@ -217,7 +217,7 @@ func TestQueueStaysSmall(t *testing.T) {
 func TestManyGoInSteps(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)
-	const many = 3 * MostGone * most
+	const many = 3 * MaxRemovedChunks * most
 	for i := range many {
 		if err := c.Push(Back, fmt.Append(nil, i)); err != nil {
 			t.Fatal(err)

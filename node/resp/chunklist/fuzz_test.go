@@ -18,12 +18,12 @@ func FuzzRecords(f *testing.F) {
 		f.Add(s.records[0], s.records[c.first()])
 	}
 	f.Fuzz(func(_ *testing.T, head, chunk []byte) {
-		for _, use := range []func(c *Chain){
-			func(c *Chain) { _, _ = c.Range(0, min(c.Len(), 300)) },
-			func(c *Chain) { _, _ = c.Pop(Front, 70) },
-			func(c *Chain) { _, _ = c.Pop(Back, 70) },
-			func(c *Chain) { _ = c.Push(Front, make([]byte, mostBytes)) },
-			func(c *Chain) { _, _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
+		for _, use := range []func(c *List){
+			func(c *List) { _, _ = c.Range(0, min(c.Len(), 300)) },
+			func(c *List) { _, _ = c.Pop(Front, 70) },
+			func(c *List) { _, _ = c.Pop(Back, 70) },
+			func(c *List) { _ = c.Push(Front, make([]byte, mostBytes)) },
+			func(c *List) { _, _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
 		} {
 			reads := 0
 			c, err := Open(head, func(numbers []uint64) ([][]byte, error) {

@@ -29,7 +29,7 @@ type head struct {
 
 	length      int
 	runs        runs // of chunks
-	dead        runs // of chunks that are still to be removed: see [Chain.Changes]
+	dead        runs // of chunks that are still to be removed: see [List.Changes]
 	skip, cut   int  // how many of the first elements of the first chunk, and of the last of the last, are gone
 	front, back [][]byte
 }
@@ -149,8 +149,8 @@ func decodeChunk(b []byte) ([][]byte, error) {
 	return all, nil
 }
 
-// MostGone is how many chunks one change removes.
-const MostGone = 900
+// MaxRemovedChunks is how many chunks one change removes.
+const MaxRemovedChunks = 900
 
 // Record is one that has changed: the head, or a chunk by its number. Without data it is removed.
 type Record struct {
@@ -160,7 +160,7 @@ type Record struct {
 
 // Changes returns the records that are to be stored in one step. Without elements there are none in the
 // end; but if many chunks are to be removed, some are left to later changes.
-func (c *Chain) Changes() []Record {
+func (c *List) Changes() []Record {
 	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))
 	for at := range c.changed {
@@ -171,7 +171,7 @@ func (c *Chain) Changes() []Record {
 			c.dead = c.dead.with(at)
 		}
 	}
-	for range MostGone {
+	for range MaxRemovedChunks {
 		if len(c.dead) == 0 {
 			break
 		}
@@ -191,7 +191,7 @@ func (c *Chain) Changes() []Record {
 }
 
 // reopenGaps takes the chunks that were found empty out of their merged runs, so that later readers do not cross them again.
-func (c *Chain) reopenGaps() {
+func (c *List) reopenGaps() {
 	var empty []uint64
 	for at, elements := range c.chunks {
 		if len(elements) == 0 {

@@ -2,21 +2,21 @@ package chunklist
 
 import "slices"
 
-// Place is where an element stands, or would stand. It is good until the chain changes.
-type Place struct {
+// Position is where an element stands, or would stand. It is good until the chain changes.
+type Position struct {
 	part   uint64
 	offset int
 }
 
 // Begin is the place of the first element.
-func Begin() Place { return Place{frontPart, 0} }
+func Begin() Position { return Position{frontPart, 0} }
 
-// Finish is the place behind the last element.
-func (c *Chain) Finish() Place { return Place{backPart, len(c.back)} }
+// PastEnd is the place behind the last element.
+func (c *List) PastEnd() Position { return Position{backPart, len(c.back)} }
 
 // EachFrom calls visit with the elements from a place on, or with those before it, the nearest first,
 // until it returns false.
-func (c *Chain) EachFrom(p Place, to End, visit func(Place, []byte) bool) error {
+func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) error {
 	for more := true; more; p.part, more = c.next(p.part, to) {
 		all, err := c.part(p.part, to)
 		if err != nil {
@@ -44,7 +44,7 @@ func (c *Chain) EachFrom(p Place, to End, visit func(Place, []byte) bool) error 
 }
 
 // Splice replaces n elements at a place with others. n is 0 or 1: the next element may be in another chunk.
-func (c *Chain) Splice(p Place, n int, elements ...[]byte) error {
+func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 	all, err := c.part(p.part, Back)
 	if err != nil {
 		return err
@@ -59,7 +59,7 @@ func (c *Chain) Splice(p Place, n int, elements ...[]byte) error {
 
 // compact moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front. Otherwise each element
 // that outlives its neighbours would keep a chunk and a run, and readers would cross the empty chunks of merged runs.
-func (c *Chain) compact(at uint64) error {
+func (c *List) compact(at uint64) error {
 	for n := 0; n < mostCompacted && at != frontPart && at != backPart; n++ {
 		c.ahead = 0
 		few, err := c.part(at, Back)
@@ -80,7 +80,7 @@ func (c *Chain) compact(at uint64) error {
 const mostCompacted = 8
 
 // moveDown appends the elements of a chunk to the chunk before it, or else closes the gap between the two.
-func (c *Chain) moveDown(at, to uint64, few [][]byte) error {
+func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	c.ahead = 0
 	all, err := c.part(to, Front)
 	if err != nil {
@@ -98,7 +98,7 @@ func (c *Chain) moveDown(at, to uint64, few [][]byte) error {
 
 // Search returns the first element of a sorted chain for which before is false, and its place. If there is no such
 // element, Search returns nil and the end of the chain. It reads the last chunks first, and O(log n) chunks in all.
-func (c *Chain) Search(before func(element []byte) bool) (at Place, found []byte, err error) {
+func (c *List) Search(before func(element []byte) bool) (at Position, found []byte, err error) {
 	from := Begin()
 	switch n := len(c.front); {
 	case len(c.back) > 0 && before(c.back[0]):
@@ -108,8 +108,8 @@ func (c *Chain) Search(before func(element []byte) bool) (at Place, found []byte
 			return at, nil, err
 		}
 	}
-	at = c.Finish()
-	err = c.EachFrom(from, Back, func(p Place, element []byte) bool {
+	at = c.PastEnd()
+	err = c.EachFrom(from, Back, func(p Position, element []byte) bool {
 		if before(element) {
 			return true
 		}
@@ -120,7 +120,7 @@ func (c *Chain) Search(before func(element []byte) bool) (at Place, found []byte
 }
 
 // searchChunks returns the part that follows the last chunk for whose elements before is true.
-func (c *Chain) searchChunks(before func(element []byte) bool) (part uint64, err error) {
+func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err error) {
 	low, high := 0, c.runs.count()
 	for step := 1; low < high; step *= 2 {
 		at := high - step
@@ -144,9 +144,9 @@ func (c *Chain) searchChunks(before func(element []byte) bool) (part uint64, err
 	return c.runs.at(low), nil
 }
 
-// Shed removes whole chunks from the front as long as may says so of their number of elements and of
+// DropFrontChunks removes whole chunks from the front as long as may says so of their number of elements and of
 // the last one. It returns how many elements are gone.
-func (c *Chain) Shed(may func(elements int, last []byte) bool) (gone int, err error) {
+func (c *List) DropFrontChunks(may func(elements int, last []byte) bool) (gone int, err error) {
 	for len(c.runs) > 0 && len(c.front) == 0 {
 		at := c.first()
 		all, err := c.part(at, Back)

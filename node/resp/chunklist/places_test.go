@@ -34,7 +34,7 @@ func TestSearch(t *testing.T) {
 				want = deleteSome(t, c, want, last)
 			case 3:
 				most := rapid.IntRange(0, 500).Draw(t, "most")
-				gone, err := c.Shed(func(n int, _ []byte) bool { return c.Len()-n >= most })
+				gone, err := c.DropFrontChunks(func(n int, _ []byte) bool { return c.Len()-n >= most })
 				if err != nil || gone > max(0, len(want)-most) {
 					t.Fatalf("%d of %d are gone, %v", gone, len(want), err)
 				}
@@ -63,8 +63,8 @@ func TestSearch(t *testing.T) {
 	})
 }
 
-func (c *Chain) numbers(t *rapid.T, from Place, to End) (all []int) {
-	err := c.EachFrom(from, to, func(_ Place, e []byte) bool {
+func (c *List) numbers(t *rapid.T, from Position, to End) (all []int) {
+	err := c.EachFrom(from, to, func(_ Position, e []byte) bool {
 		all = append(all, numberOf(e))
 		return true
 	})
@@ -75,7 +75,7 @@ func (c *Chain) numbers(t *rapid.T, from Place, to End) (all []int) {
 }
 
 // deleteSome removes a row of elements, one by one.
-func deleteSome(t *rapid.T, c *Chain, want []int, last int) []int {
+func deleteSome(t *rapid.T, c *List, want []int, last int) []int {
 	from := rapid.IntRange(0, last).Draw(t, "first gone")
 	for i := from; i < from+rapid.IntRange(0, 500).Draw(t, "gone"); i++ {
 		at, there := slices.BinarySearch(want, i)
@@ -115,7 +115,7 @@ func TestSearchReadsLittle(t *testing.T) {
 		if s.reads > tt.most {
 			t.Errorf("%d chunks are read to find element %d", s.reads, tt.at)
 		}
-		err = c.EachFrom(found, Back, func(_ Place, e []byte) bool {
+		err = c.EachFrom(found, Back, func(_ Position, e []byte) bool {
 			if numberOf(e) != tt.at {
 				t.Errorf("element %d is found for %d", numberOf(e), tt.at)
 			}
@@ -158,7 +158,7 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 func TestDeadChunksStayEmpty(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)
-	const chunks = 2*MostGone + 400
+	const chunks = 2*MaxRemovedChunks + 400
 	for i := range chunks * most {
 		if err := c.Push(Back, []byte{byte(i / most % 2)}); err != nil {
 			t.Fatal(err)

@@ -15,7 +15,7 @@ const (
 )
 
 // Each calls visit with the elements from the i-th one on towards an end, until it returns false.
-func (c *Chain) Each(i int, to End, visit func(i int, element []byte) bool) error {
+func (c *List) Each(i int, to End, visit func(i int, element []byte) bool) error {
 	part, offset, err := c.seek(i)
 	if err != nil {
 		return err
@@ -24,14 +24,14 @@ func (c *Chain) Each(i int, to End, visit func(i int, element []byte) bool) erro
 	if to == Front {
 		offset, by = offset+1, -1
 	}
-	return c.EachFrom(Place{part, offset}, to, func(_ Place, element []byte) bool {
+	return c.EachFrom(Position{part, offset}, to, func(_ Position, element []byte) bool {
 		i += by
 		return visit(i-by, element)
 	})
 }
 
 // Range returns the elements from one on up to before another.
-func (c *Chain) Range(first, end int) (all [][]byte, err error) {
+func (c *List) Range(first, end int) (all [][]byte, err error) {
 	if first >= end {
 		return nil, nil
 	}
@@ -44,7 +44,7 @@ func (c *Chain) Range(first, end int) (all [][]byte, err error) {
 
 // seek returns the part that has the i-th element, and where it is there. It goes from the end
 // that is nearer.
-func (c *Chain) seek(i int) (at uint64, offset int, err error) {
+func (c *List) seek(i int) (at uint64, offset int, err error) {
 	to, before := Back, 0 // elements that were passed
 	at = frontPart
 	if i >= c.length/2 {
@@ -69,21 +69,21 @@ func (c *Chain) seek(i int) (at uint64, offset int, err error) {
 }
 
 // Set replaces the i-th element.
-func (c *Chain) Set(i int, element []byte) error { return c.spliceAt(i, 1, element) }
+func (c *List) Set(i int, element []byte) error { return c.spliceAt(i, 1, element) }
 
 // Insert puts an element before the i-th one, which must be there.
-func (c *Chain) Insert(i int, element []byte) error { return c.spliceAt(i, 0, element) }
+func (c *List) Insert(i int, element []byte) error { return c.spliceAt(i, 0, element) }
 
-func (c *Chain) spliceAt(i, n int, element []byte) error {
+func (c *List) spliceAt(i, n int, element []byte) error {
 	at, offset, err := c.seek(i)
 	if err != nil {
 		return err
 	}
-	return c.Splice(Place{at, offset}, n, element)
+	return c.Splice(Position{at, offset}, n, element)
 }
 
 // relieve has a chunk with too many elements pass some on to the next.
-func (c *Chain) relieve(at uint64) error {
+func (c *List) relieve(at uint64) error {
 	for at != frontPart && at != backPart {
 		all, err := c.part(at, Back)
 		if err != nil {
@@ -108,7 +108,7 @@ func (c *Chain) relieve(at uint64) error {
 
 // Remove removes the elements that equal one, from an end on and at most so many, and returns how
 // many there were.
-func (c *Chain) Remove(from End, element []byte, most int) (removed int, err error) {
+func (c *List) Remove(from End, element []byte, most int) (removed int, err error) {
 	at := outermost(from)
 	for more := true; more && removed < most; {
 		all, err := c.part(at, !from)
@@ -148,7 +148,7 @@ func without(all [][]byte, from End, element []byte, most int) [][]byte {
 }
 
 // Trim removes all elements but those from one on up to before another.
-func (c *Chain) Trim(first, end int) error {
+func (c *List) Trim(first, end int) error {
 	if first >= end {
 		return c.drop(Back, frontPart, 0, 0)
 	}
@@ -171,7 +171,7 @@ func (c *Chain) Trim(first, end int) error {
 
 // drop removes what is between an end and a part, of which so many elements stay. It does not read
 // what it removes.
-func (c *Chain) drop(end End, at uint64, stay, length int) error {
+func (c *List) drop(end End, at uint64, stay, length int) error {
 	for from := outermost(end); from != at; {
 		here := from
 		from, _ = c.next(from, !end)

@@ -12,24 +12,24 @@ import (
 // Read reads a key's value and the requested items. The kind is the type of collection that the command
 // expects, or 0 for a string. Read returns [proto.ErrWrongType] if it finds no requested data and the key
 // holds only other types.
-func (c *Call) Read(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
+func (c *Call) Read(l coordinator.Query, kind kv.ItemKind) (coordinator.QueryResult, error) {
 	return c.ReadReserving(l, kind, &Reservation{Session: c.Session})
 }
 
 // ReadReserving is like [Call.Read], but accounts for the memory of the values in the given reservation.
-func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, reservation *Reservation) (coordinator.Looked, error) {
+func (c *Call) ReadReserving(l coordinator.Query, kind kv.ItemKind, reservation *Reservation) (coordinator.QueryResult, error) {
 	l.Options, l.Kinds = c.Options(), true
 	if len(l.Ranges) == 0 { // pages have a bounded size, and the caller reserves memory for them
-		l.Room = reservation
+		l.Memory = reservation
 	}
 	got, err := c.Query(l)
 	if err == nil {
 		err = reservation.Reserve(namedValueBytes(&got))
 	}
 	if err != nil {
-		return coordinator.Looked{}, err
+		return coordinator.QueryResult{}, err
 	}
-	if !got.Shows() && holdsOnlyOtherTypes(got.Own.There, got.Kinds, kind) {
+	if !got.HasData() && holdsOnlyOtherTypes(got.Own.Exists, got.Kinds, kind) {
 		return got, proto.ErrWrongType
 	}
 	return got, nil
@@ -60,7 +60,7 @@ func (r *Reservation) Reserve(n int) error {
 }
 
 // namedValueBytes returns the total size of the key's value and of the items that were requested by name.
-func namedValueBytes(got *coordinator.Looked) int {
+func namedValueBytes(got *coordinator.QueryResult) int {
 	n := len(got.Own.Data)
 	for i := range got.Items {
 		n += len(got.Items[i].Data)
@@ -90,15 +90,15 @@ func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa
 // from. It stops after about limit bytes, and next is then the item at which to continue. A key that does not
 // exist yields no operations.
 func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops []coordinator.Op, next coordinator.Item, err error) {
-	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
+	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
 	}
-	own, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key, NoValues: from.Kind != 0})
+	own, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key, NoValues: from.Kind != 0})
 	if err != nil {
 		return nil, next, err
 	}
-	if own.Own.There && from.Kind == 0 {
+	if own.Own.Exists && from.Kind == 0 {
 		ops = append(ops, coordinator.Op{
 			Verb: coordinator.VerbSet, Value: own.Own.Data, ContentType: own.Own.ContentType, Meta: own.Own.Meta,
 		})
@@ -116,8 +116,8 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 			return ops, next, err
 		}
 	}
-	if own.Ends != 0 {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: own.Ends})
+	if own.Expiry != 0 {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: own.Expiry})
 	}
 	return ops, next, nil
 }
@@ -130,7 +130,7 @@ func (c *Call) readItemContents(key kv.Key, from coordinator.Item, room *int) (o
 			return ops, from, nil
 		}
 		r := coordinator.Range{Kind: from.Kind, From: from.Name, Limit: coordinator.MaxRange}
-		got, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key, Ranges: []coordinator.Range{r}})
+		got, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key, Ranges: []coordinator.Range{r}})
 		if err != nil {
 			return nil, next, err
 		}

@@ -41,9 +41,9 @@ type Storage interface {
 	// Store returns the store, for requests that are not batched with those of other commands.
 	Store() Store
 	// Query reads a key. On a connection, the request may be batched with those of other pipelined commands.
-	Query(query coordinator.Look) (coordinator.Looked, error)
+	Query(query coordinator.Query) (coordinator.QueryResult, error)
 	// Mutate changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
-	Mutate(mutation coordinator.Edit) (coordinator.Edited, error)
+	Mutate(mutation coordinator.Mutation) (coordinator.MutationResult, error)
 	// ClearItems removes all collection items of a key, and returns a positive count if there were any. Outside a procedure
 	// this takes several writes and is not atomic.
 	ClearItems(key kv.Key) (removed int, err error)
@@ -52,15 +52,15 @@ type Storage interface {
 // Store provides the operations from which commands are built. On a connection it is the cluster's
 // coordinator. In a procedure it is a write buffer, whose reads reflect the procedure's own writes.
 type Store interface {
-	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
-	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
-	Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error)
-	Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error)
-	Stands(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
-	ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error)
-	CountScores(ctx context.Context, q coordinator.ByScore) (uint64, error)
+	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
+	Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error)
+	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
+	Clear(ctx context.Context, e coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error)
+	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
+	ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error)
+	CountScores(ctx context.Context, q coordinator.ScoreQuery) (uint64, error)
 	Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error)
-	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
+	List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error)
 }
 
 // KeyProbe is a [Store] without data. Every operation records the requested key and fails with
@@ -77,38 +77,38 @@ func (u *KeyProbe) recordKey(key kv.Key) error {
 	return ErrKeyNeeded
 }
 
-// Look implements [Store].
-func (u *KeyProbe) Look(_ context.Context, l coordinator.Look) (coordinator.Looked, error) {
-	return coordinator.Looked{}, u.recordKey(l.Key)
+// Query implements [Store].
+func (u *KeyProbe) Query(_ context.Context, l coordinator.Query) (coordinator.QueryResult, error) {
+	return coordinator.QueryResult{}, u.recordKey(l.Key)
 }
 
-// Edit implements [Store].
-func (u *KeyProbe) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
-	return coordinator.Edited{}, u.recordKey(e.Key)
+// Mutate implements [Store].
+func (u *KeyProbe) Mutate(_ context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
+	return coordinator.MutationResult{}, u.recordKey(e.Key)
 }
 
 // Put implements [Store].
-func (u *KeyProbe) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
-	return coordinator.PutDone{}, u.recordKey(p.Key)
+func (u *KeyProbe) Put(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
+	return coordinator.PutResult{}, u.recordKey(p.Key)
 }
 
 // Clear implements [Store].
-func (u *KeyProbe) Clear(_ context.Context, e coordinator.Edit, _ ...kv.ItemKind) (int, error) {
+func (u *KeyProbe) Clear(_ context.Context, e coordinator.Mutation, _ ...kv.ItemKind) (int, error) {
 	return 0, u.recordKey(e.Key)
 }
 
-// Stands implements [Store].
-func (u *KeyProbe) Stands(_ context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
+// KindsOf implements [Store].
+func (u *KeyProbe) KindsOf(_ context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	return nil, u.recordKey(key)
 }
 
 // ByScore implements [Store].
-func (u *KeyProbe) ByScore(_ context.Context, q coordinator.ByScore) ([]coordinator.Scored, bool, error) {
+func (u *KeyProbe) ByScore(_ context.Context, q coordinator.ScoreQuery) ([]coordinator.ScoredMember, bool, error) {
 	return nil, false, u.recordKey(q.Key)
 }
 
 // CountScores implements [Store].
-func (u *KeyProbe) CountScores(_ context.Context, q coordinator.ByScore) (uint64, error) {
+func (u *KeyProbe) CountScores(_ context.Context, q coordinator.ScoreQuery) (uint64, error) {
 	return 0, u.recordKey(q.Key)
 }
 
@@ -118,17 +118,17 @@ func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _
 }
 
 // List implements [Store].
-func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	// the bucket is one group, so any name leads to the same home
-	return coordinator.Listed{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
+	return coordinator.ListResult{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 
-// Keep reports that there are no changes. With Undo, Pending and Commit it lets a KeyProbe replace a write
+// Savepoint reports that there are no changes. With Undo, Pending and Commit it lets a KeyProbe replace a write
 // buffer.
-func (u *KeyProbe) Keep() bool { return false }
+func (u *KeyProbe) Savepoint() bool { return false }
 
-// Undo does nothing.
-func (u *KeyProbe) Undo() {}
+// Rollback does nothing.
+func (u *KeyProbe) Rollback() {}
 
 // Pending reports that there are no changes.
 func (u *KeyProbe) Pending() (ops, size int) { return 0, 0 }

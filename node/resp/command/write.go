@@ -15,7 +15,7 @@ import (
 func (c *Call) Apply(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDone, err error) {
 	for len(ops) > 0 {
 		n := OpsPerStep(ops)
-		some, err := c.ApplyStep(key, coordinator.PremiseKind, ops[:n]...)
+		some, err := c.ApplyStep(key, coordinator.PreconditionKind, ops[:n]...)
 		if err != nil {
 			return done, err
 		}
@@ -38,7 +38,7 @@ func (c *Call) ForwardIfLarge(argsPerItem int) (done bool, err error) {
 		return false, nil
 	}
 	items, size := (len(c.Args)-2)/argsPerItem, TotalLength(c.Args[2:])
-	if items <= 1 || items <= coordinator.MaxOps && size <= coordinator.MaxEditBytes/2 || !c.HasHomes() || c.HasOldMember() {
+	if items <= 1 || items <= coordinator.MaxOps && size <= coordinator.MaxMutationBytes/2 || !c.HasHomes() || c.HasOldMember() {
 		return false, nil
 	}
 	if size > coordinator.MaxStepBytes {
@@ -50,15 +50,15 @@ func (c *Call) ForwardIfLarge(argsPerItem int) (done bool, err error) {
 }
 
 // ApplyStep applies operations to a key in one atomic write, provided that the precondition holds.
-func (c *Call) ApplyStep(key kv.Key, precondition coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
-	return c.Mutate(coordinator.Edit{Options: c.Options(), Key: key, Premise: precondition, Ops: ops})
+func (c *Call) ApplyStep(key kv.Key, precondition coordinator.Precondition, ops ...coordinator.Op) (coordinator.MutationResult, error) {
+	return c.Mutate(coordinator.Mutation{Options: c.Options(), Key: key, Precondition: precondition, Ops: ops})
 }
 
 // OpsPerStep returns how many of the leading operations fit into one atomic write.
 func OpsPerStep(ops []coordinator.Op) int {
 	size := 0
 	for i, op := range ops {
-		if size += op.Size(); i > 0 && size > coordinator.MaxEditBytes || i == coordinator.MaxOps {
+		if size += op.Size(); i > 0 && size > coordinator.MaxMutationBytes || i == coordinator.MaxOps {
 			return i
 		}
 	}
@@ -79,7 +79,7 @@ func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 // existed. An exclusive operation fails instead of removing items.
 func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
-	done, err := c.ApplyStep(key, coordinator.PremiseValue, op)
+	done, err := c.ApplyStep(key, coordinator.PreconditionNoItems, op)
 	if !proto.HasCode(err, kv.CodePrecondition) || op.Exclusive {
 		return err == nil && done.Ops[0].Was, err
 	}
@@ -89,7 +89,7 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 		}
 	}
 	if !c.InProcedure && op.Verb == coordinator.VerbSet { // write the value first, so that the key never appears to be missing
-		if _, err = c.ApplyStep(key, coordinator.PremiseAny, op); err == nil {
+		if _, err = c.ApplyStep(key, coordinator.PreconditionAny, op); err == nil {
 			_, err = c.ClearItems(key)
 		}
 		return true, err
@@ -98,7 +98,7 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 	if err != nil {
 		return false, err
 	}
-	done, err = c.ApplyStep(key, coordinator.PremiseAny, op)
+	done, err = c.ApplyStep(key, coordinator.PreconditionAny, op)
 	return err == nil && (removed > 0 || done.Ops[0].Was), err
 }
 
@@ -134,15 +134,15 @@ func (c *Call) DeleteKey(key kv.Key) (bool, error) {
 // receives nil for a missing value, and may return nil to store nothing. UpdateValue must be called from a
 // procedure.
 func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte, error) {
-	old, err := c.Read(coordinator.Look{Key: key}, 0)
+	old, err := c.Read(coordinator.Query{Key: key}, 0)
 	if err != nil {
 		return nil, err
 	}
 	value, err := next(old.Own.Data)
-	if err != nil || value == nil || old.Own.There && bytes.Equal(value, old.Own.Data) {
+	if err != nil || value == nil || old.Own.Exists && bytes.Equal(value, old.Own.Data) {
 		return value, err
 	}
-	_, err = c.ApplyStep(key, coordinator.PremiseKind, coordinator.Op{Verb: coordinator.VerbSet, Value: value, Ends: old.Ends})
+	_, err = c.ApplyStep(key, coordinator.PreconditionKind, coordinator.Op{Verb: coordinator.VerbSet, Value: value, Ends: old.Expiry})
 	return value, err
 }
 

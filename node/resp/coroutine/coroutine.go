@@ -55,18 +55,18 @@ func (s *Coroutine) CanBatch() bool { return s != nil && s.state == stateStarted
 
 // Query adds a read to the batch and suspends the coroutine until the batch is complete.
 // [Coroutine.CanBatch] must have returned true.
-func (s *Coroutine) Query(query *coordinator.Look) (coordinator.Looked, error) {
-	s.request.Look = *query
+func (s *Coroutine) Query(query *coordinator.Query) (coordinator.QueryResult, error) {
+	s.request.Query = *query
 	s.awaitBatch()
-	return s.request.Looked, s.request.Err
+	return s.request.QueryResult, s.request.Err
 }
 
 // Mutate adds a write to the batch and suspends the coroutine until the batch is complete.
 // [Coroutine.CanBatch] must have returned true.
-func (s *Coroutine) Mutate(mutation *coordinator.Edit) (coordinator.Edited, error) {
-	s.request.Changes, s.request.Edit = true, *mutation
+func (s *Coroutine) Mutate(mutation *coordinator.Mutation) (coordinator.MutationResult, error) {
+	s.request.IsMutation, s.request.Mutation = true, *mutation
 	s.awaitBatch()
-	return s.request.Edited, s.request.Err
+	return s.request.MutationResult, s.request.Err
 }
 
 func (s *Coroutine) awaitBatch() {

@@ -55,7 +55,7 @@ const (
 )
 
 func readValue(c *command.Call, i int) ([]byte, error) {
-	got, err := c.Read(coordinator.Look{Key: c.Key(i)}, 0)
+	got, err := c.Read(coordinator.Query{Key: c.Key(i)}, 0)
 	return got.Own.Data, err
 }
 

@@ -129,7 +129,7 @@ func checkExpireConditions(c *command.Call, expiry int64) (bool, error) {
 		return err == nil, err
 	}
 	got, exists, err := readKeyInfo(c, c.Key(1))
-	return exists && when.areMet(got.Ends, expiry), err
+	return exists && when.areMet(got.Expiry, expiry), err
 }
 
 // setExpiry sets a key's expiry and reports whether the key exists. An expiry of 0 means never, and one in
@@ -138,7 +138,7 @@ func setExpiry(c *command.Call, key kv.Key, expiry int64) (bool, error) {
 	if expiry != 0 && expiry <= c.Now() {
 		return c.DeleteKey(key)
 	}
-	_, err := c.ApplyStep(key, coordinator.PremiseSome, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
+	_, err := c.ApplyStep(key, coordinator.PreconditionExists, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
 	if proto.HasCode(err, kv.CodeNotFound) {
 		return false, nil
 	}
@@ -147,7 +147,7 @@ func setExpiry(c *command.Call, key kv.Key, expiry int64) (bool, error) {
 
 func handlePersist(c *command.Call) error {
 	got, exists, err := readKeyInfo(c, c.Key(1))
-	if exists = exists && got.Ends != 0; exists && err == nil {
+	if exists = exists && got.Expiry != 0; exists && err == nil {
 		exists, err = setExpiry(c, c.Key(1), 0)
 	}
 	c.WriteBool(exists)
@@ -161,12 +161,12 @@ func ttlHandler(millis int64, at bool) func(*command.Call) error {
 		switch {
 		case !exists:
 			c.WriteInt(-2)
-		case got.Ends == 0:
+		case got.Expiry == 0:
 			c.WriteInt(-1)
 		case at:
-			c.WriteInt(c.Env.Clock.DayOf(got.Ends) / millis)
+			c.WriteInt(c.Env.Clock.DayOf(got.Expiry) / millis)
 		default:
-			c.WriteInt((max(0, got.Ends-c.Env.Clock.EndAfter(0)) + millis/2) / millis)
+			c.WriteInt((max(0, got.Expiry-c.Env.Clock.EndAfter(0)) + millis/2) / millis)
 		}
 		return err
 	}

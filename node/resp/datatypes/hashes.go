@@ -86,17 +86,17 @@ func fieldOpAt(c *command.Call, i int, op coordinator.Op) coordinator.Op {
 }
 
 // readField reads the hash field that follows the key in the arguments.
-func readField(c *command.Call) (coordinator.Shown, error) {
+func readField(c *command.Call) (coordinator.Entry, error) {
 	found, err := readItems(c, c.Key(1), kv.ItemHash, c.Args[2])
 	if err != nil {
-		return coordinator.Shown{}, err
+		return coordinator.Entry{}, err
 	}
 	return found[0], nil
 }
 
 func handleHExists(c *command.Call) error {
 	field, err := readField(c)
-	c.WriteBool(field.There)
+	c.WriteBool(field.Exists)
 	return err
 }
 
@@ -160,7 +160,7 @@ func handleHVals(c *command.Call) error {
 }
 
 func handleHScan(c *command.Call) error {
-	return scanItems(c, kv.ItemHash, 2, func(f coordinator.Shown) {
+	return scanItems(c, kv.ItemHash, 2, func(f coordinator.Entry) {
 		c.WriteText(f.Name)
 		c.WriteBulk(f.Data)
 	})

@@ -58,8 +58,8 @@ func unescapeName(name string) string {
 
 // withClientNames returns the items under the names that the client gave them. It copies the slice before
 // changing it, because a write buffer may return the same slice again.
-func withClientNames(items []coordinator.Shown) []coordinator.Shown {
-	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
+func withClientNames(items []coordinator.Entry) []coordinator.Entry {
+	if !slices.ContainsFunc(items, func(i coordinator.Entry) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
 		return items
 	}
 	items = slices.Clone(items)
@@ -70,8 +70,8 @@ func withClientNames(items []coordinator.Shown) []coordinator.Shown {
 }
 
 // readItems reads the named items and returns them in the order of names, including those that do not exist.
-func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
-	found := make([]coordinator.Shown, len(names))
+func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Entry, error) {
+	found := make([]coordinator.Entry, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
 	for i, name := range names {
@@ -83,7 +83,7 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 		return found, checkType(c, key, kind)
 	}
 	for some := range slices.Chunk(items, coordinator.MaxOps) {
-		got, err := c.Read(coordinator.Look{Key: key, Items: some}, kind)
+		got, err := c.Read(coordinator.Query{Key: key, Items: some}, kind)
 		if err != nil {
 			return nil, err
 		}
@@ -125,7 +125,7 @@ func findRepeats(names [][]byte) map[int]int {
 
 // checkType returns a WRONGTYPE error if the key holds data, but none of the given kind.
 func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
-	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
+	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		err = proto.ErrWrongType
 	}
@@ -146,7 +146,7 @@ func writeItemCount(c *command.Call, kind kv.ItemKind) error {
 const itemOverhead = 128
 
 // itemsMemory estimates the memory of the items plus that of a reply that contains them.
-func itemsMemory(items []coordinator.Shown) (size int) {
+func itemsMemory(items []coordinator.Entry) (size int) {
 	for i := range items {
 		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
 	}
@@ -155,14 +155,14 @@ func itemsMemory(items []coordinator.Shown) (size int) {
 
 // listItems reads the items in a range page by page, up to the range's limit, or all if the limit is 0. If
 // noValues is true, large values may be omitted.
-func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
+func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Entry, err error) {
 	limit := r.Limit
 	for {
 		r.Limit = coordinator.MaxRange
 		if limit > 0 {
 			r.Limit = min(r.Limit, limit-len(all))
 		}
-		got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+		got, err := c.Read(coordinator.Query{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 		if err != nil {
 			return nil, err
 		}
@@ -176,8 +176,8 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 		}
 	}
 	// stored order differs from Redis order for long names
-	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLongName(i.Name) }) {
-		slices.SortFunc(all, func(a, b coordinator.Shown) int { return strings.Compare(a.Name, b.Name) })
+	if slices.ContainsFunc(all, func(i coordinator.Entry) bool { return isLongName(i.Name) }) {
+		slices.SortFunc(all, func(a, b coordinator.Entry) int { return strings.Compare(a.Name, b.Name) })
 	}
 	return all, nil
 }
@@ -187,7 +187,7 @@ const maxSampleSize = 1 << 20
 
 // sampleItems returns random items of the command's key, with n interpreted as in sampleSlice. It takes a
 // small sample of a large collection without listing the collection.
-func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
+func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Entry, error) {
 	if n > -maxRemoteSample && n <= maxRemoteSample {
 		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
 		if err != nil {
@@ -214,8 +214,8 @@ func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*
 }
 
 // pointersTo returns a pointer to each item. A million random draws take 8 MB as pointers, and over 100 MB as copies.
-func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
-	pointers := make([]*coordinator.Shown, len(items))
+func pointersTo(items []coordinator.Entry) []*coordinator.Entry {
+	pointers := make([]*coordinator.Entry, len(items))
 	for i := range items {
 		pointers[i] = &items[i]
 	}
@@ -223,7 +223,7 @@ func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
 }
 
 // writeSampleNames writes the name of each sampled item.
-func writeSampleNames(c *command.Call, items []*coordinator.Shown) {
+func writeSampleNames(c *command.Call, items []*coordinator.Entry) {
 	for _, item := range items {
 		c.WriteText(item.Name)
 	}
@@ -234,14 +234,14 @@ const maxRemoteSample = 100
 
 // sampleAtReplicas has the replicas choose random items of a large collection, and then reads those items. It
 // returns fewer than requested if the collection shrinks meanwhile.
-func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
+func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Entry, err error) {
 	want, met := int(max(n, -n)), map[string]bool{}
 	for tries := 0; len(items) < want && tries < maxRemoteSample; tries++ {
 		ranges := make([]coordinator.Range, min(want-len(items), samplesPerRequest))
 		for i := range ranges {
-			ranges[i] = coordinator.Range{Kind: kind, Any: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
+			ranges[i] = coordinator.Range{Kind: kind, RandomStart: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
 		}
-		got, err := c.Read(coordinator.Look{Key: c.Key(1), Ranges: ranges, NoValues: true}, kind)
+		got, err := c.Read(coordinator.Query{Key: c.Key(1), Ranges: ranges, NoValues: true}, kind)
 		if err != nil {
 			return nil, err
 		}
@@ -257,7 +257,7 @@ func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coord
 		if err != nil {
 			return nil, err
 		}
-		items = append(items, slices.DeleteFunc(found, func(i coordinator.Shown) bool { return !i.There })...)
+		items = append(items, slices.DeleteFunc(found, func(i coordinator.Entry) bool { return !i.Exists })...)
 	}
 	return items, nil
 }
@@ -320,7 +320,7 @@ func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 
 // scanItems implements HSCAN, SSCAN and ZSCAN. The function show must write the given number of values for
 // each item.
-func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
+func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Entry)) error {
 	s, err := parseScanOptions(c, 3)
 	if err != nil {
 		return err
@@ -332,7 +332,7 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 		return err
 	}
 	if s.pattern != nil {
-		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool { return !proto.Match(s.pattern, []byte(i.Name)) })
+		items = slices.DeleteFunc(items, func(i coordinator.Entry) bool { return !proto.Match(s.pattern, []byte(i.Name)) })
 	}
 	c.WriteArray(2)
 	c.WriteText(strconv.FormatUint(next, 10))
@@ -345,7 +345,7 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 
 // scanItemPage returns the items of a range that follow the command's cursor, and the cursor of the next
 // page. A procedure cannot store a cursor, so it gets all items at once.
-func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
+func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Entry, next uint64, err error) {
 	key := c.Key(1)
 	scope := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
 	from, err := loadCursor(c, 2, scope)
@@ -358,7 +358,7 @@ func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []
 		return items, 0, err
 	}
 	r.From = max(r.From, from)
-	got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+	got, err := c.Read(coordinator.Query{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 	if err == nil {
 		err = c.Reserve(itemsMemory(got.Pages[0].Items))
 	}
@@ -383,7 +383,7 @@ func prefixRange(prefix string) coordinator.Range {
 }
 
 // writeNames writes the name of each item.
-func writeNames(c *command.Call, items []coordinator.Shown) {
+func writeNames(c *command.Call, items []coordinator.Entry) {
 	for i := range items {
 		c.WriteText(items[i].Name)
 	}

@@ -91,8 +91,8 @@ func handleDel(c *command.Call) error {
 func handleExists(c *command.Call) error {
 	exists := make([]bool, len(c.Args)-1)
 	err := c.Parallel(len(exists), func(one *command.Call, i int) error {
-		got, err := one.Query(coordinator.Look{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
-		exists[i] = got.Own.There || len(got.Kinds) > 0
+		got, err := one.Query(coordinator.Query{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
+		exists[i] = got.Own.Exists || len(got.Kinds) > 0
 		return err
 	})
 	n := int64(0)
@@ -122,18 +122,18 @@ func typeName(has func(kv.ItemKind) bool) string {
 }
 
 func handleType(c *command.Call) error {
-	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(1))
+	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(1))
 	c.WriteStatus(typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
 	return err
 }
 
 // readKeyInfo reads a key's types and expiry without its values, and reports whether the key exists.
-func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, exists bool, err error) {
-	got, err = c.Read(coordinator.Look{Key: key, NoValues: true}, 0)
+func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.QueryResult, exists bool, err error) {
+	got, err = c.Read(coordinator.Query{Key: key, NoValues: true}, 0)
 	if errors.Is(err, proto.ErrWrongType) {
 		err = nil
 	}
-	return got, got.Own.There || len(got.Kinds) > 0, err
+	return got, got.Own.Exists || len(got.Kinds) > 0, err
 }
 
 // countKeysWhere calls do once for each distinct key among the arguments from first on, and returns how many

@@ -31,7 +31,7 @@ func mayExist(c *command.Call, name []byte) bool {
 
 // readTie returns the members that follow m in the given direction and have the same score and the same first
 // 2 KiB.
-func readTie(c *command.Call, key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
+func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bool) (tied []coordinator.ScoredMember, err error) {
 	if !isLongName(m.Name) {
 		return nil, nil
 	}
@@ -51,11 +51,11 @@ func readTie(c *command.Call, key kv.Key, m coordinator.Scored, reverse bool) (t
 // inRedisOrder takes consecutive members in stored order and returns the members that have the same ranks in
 // Redis, under their full names. The flags skipped and cut say whether members before and after them were
 // left out.
-func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
-	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLongName(m.Name) }) {
+func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool) ([]coordinator.ScoredMember, error) {
+	if !slices.ContainsFunc(found, func(m coordinator.ScoredMember) bool { return isLongName(m.Name) }) {
 		return withGivenNames(found), nil
 	}
-	var before, after []coordinator.Scored
+	var before, after []coordinator.ScoredMember
 	var err error
 	if skipped {
 		before, err = readTie(c, key, found[0], !q.Reverse)
@@ -67,14 +67,14 @@ func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.
 		return nil, err
 	}
 	all := withGivenNames(slices.Concat(before, found, after))
-	slices.SortFunc(all, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
+	slices.SortFunc(all, func(a, b coordinator.ScoredMember) int { return q.Order(positionOf(a), positionOf(b)) })
 	return all[len(before):][:len(found)], nil
 }
 
 // withGivenNames replaces the stored names of members with the names that clients gave them.
-func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
+func withGivenNames(members []coordinator.ScoredMember) []coordinator.ScoredMember {
 	for i, m := range members {
-		members[i] = coordinator.Scored{Name: unescapeName(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
+		members[i] = coordinator.ScoredMember{Name: unescapeName(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
 	}
 	return members
 }
@@ -84,7 +84,7 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 	if !isLongName(escapeName(name)) {
 		return 0, nil
 	}
-	m := coordinator.Scored{Name: kv.StoredName(escapeName(name)), Score: kv.NumberOf(score)}
+	m := coordinator.ScoredMember{Name: kv.StoredName(escapeName(name)), Score: kv.NumberOf(score)}
 	before, err := readTie(c, key, m, !reverse)
 	if err != nil {
 		return 0, err
@@ -100,7 +100,7 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 }
 
 // listByName is like listItems for a range whose bounds may be long names.
-func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
+func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Entry, err error) {
 	stored := r
 	if isLongName(r.To) {
 		stored.To = tieRange(r.To).To
@@ -111,19 +111,19 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 		}
 		stored.From = tieRange(r.From).To
 	}
-	var rest []coordinator.Shown
+	var rest []coordinator.Entry
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
 	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut off part of a tie
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
-		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Shown) bool { return escapeName(i.Name) >= first })...)
+		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Entry) bool { return escapeName(i.Name) >= first })...)
 		rest, err = listTie(c, key, r.Kind, last)
 	}
 	items = append(items, rest...)
 	if isLongName(r.From) || isLongName(r.To) {
-		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool {
+		items = slices.DeleteFunc(items, func(i coordinator.Entry) bool {
 			return escapeName(i.Name) < r.From || r.To != "" && escapeName(i.Name) >= r.To
 		})
 	}
@@ -131,7 +131,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 }
 
 // listTie returns all items whose names share their first 2 KiB with a long name.
-func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
+func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Entry, error) {
 	tie := tieRange(name)
 	tie.Kind = kind
 	return listItems(c, key, tie, false)

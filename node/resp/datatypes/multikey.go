@@ -81,7 +81,7 @@ func replaceContents(c *command.Call, key kv.Key, ops []coordinator.Op) error {
 	if _, err := c.DeleteKey(key); err != nil || len(ops) == 0 {
 		return err
 	}
-	_, err := c.Store().Edit(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key, Ops: ops})
+	_, err := c.Store().Mutate(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key, Ops: ops})
 	return err
 }
 
@@ -159,7 +159,7 @@ func handleSMove(c *command.Call) error {
 	if err == nil {
 		err = checkType(c, to, kv.ItemSet)
 	}
-	if err != nil || !found[0].There {
+	if err != nil || !found[0].Exists {
 		c.WriteBool(false)
 		return err
 	}

@@ -68,7 +68,7 @@ func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
 // incrementText increments a number that is stored in a form which Redis accepts but the cluster's counters
 // do not, such as 07 or .5. It must be called from a procedure.
 func incrementText(c *command.Call, op coordinator.Op, notNumber error) (kv.Number, error) {
-	look := coordinator.Look{Key: c.Key(1)}
+	look := coordinator.Query{Key: c.Key(1)}
 	if op.Item.Kind != 0 {
 		look.Items = []coordinator.Item{op.Item}
 	}
@@ -94,7 +94,7 @@ func incrementText(c *command.Call, op coordinator.Op, notNumber error) (kv.Numb
 		return kv.Number{}, proto.ErrInfinite
 	}
 	plain := coordinator.Op{
-		Verb: coordinator.VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(kv.NumberOf(f).String()), Ends: old.Ends,
+		Verb: coordinator.VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(kv.NumberOf(f).String()), Ends: old.Expiry,
 	}
 	if _, err := c.Apply(c.Key(1), plain); err != nil {
 		return kv.Number{}, err

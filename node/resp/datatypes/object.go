@@ -42,17 +42,17 @@ const recordOverhead = 64
 
 func handleMemoryUsage(c *command.Call) error {
 	key := c.Key(2)
-	l := coordinator.Look{Options: c.Options(), Key: key, NoValues: true}
+	l := coordinator.Query{Options: c.Options(), Key: key, NoValues: true}
 	for _, t := range typeNames[1:] {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: minScanCount})
 	}
-	got, err := c.Store().Look(c.Ctx, l)
+	got, err := c.Store().Query(c.Ctx, l)
 	if err != nil {
 		return err
 	}
-	size, exists := int64(recordOverhead+len(key.Name)), got.Own.There
+	size, exists := int64(recordOverhead+len(key.Name)), got.Own.Exists
 	if exists {
-		value, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key})
+		value, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key})
 		if err != nil {
 			return err
 		}
@@ -82,7 +82,7 @@ func handleMemoryUsage(c *command.Call) error {
 }
 
 func handleObjectEncoding(c *command.Call) error {
-	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
+	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(2))
 	if err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ func handleObjectEncoding(c *command.Call) error {
 		c.WriteNull()
 		return nil
 	case "string":
-		got, err := c.Read(coordinator.Look{Key: c.Key(2)}, 0)
+		got, err := c.Read(coordinator.Query{Key: c.Key(2)}, 0)
 		c.WriteText(stringEncoding(got.Own.Data))
 		return err
 	case "list":
@@ -106,7 +106,7 @@ func handleObjectEncoding(c *command.Call) error {
 }
 
 func handleObjectRefCount(c *command.Call) error {
-	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
+	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(2))
 	if len(kinds) == 0 {
 		c.WriteNull()
 		return err

@@ -62,12 +62,12 @@ func loadCursor(c *command.Call, i int, scope string) (string, error) {
 	if c.InProcedure {
 		return "", proto.Errorf("invalid cursor: a script must use the cursor 0, which returns all results")
 	}
-	got, err := c.Store().Look(c.Ctx, coordinator.Look{Key: cursorKey(n)})
+	got, err := c.Store().Query(c.Ctx, coordinator.Query{Key: cursorKey(n)})
 	if err != nil {
 		return "", err
 	}
 	begin := strconv.Itoa(len(scope)) + ":" + scope
-	if place := string(got.Own.Data); got.Own.There && len(place) > len(begin) && place[:len(begin)] == begin {
+	if place := string(got.Own.Data); got.Own.Exists && len(place) > len(begin) && place[:len(begin)] == begin {
 		return place[len(begin):], nil
 	}
 	return "", proto.Errorf("invalid cursor: it belongs to another scan or is older than an hour: start again with 0")

@@ -89,7 +89,7 @@ func handleSIsMember(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	c.WriteBool(found[0].There)
+	c.WriteBool(found[0].Exists)
 	return nil
 }
 
@@ -100,7 +100,7 @@ func handleSMIsMember(c *command.Call) error {
 	}
 	c.WriteArray(len(found))
 	for _, m := range found {
-		c.WriteBool(m.There)
+		c.WriteBool(m.Exists)
 	}
 	return nil
 }
@@ -116,7 +116,7 @@ func handleSMembers(c *command.Call) error {
 }
 
 func handleSScan(c *command.Call) error {
-	return scanItems(c, kv.ItemSet, 1, func(m coordinator.Shown) { c.WriteText(m.Name) })
+	return scanItems(c, kv.ItemSet, 1, func(m coordinator.Entry) { c.WriteText(m.Name) })
 }
 
 func handleSRandMember(c *command.Call) error {

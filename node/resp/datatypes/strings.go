@@ -100,7 +100,7 @@ var StringCommands = []command.Spec{
 }
 
 func handleGet(c *command.Call) error {
-	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
@@ -109,8 +109,8 @@ func handleGet(c *command.Call) error {
 }
 
 // writeEntry writes the value of a key or an item, or a null if it does not exist.
-func writeEntry(c *command.Call, s coordinator.Shown) {
-	if !s.There {
+func writeEntry(c *command.Call, s coordinator.Entry) {
+	if !s.Exists {
 		c.WriteNull()
 		return
 	}
@@ -137,7 +137,7 @@ func handleSet(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	written := !s.present || old.Own.There || len(old.Kinds) > 0
+	written := !s.present || old.Own.Exists || len(old.Kinds) > 0
 	if written {
 		op := coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Ends: s.expiry, Exclusive: s.absent}
 		if written, err = c.ReplaceValue(c.Key(1), op); err != nil {
@@ -157,13 +157,13 @@ func handleSet(c *command.Call) error {
 
 // readOldValue reads the key if an option of SET depends on its current state. For KEEPTTL it copies the
 // key's expiry into s.
-func readOldValue(c *command.Call, s *setOptions) (old coordinator.Looked, err error) {
+func readOldValue(c *command.Call, s *setOptions) (old coordinator.QueryResult, err error) {
 	if !s.present && !s.get && !s.keepTTL {
 		return old, nil
 	}
-	old, err = c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	old, err = c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if s.keepTTL {
-		s.expiry = old.Ends
+		s.expiry = old.Expiry
 	}
 	if !s.get && errors.Is(err, proto.ErrWrongType) {
 		err = nil
@@ -224,9 +224,9 @@ func handleGetDel(c *command.Call) error {
 
 // swapValue replies with the value of the command's key, and then sets or removes the value as op says.
 func swapValue(c *command.Call, op coordinator.Op) error {
-	old, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
-	if err == nil && (old.Own.There || op.Verb == coordinator.VerbSet) {
-		_, err = c.ApplyStep(c.Key(1), coordinator.PremiseKind, op)
+	old, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
+	if err == nil && (old.Own.Exists || op.Verb == coordinator.VerbSet) {
+		_, err = c.ApplyStep(c.Key(1), coordinator.PreconditionKind, op)
 	}
 	writeEntry(c, old.Own)
 	return err
@@ -249,11 +249,11 @@ func handleGetEx(c *command.Call) error {
 	if len(c.Args) > 2 && !c.InProcedure {
 		return c.ForwardToHome(c.Key(1))
 	}
-	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
-	if got.Own.There && len(c.Args) > 2 {
+	if got.Own.Exists && len(c.Args) > 2 {
 		if _, err := setExpiry(c, c.Key(1), expiry); err != nil {
 			return err
 		}
@@ -267,8 +267,8 @@ func handleGetEx(c *command.Call) error {
 func handleMGet(c *command.Call) error {
 	values := make([]optionalValue, len(c.Args)-1)
 	read := func(one *command.Call, i int, held *command.Reservation) error {
-		got, err := one.ReadReserving(coordinator.Look{Key: c.Key(i + 1)}, 0, held)
-		values[i] = optionalValue{data: got.Own.Data, exists: got.Own.There}
+		got, err := one.ReadReserving(coordinator.Query{Key: c.Key(i + 1)}, 0, held)
+		values[i] = optionalValue{data: got.Own.Data, exists: got.Own.Exists}
 		if err == nil || errors.Is(err, proto.ErrWrongType) {
 			return nil
 		}
@@ -402,7 +402,7 @@ func handleGetRange(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
@@ -412,7 +412,7 @@ func handleGetRange(c *command.Call) error {
 }
 
 func handleStrLen(c *command.Call) error {
-	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	c.WriteInt(int64(len(got.Own.Data)))
 	return err
 }

@@ -78,7 +78,7 @@ func readScores(c *command.Call, name []byte) (map[string]float64, error) {
 	score := scoreOf
 	if errors.Is(err, proto.ErrWrongType) {
 		members, err = listItems(c, key, coordinator.Range{Kind: kv.ItemSet}, true)
-		score = func(coordinator.Shown) float64 { return 1 }
+		score = func(coordinator.Entry) float64 { return 1 }
 	}
 	scores := make(map[string]float64, len(members))
 	for _, m := range members {

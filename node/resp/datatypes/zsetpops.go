@@ -36,7 +36,7 @@ var SortedSetPopCommands = []command.Spec{
 
 // popFirstNonEmpty removes up to limit members with the lowest or highest scores from the first key that has
 // any.
-func popFirstNonEmpty(c *command.Call, all []kv.Key, highest bool, limit int64) (from kv.Key, taken []coordinator.Scored, err error) {
+func popFirstNonEmpty(c *command.Call, all []kv.Key, highest bool, limit int64) (from kv.Key, taken []coordinator.ScoredMember, err error) {
 	for _, from = range all {
 		taken, err = selectByScore(c, from, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, limit)
 		if err == nil && len(taken) > 0 {

@@ -165,23 +165,25 @@ func parseNameBound(arg []byte, after byte) (name string, kind byte, err error) 
 	return name, arg[0], nil
 }
 
-func positionOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
+func positionOf(m coordinator.ScoredMember) kv.Place {
+	return kv.Place{Score: m.Score.Float(), Name: m.Name}
+}
 
 // scoredBytes estimates the memory of a member.
-func scoredBytes(m coordinator.Scored) int { return itemOverhead + len(m.Name) + len(m.NameTail) }
+func scoredBytes(m coordinator.ScoredMember) int { return itemOverhead + len(m.Name) + len(m.NameTail) }
 
 // membersByScore iterates over members in the order of score and stored name. The caller's estimate of how
 // many it needs sets the size of the first page.
-func membersByScore(c *command.Call, key kv.Key, q kv.Scores, estimate int64) iter.Seq2[coordinator.Scored, error] {
-	return func(yield func(coordinator.Scored, error) bool) {
+func membersByScore(c *command.Call, key kv.Key, q kv.Scores, estimate int64) iter.Seq2[coordinator.ScoredMember, error] {
+	return func(yield func(coordinator.ScoredMember, error) bool) {
 		q.Limit = int(max(1, min(estimate, coordinator.MaxRange)))
 		for {
-			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: key, Scores: q})
+			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: key, Scores: q})
 			if err == nil && len(found) == 0 && q.After == nil {
 				err = checkType(c, key, kv.ItemZSet)
 			}
 			if err != nil {
-				yield(coordinator.Scored{}, err)
+				yield(coordinator.ScoredMember{}, err)
 				return
 			}
 			for _, m := range found {
@@ -199,7 +201,7 @@ func membersByScore(c *command.Call, key kv.Key, q kv.Scores, estimate int64) it
 }
 
 // selectMembers returns the members of a selection, in the selection's order.
-func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.ScoredMember, error) {
 	switch s.by {
 	case byRank:
 		return selectByRank(c, key, s)
@@ -212,7 +214,7 @@ func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scor
 
 // selectByScore returns up to limit members in a range of scores, after skipping offset members. A negative
 // limit means all.
-func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, limit int64) (found []coordinator.Scored, err error) {
+func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, limit int64) (found []coordinator.ScoredMember, err error) {
 	if offset < 0 || limit == 0 {
 		return nil, checkType(c, key, kv.ItemZSet)
 	}
@@ -240,24 +242,24 @@ func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, limit int64
 
 // selectAll returns all members in the order of q. Listing them by name and sorting them here takes one round
 // trip to the replicas instead of two.
-func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
+func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.ScoredMember, error) {
 	items, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	if err != nil {
 		return nil, err
 	}
-	found := make([]coordinator.Scored, 0, len(items))
+	found := make([]coordinator.ScoredMember, 0, len(items))
 	for _, m := range items {
 		if score, err := kv.ParseNumber(string(m.Data)); err == nil {
-			found = append(found, coordinator.Scored{Name: m.Name, Score: score})
+			found = append(found, coordinator.ScoredMember{Name: m.Name, Score: score})
 		}
 	}
-	slices.SortFunc(found, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
+	slices.SortFunc(found, func(a, b coordinator.ScoredMember) int { return q.Order(positionOf(a), positionOf(b)) })
 	return found, nil
 }
 
 // selectByRank returns the members in a range of ranks. If both ranks are negative, it reads from the other
 // end, which avoids counting the members.
-func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.ScoredMember, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
 		n, err := c.Store().Count(c.Ctx, c.Options(), key, kv.ItemZSet)
@@ -288,7 +290,7 @@ func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	return found, err
 }
 
-func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.ScoredMember, error) {
 	if s.empty || s.offset < 0 || s.limit == 0 {
 		return nil, checkType(c, key, kv.ItemZSet)
 	}
@@ -307,7 +309,7 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	if s.limit > 0 {
 		items = items[:min(s.limit, int64(len(items)))]
 	}
-	found := make([]coordinator.Scored, len(items))
+	found := make([]coordinator.ScoredMember, len(items))
 	for i, m := range items {
 		found[i].Name = m.Name
 	}
@@ -332,7 +334,7 @@ func zrangeHandler(form selection) func(*command.Call) error {
 }
 
 // writeMembers writes an array of sorted set members, optionally with their scores.
-func writeMembers(c *command.Call, found []coordinator.Scored, withScores bool) {
+func writeMembers(c *command.Call, found []coordinator.ScoredMember, withScores bool) {
 	if withScores {
 		c.WritePairs(len(found), func(i int) {
 			c.WriteText(found[i].Name)
@@ -363,7 +365,7 @@ func zcountHandler(by rangeKind) func(*command.Call) error {
 
 // writeScoreCount replies with the number of members in a range of scores.
 func writeScoreCount(c *command.Call, q kv.Scores) error {
-	n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: q})
+	n, err := c.Store().CountScores(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: c.Key(1), Scores: q})
 	if err == nil && n == 0 {
 		err = checkType(c, c.Key(1), kv.ItemZSet)
 	}
@@ -395,7 +397,7 @@ func zremRangeHandler(by rangeKind) func(*command.Call) error {
 }
 
 // removeMembers removes members of a sorted set and returns how many of them existed.
-func removeMembers(c *command.Call, key kv.Key, found []coordinator.Scored) (int, error) {
+func removeMembers(c *command.Call, key kv.Key, found []coordinator.ScoredMember) (int, error) {
 	names := make([]string, len(found))
 	for i, m := range found {
 		names[i] = m.Name
@@ -410,14 +412,14 @@ func zrankHandler(reverse bool) func(*command.Call) error {
 		if err != nil {
 			return err
 		}
-		if !found[0].There {
+		if !found[0].Exists {
 			c.WriteNull()
 			return nil
 		}
 		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
 		score := storedScore(scoreOf(found[0]))
 		before.After = &kv.Place{Score: score, Name: storedItem(kv.ItemZSet, found[0].Name).Name}
-		n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: before})
+		n, err := c.Store().CountScores(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: c.Key(1), Scores: before})
 		if err != nil {
 			return err
 		}

@@ -169,8 +169,8 @@ func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {
 }
 
 // allowsScore reports whether the options allow setting a member to the given score.
-func (a *zaddOptions) allowsScore(old coordinator.Shown, score float64) bool {
-	if !old.There {
+func (a *zaddOptions) allowsScore(old coordinator.Entry, score float64) bool {
+	if !old.Exists {
 		return !a.present
 	}
 	was := scoreOf(old)
@@ -198,7 +198,7 @@ func handleZAdd(c *command.Call) error {
 		}
 		members[i] = elements[2*i+1]
 	}
-	old := make([]coordinator.Shown, len(members))
+	old := make([]coordinator.Entry, len(members))
 	if a.isConditional() {
 		if !c.InProcedure {
 			return c.ForwardToHome(c.Key(1))
@@ -215,9 +215,9 @@ func handleZAdd(c *command.Call) error {
 
 // setScores stores the scores and replies with the number of new members, plus the number of changed ones if
 // CH is given.
-func setScores(c *command.Call, a *zaddOptions, old []coordinator.Shown, members [][]byte, scores []float64) error {
+func setScores(c *command.Call, a *zaddOptions, old []coordinator.Entry, members [][]byte, scores []float64) error {
 	set := newOpSet(len(members))
-	now := make(map[string]coordinator.Shown, len(members)) // latest state of each member, because the command may repeat a member
+	now := make(map[string]coordinator.Entry, len(members)) // latest state of each member, because the command may repeat a member
 	changed := int64(0)
 	for i, score := range scores {
 		name := string(members[i])
@@ -228,11 +228,11 @@ func setScores(c *command.Call, a *zaddOptions, old []coordinator.Shown, members
 		if !a.allowsScore(was, score) {
 			continue
 		}
-		if was.There && scoreOf(was) != score {
+		if was.Exists && scoreOf(was) != score {
 			changed++
 		}
 		op := setScoreOp(name, score)
-		now[name] = coordinator.Shown{There: true, Data: op.Value}
+		now[name] = coordinator.Entry{Exists: true, Data: op.Value}
 		set.putOp(op)
 	}
 	done, err := c.Apply(c.Key(1), set.ops...)
@@ -251,7 +251,7 @@ func setScoreOp(member string, score float64) coordinator.Op {
 }
 
 // addScore implements ZADD with the option INCR.
-func addScore(c *command.Call, a *zaddOptions, old coordinator.Shown, member string, by float64) error {
+func addScore(c *command.Call, a *zaddOptions, old coordinator.Entry, member string, by float64) error {
 	if a.isConditional() && !a.allowsScore(old, scoreOf(old)+by) {
 		c.WriteNull()
 		return nil
@@ -294,7 +294,7 @@ func handleZIncrBy(c *command.Call) error {
 }
 
 // scoreOf returns the score of a member, or 0 if the member does not exist.
-func scoreOf(m coordinator.Shown) float64 {
+func scoreOf(m coordinator.Entry) float64 {
 	n, err := kv.ParseNumber(string(m.Data))
 	if err != nil {
 		return 0
@@ -302,8 +302,8 @@ func scoreOf(m coordinator.Shown) float64 {
 	return clientScore(n.Float())
 }
 
-func writeScore(c *command.Call, m coordinator.Shown) {
-	if !m.There {
+func writeScore(c *command.Call, m coordinator.Entry) {
+	if !m.Exists {
 		c.WriteNull()
 		return
 	}
@@ -332,7 +332,7 @@ func handleZMScore(c *command.Call) error {
 }
 
 func handleZScan(c *command.Call) error {
-	return scanItems(c, kv.ItemZSet, 2, func(m coordinator.Shown) {
+	return scanItems(c, kv.ItemZSet, 2, func(m coordinator.Entry) {
 		c.WriteText(m.Name)
 		c.WriteText(proto.FormatDouble(scoreOf(m)))
 	})

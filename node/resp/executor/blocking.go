@@ -93,11 +93,11 @@ func (e *execution) runBlocking(ctx context.Context, p Procedure) (reply []byte,
 		return e.queues.parkClient(claim, at, got), true, nil
 	}
 	failed = err != nil || got.failed
-	e.queues.updateAndWake(func(all *waitqueue.Lines) {
+	e.queues.updateAndWake(func(all *waitqueue.Queues) {
 		if failed {
 			all.Leave(claim.Ticket)
 		} else {
-			all.Serve(claim.Ticket, got.itemsLeft)
+			all.Complete(claim.Ticket, got.itemsLeft)
 		}
 	})
 	return got.reply, failed, err
@@ -166,7 +166,7 @@ func (e *execution) countItems(ctx context.Context, at kv.Key) (int, error) {
 
 // WaitQueues holds the clients, of any node, that are blocked on keys whose home is this node. It is safe for
 // concurrent use.
-type Lines struct {
+type WaitQueues struct {
 	Self  kv.NodeID
 	Clock *kv.Clock
 	// Wake asks the node of a ticket to wake the blocked client. It must not block, and must call done with
@@ -175,13 +175,13 @@ type Lines struct {
 
 	nonEmpty atomic.Bool // some client is queued; read without the lock for every stored record
 	mu       sync.Mutex
-	queues   waitqueue.Lines
+	queues   waitqueue.Queues
 	waking   bool // a goroutine is sending the pending wake-ups
 }
 
 // Stored wakes the clients that a changed record may unblock. The node calls it for every record that it
 // stores.
-func (l *Lines) Stored(key kv.Key, r kv.Record) {
+func (l *WaitQueues) Stored(key kv.Key, r kv.Record) {
 	// deleting a stream also unblocks its consumers
 	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) {
 		return
@@ -190,12 +190,12 @@ func (l *Lines) Stored(key kv.Key, r kv.Record) {
 	at.Item = ""
 	switch {
 	case key.Kind == kv.ItemZSet:
-		l.updateAndWake(func(all *waitqueue.Lines) { all.Stored(at) })
+		l.updateAndWake(func(all *waitqueue.Queues) { all.ItemStored(at) })
 	case key.Item != queues.HeadName:
 	case key.Kind == kv.ItemStream:
-		l.updateAndWake(func(all *waitqueue.Lines) { all.Concerns(at) })
+		l.updateAndWake(func(all *waitqueue.Queues) { all.StreamChanged(at) })
 	default:
-		l.updateAndWake(func(all *waitqueue.Lines) { all.Holds(at, listLength(r)) })
+		l.updateAndWake(func(all *waitqueue.Queues) { all.LengthChanged(at, listLength(r)) })
 	}
 }
 
@@ -204,15 +204,15 @@ func (l *Lines) Stored(key kv.Key, r kv.Record) {
 func listLength(head kv.Record) int {
 	v, _ := head.Latest(0)
 	if v.Value.External {
-		return waitqueue.Most
+		return waitqueue.MaxTickets
 	}
 	return chunklist.Length(v.Value.Inline)
 }
 
-// Visited handles a heartbeat from a node with blocked clients. It removes the tickets that the node has
+// Heartbeat handles a heartbeat from a node with blocked clients. It removes the tickets that the node has
 // abandoned, and reports whether this home still knows the node's other tickets under the given visit number.
-func (l *Lines) Visited(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
-	l.updateAndWake(func(all *waitqueue.Lines) {
+func (l *WaitQueues) Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
+	l.updateAndWake(func(all *waitqueue.Queues) {
 		for _, number := range gone {
 			all.Leave(waitqueue.Ticket{Node: from, Number: number})
 		}
@@ -222,14 +222,14 @@ func (l *Lines) Visited(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool
 }
 
 // Len returns the number of queued tickets. A blocked client has one ticket per key.
-func (l *Lines) Len() int {
+func (l *WaitQueues) Len() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.queues.Len()
 }
 
 // updateAndWake applies a change to the queues, and then wakes the clients whose turn has come.
-func (l *Lines) updateAndWake(change func(*waitqueue.Lines)) {
+func (l *WaitQueues) updateAndWake(change func(*waitqueue.Queues)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	change(&l.queues)
@@ -238,7 +238,7 @@ func (l *Lines) updateAndWake(change func(*waitqueue.Lines)) {
 		return
 	}
 	l.waking = true
-	for calls := l.queues.Calls(); len(calls) > 0; calls = l.queues.Calls() {
+	for calls := l.queues.TakeWakeups(); len(calls) > 0; calls = l.queues.TakeWakeups() {
 		l.mu.Unlock()
 		for _, c := range calls {
 			l.Wake(c.Ticket, func(err error) { l.finishWake(c, err) })
@@ -250,34 +250,34 @@ func (l *Lines) updateAndWake(change func(*waitqueue.Lines)) {
 
 // finishWake handles the result of a wake-up. If the node was unreachable, all of its tickets are dropped.
 // The node learns that from its next heartbeat.
-func (l *Lines) finishWake(c waitqueue.Call, err error) {
-	l.updateAndWake(func(all *waitqueue.Lines) {
+func (l *WaitQueues) finishWake(c waitqueue.Wakeup, err error) {
+	l.updateAndWake(func(all *waitqueue.Queues) {
 		if err != nil {
-			all.Forget(c.Node)
+			all.RemoveNode(c.Node)
 		} else {
-			all.Answered(c)
+			all.AckWakeup(c)
 		}
 	})
 }
 
 // beginAttempt registers a client's attempt to take data, and returns the number of clients ahead of it. If
 // ok is false, the queues are full.
-func (l *Lines) beginAttempt(claim *Claim, at kv.Key) (before int, ok bool) {
+func (l *WaitQueues) beginAttempt(claim *Claim, at kv.Key) (before int, ok bool) {
 	now := l.Clock.Stamp()
 	if claim.Since == 0 {
 		claim.Since = now
 	}
-	l.updateAndWake(func(all *waitqueue.Lines) { before, ok = all.Look(claim.Ticket, at, claim.Since, now) })
+	l.updateAndWake(func(all *waitqueue.Queues) { before, ok = all.BeginAttempt(claim.Ticket, at, claim.Since, now) })
 	return before, ok
 }
 
 // parkClient leaves a client in the queue, and returns the encoded [WaitStatus] for the client's node.
-func (l *Lines) parkClient(claim Claim, at kv.Key, o attemptResult) []byte {
+func (l *WaitQueues) parkClient(claim Claim, at kv.Key, o attemptResult) []byte {
 	s := WaitStatus{Home: l.Self, Since: claim.Since, LastID: o.lastID}
 	now := l.Clock.Stamp()
-	l.updateAndWake(func(all *waitqueue.Lines) {
-		all.Look(claim.Ticket, at, claim.Since, now) // the node's tickets may have been dropped during the attempt
-		all.Rest(claim.Ticket, o.itemsLeft)
+	l.updateAndWake(func(all *waitqueue.Queues) {
+		all.BeginAttempt(claim.Ticket, at, claim.Since, now) // the node's tickets may have been dropped during the attempt
+		all.Wait(claim.Ticket, o.itemsLeft)
 		s.Visit = all.Visit(claim.Node)
 	})
 	return s.encode()

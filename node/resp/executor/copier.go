@@ -16,14 +16,14 @@ import (
 )
 
 // Procedures runs procedures at the home of their key. The coordinator implements it.
-type Programs interface {
-	Run(ctx context.Context, p coordinator.Program) (reply []byte, err error)
-	// ProgramsPerKey returns how many procedures a node should have in flight for one key.
-	ProgramsPerKey() int
+type Procedures interface {
+	Run(ctx context.Context, p coordinator.Procedure) (reply []byte, err error)
+	// ProceduresPerKey returns how many procedures a node should have in flight for one key.
+	ProceduresPerKey() int
 }
 
 // Copier copies keys from one bucket to another, through the homes of the keys.
-type Copier struct{ Programs }
+type Copier struct{ Procedures }
 
 // Copy makes the key to equal to the key from, and reports whether it changed anything. If missing is true,
 // Copy leaves an existing key unchanged. The source is read at a single point in time, and the target changes
@@ -48,7 +48,7 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
 			// a larger value must be the only operation
-		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxEditBytes) {
+		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
 		if !missing {
@@ -201,7 +201,7 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 // runProcedure runs the named procedure at the key's home, with the key's name as the first argument.
 func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args ...[]byte) ([]byte, error) {
 	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, args...)}
-	reply, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.Encode()})
+	reply, err := c.Run(ctx, coordinator.Procedure{Key: key, Body: p.Encode()})
 	if err == nil {
 		reply, _, _, err = DecodeResult(reply)
 	}
@@ -258,32 +258,32 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 	if err != nil || len(ops) == 0 {
 		return wire.AppendBool(nil, false), err
 	}
-	_, err = e.buffer.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
+	_, err = e.buffer.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
 	return wire.AppendBool(nil, true), err
 }
 
 // missingItemOps returns the operations on the key's value and on items that do not exist yet. It returns
 // none if the key is not an unfinished copy, unless first is true and the key is missing.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
-	kinds, err := e.buffer.Stands(ctx, coordinator.Options{}, key)
+	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {
 		return nil, err
 	}
-	l := coordinator.Look{Key: key}
+	l := coordinator.Query{Key: key}
 	for _, op := range ops {
 		l.Items = append(l.Items, op.Item)
 	}
-	got, err := e.buffer.Look(ctx, l)
+	got, err := e.buffer.Query(ctx, l)
 	if err != nil {
 		return nil, err
 	}
-	isUnfinished := got.Own.There && got.Own.ContentType == unfinishedType
+	isUnfinished := got.Own.Exists && got.Own.ContentType == unfinishedType
 	if !isUnfinished && (len(kinds) > 0 || !first) {
 		return nil, nil
 	}
 	var lacks []coordinator.Op
 	for i, op := range ops {
-		if op.Item.Kind == 0 || !got.Items[i].There {
+		if op.Item.Kind == 0 || !got.Items[i].Exists {
 			lacks = append(lacks, op)
 		}
 	}

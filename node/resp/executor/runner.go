@@ -22,8 +22,8 @@ import (
 type Runner struct {
 	env     *command.Env
 	scripts *lua.Cache
-	queues  *Lines  // clients that are blocked on keys whose home is this node
-	outbox  *outbox // if nil, the client's node sends a procedure's pub/sub messages
+	queues  *WaitQueues // clients that are blocked on keys whose home is this node
+	outbox  *outbox     // if nil, the client's node sends a procedure's pub/sub messages
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
@@ -33,7 +33,7 @@ var _ coordinator.Runner = (*Runner)(nil)
 const MaxValueBytes = 16 << 20
 
 // New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
-func New(commands *command.Table, scripts *lua.Cache, lines *Lines, clock *kv.Clock, log *zap.Logger) *Runner {
+func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *kv.Clock, log *zap.Logger) *Runner {
 	return &Runner{env: &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log}, scripts: scripts, queues: lines}
 }
 
@@ -45,7 +45,7 @@ func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 
 // Run runs a batch of encoded procedures on one key or group, commits their changes atomically and returns
 // their results. It may run only the first procedures of the batch. The coordinator calls it at the home.
-func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
+func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
 	e := &execution{Runner: r, txn: t, bucket: t.Key.Bucket, buffer: newWriteBuffer(t), started: time.Now()}
 	for i, body := range bodies {
 		p, err := DecodeProcedure(body)
@@ -83,11 +83,11 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	// Undo cannot revert the changes that a series has already kept, so a series checks the size of the
 	// commit itself.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
-		e.buffer.Undo()
+		e.buffer.Rollback()
 		return fits, nil // the procedure will be first in the next batch, where its error is reported
 	}
 	if failed { // a failed procedure stores and publishes nothing
-		e.buffer.Undo()
+		e.buffer.Rollback()
 		e.messages = nil
 	}
 	if p.restored {
@@ -105,14 +105,14 @@ func (e *execution) recordResult(one result) {
 		effect = e.outbox.newEffect(Batch{ID: one.batchID, Bucket: e.bucket, Parts: one.messages})
 	}
 	var kept []byte
-	if e.buffer.Keep() || e.changed || effect != nil || e.txn.IsRetry(len(e.results)) {
+	if e.buffer.Savepoint() || e.changed || effect != nil || e.txn.IsRetry(len(e.results)) {
 		kept = one.encode(0)
 	}
 	if effect != nil {
 		one.messages = nil
 		e.txn.Effects = append(append(e.txn.Effects, make([]coordinator.Effect, len(e.results)-len(e.txn.Effects))...), effect)
 	}
-	e.results, e.txn.Answers = append(e.results, one), append(e.txn.Answers, kept)
+	e.results, e.txn.Replies = append(e.results, one), append(e.txn.Replies, kept)
 }
 
 // maxBatchOps is the number of pending operations beyond which no further procedure joins the commit.
@@ -122,7 +122,7 @@ const maxBatchOps = coordinator.MaxOps / 4
 // procedure.
 func (e *execution) hasRoom() bool {
 	ops, size := e.buffer.Pending()
-	return ops <= maxBatchOps && size <= coordinator.MaxEditBytes/2
+	return ops <= maxBatchOps && size <= coordinator.MaxMutationBytes/2
 }
 
 // needsStoredState reports whether p must wait for the next batch. That is the case if p reads the stored
@@ -136,16 +136,16 @@ func (e *execution) needsStoredState(p Procedure) bool {
 // writeBuffer is the store of a procedure. It buffers the changes to one key or one group of keys.
 type writeBuffer interface {
 	command.Store
-	// Keep protects the changes so far from Undo, and reports whether there were new ones. Undo reverts the
+	// Savepoint protects the changes so far from Undo, and reports whether there were new ones. Undo reverts the
 	// changes since the last Keep. Pending returns the number and size of the uncommitted operations.
-	Keep() (changed bool)
-	Undo()
+	Savepoint() (changed bool)
+	Rollback()
 	Pending() (ops, size int)
 	// Commit stores all changes atomically.
 	Commit(ctx context.Context) error
 }
 
-func newWriteBuffer(t *coordinator.Turn) writeBuffer {
+func newWriteBuffer(t *coordinator.Txn) writeBuffer {
 	if group, ok := t.Key.Group(); ok && group == t.Key {
 		return txn.NewGroup(t)
 	}
@@ -156,7 +156,7 @@ func newWriteBuffer(t *coordinator.Turn) writeBuffer {
 type execution struct {
 	*Runner
 
-	txn      *coordinator.Turn
+	txn      *coordinator.Txn
 	started  time.Time
 	bucket   string
 	buffer   writeBuffer

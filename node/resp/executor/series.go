@@ -69,11 +69,11 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies [
 			return nil, err
 		}
 		if failed {
-			e.buffer.Undo()
+			e.buffer.Rollback()
 			e.messages = e.messages[:sent]
 			break
 		}
-		e.changed = e.buffer.Keep() || e.changed
+		e.changed = e.buffer.Savepoint() || e.changed
 		replies = wire.AppendBytes(replies, reply)
 	}
 	return replies, nil

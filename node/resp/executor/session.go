@@ -54,12 +54,12 @@ func (s *procedureSession) Publish(messages [][]byte) int64 {
 	return 0
 }
 
-func (s *procedureSession) Query(query coordinator.Look) (coordinator.Looked, error) {
-	return s.exec.buffer.Look(s.call.Ctx, query)
+func (s *procedureSession) Query(query coordinator.Query) (coordinator.QueryResult, error) {
+	return s.exec.buffer.Query(s.call.Ctx, query)
 }
 
-func (s *procedureSession) Mutate(mutation coordinator.Edit) (coordinator.Edited, error) {
-	return s.exec.buffer.Edit(s.call.Ctx, mutation)
+func (s *procedureSession) Mutate(mutation coordinator.Mutation) (coordinator.MutationResult, error) {
+	return s.exec.buffer.Mutate(s.call.Ctx, mutation)
 }
 
 func (s *procedureSession) ClearItems(key kv.Key) (int, error) {

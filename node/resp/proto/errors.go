@@ -90,14 +90,14 @@ func WrongArity(name string) error {
 
 // accessErrorPrefix returns the Redis error prefix for a request that access control refused.
 func accessErrorPrefix(r *access.RefusedError) string {
-	switch r.Why {
-	case access.Lacks:
+	switch r.Reason {
+	case access.Forbidden:
 		return "NOPERM"
-	case access.NotHeard:
+	case access.NotSynced:
 		return "LOADING"
-	case access.TooMany:
+	case access.RateLimited:
 		return "ERR"
-	case access.ShowsNone, access.Unknown, access.Expired:
+	case access.NoToken, access.UnknownToken, access.Expired:
 	}
 	return "NOAUTH"
 }

@@ -81,7 +81,7 @@ func decodePending(b []byte) pendingEntry {
 // group.
 func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error) {
 	g = &consumerGroup{storedList: &storedList{call: s.call, key: s.key, kind: s.kind, prefix: GroupPrefix(name)}, stream: s, name: name}
-	g.Chain, err = chunklist.Open(head, g.readChunks)
+	g.List, err = chunklist.Open(head, g.readChunks)
 	return g, err
 }
 
@@ -91,8 +91,8 @@ func (s *stream) openGroup(name string) (*consumerGroup, error) {
 		return nil, nil //nolint:nilnil // each command has its own reply for a missing group
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
-	got, err := s.call.Read(coordinator.Look{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
-	if err != nil || !got.Items[0].There { // a DEL that takes several rounds removes the groups first
+	got, err := s.call.Read(coordinator.Query{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
+	if err != nil || !got.Items[0].Exists { // a DEL that takes several rounds removes the groups first
 		return nil, err
 	}
 	g, err := s.newGroup(name, got.Items[0].Data)
@@ -169,7 +169,7 @@ func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntr
 		missing += min(member.pending, limit)
 	}
 	found := map[uint64][]pendingEntry{}
-	err := g.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, element []byte) bool {
+	err := g.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Position, element []byte) bool {
 		if p := decodePending(element); int64(len(found[p.consumer])) < limit {
 			found[p.consumer] = append(found[p.consumer], p)
 			missing--
@@ -252,7 +252,7 @@ func (g *consumerGroup) selectPending(s pendingFilter) (all []pendingEntry, err 
 	if err != nil {
 		return nil, err
 	}
-	err = g.EachFrom(at, chunklist.Back, func(_ chunklist.Place, element []byte) bool {
+	err = g.EachFrom(at, chunklist.Back, func(_ chunklist.Position, element []byte) bool {
 		p := decodePending(element)
 		if p.id.compare(s.last) > 0 {
 			return false

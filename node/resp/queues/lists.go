@@ -138,7 +138,7 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 // Limits on the elements that a home running release 0.3 can push atomically.
 const (
 	maxPushElements = 30_000
-	maxPushBytes    = coordinator.MaxEditBytes * 3 / 4
+	maxPushBytes    = coordinator.MaxMutationBytes * 3 / 4
 )
 
 // pushInParts forwards a push to the list's home. It splits the push into several commands if it is too large

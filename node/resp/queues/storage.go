@@ -21,7 +21,7 @@ const HeadName = "head"
 
 // storedList is a chunk list whose records are items of a key.
 type storedList struct {
-	*chunklist.Chain
+	*chunklist.List
 
 	call    *command.Call
 	key     kv.Key
@@ -42,18 +42,18 @@ func (r *storedList) chunkItem(number uint64) coordinator.Item {
 
 // openChunkList opens the chunk list of the given kind under a key. The list is empty if it does not exist.
 func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, error) {
-	got, err := c.Read(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: HeadName}}}, kind)
+	got, err := c.Read(coordinator.Query{Key: key, Items: []coordinator.Item{{Kind: kind, Name: HeadName}}}, kind)
 	if err != nil {
 		return nil, err
 	}
 	head := got.Items[0]
-	if !head.There && slices.Contains(got.Kinds, kind) { // a non-atomic delete has left chunks without a head
-		if _, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kind); err != nil {
+	if !head.Exists && slices.Contains(got.Kinds, kind) { // a non-atomic delete has left chunks without a head
+		if _, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kind); err != nil {
 			return nil, err
 		}
 	}
-	r := &storedList{call: c, key: key, kind: kind, hasHead: head.There}
-	r.Chain, err = chunklist.Open(head.Data, r.readChunks)
+	r := &storedList{call: c, key: key, kind: kind, hasHead: head.Exists}
+	r.List, err = chunklist.Open(head.Data, r.readChunks)
 	return r, err
 }
 
@@ -62,7 +62,7 @@ func (r *storedList) readChunks(numbers []uint64) ([][]byte, error) {
 	for i, n := range numbers {
 		items[i] = r.chunkItem(n)
 	}
-	got, err := r.call.Read(coordinator.Look{Key: r.key, Items: items}, r.kind)
+	got, err := r.call.Read(coordinator.Query{Key: r.key, Items: items}, r.kind)
 	chunks := make([][]byte, len(got.Items))
 	for i := range got.Items {
 		chunks[i] = got.Items[i].Data
@@ -105,7 +105,7 @@ func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed i
 		}
 		removed++
 	}
-	others, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
+	others, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
 	return removed + others, err
 }
 
@@ -119,9 +119,9 @@ func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 			return err
 		}
 	}
-	long := swept == chunklist.MostGone || swept+r.Chunks() > chunklist.MostGone
+	long := swept == chunklist.MaxRemovedChunks || swept+r.Chunks() > chunklist.MaxRemovedChunks
 	if long && progress == nil {
-		_, err = r.call.Store().Clear(r.call.Ctx, coordinator.Edit{Options: r.call.Options(), Key: r.key}, r.kind)
+		_, err = r.call.Store().Clear(r.call.Ctx, coordinator.Mutation{Options: r.call.Options(), Key: r.key}, r.kind)
 		return err
 	}
 	if long && swept > 0 {
@@ -132,7 +132,7 @@ func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 	if err = r.Trim(0, 0); err == nil {
 		err = r.saveChunks()
 	}
-	if progress != nil && r.Rests() {
+	if progress != nil && r.HasDeadChunks() {
 		progress.Unfinished = true
 	}
 	return err
@@ -141,17 +141,17 @@ func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 // removeByPrefix removes as many items whose names begin with prefix as one atomic write allows, and returns
 // their number.
 func (r *storedList) removeByPrefix(prefix string) (int, error) {
-	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MostGone}
+	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MaxRemovedChunks}
 	var ops []coordinator.Op
 	for more := true; more && all.Limit > 0; more = all.From != "" {
-		got, err := r.call.Read(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
+		got, err := r.call.Read(coordinator.Query{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
 		if err != nil {
 			return 0, err
 		}
 		for _, i := range got.Pages[0].Items {
 			ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: r.kind, Name: i.Name}})
 		}
-		all.From, all.Limit = got.Pages[0].Next, chunklist.MostGone-len(ops)
+		all.From, all.Limit = got.Pages[0].Next, chunklist.MaxRemovedChunks-len(ops)
 	}
 	_, err := r.call.Apply(r.key, ops...)
 	return len(ops), err

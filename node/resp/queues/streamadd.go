@@ -211,7 +211,7 @@ func (s *stream) trimOldest(t *trimOptions) (removed int, err error) {
 		return 0, nil
 	}
 	left := int64(s.Len())
-	removed, err = s.Shed(func(entries int, last []byte) bool {
+	removed, err = s.DropFrontChunks(func(entries int, last []byte) bool {
 		n := int64(entries)
 		if t.limit > 0 && int64(s.Len())+t.limit < left+n || t.by == trimByLength && int64(s.Len())-n < t.maxLen {
 			return false
@@ -225,7 +225,7 @@ func (s *stream) trimOldest(t *trimOptions) (removed int, err error) {
 	if t.by == trimByLength {
 		more = int(int64(s.Len()) - t.maxLen)
 	} else {
-		err = s.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, entry []byte) bool {
+		err = s.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Position, entry []byte) bool {
 			old := entryID(entry).compare(t.minID) < 0
 			if old {
 				more++

@@ -112,7 +112,7 @@ func entryID(entry []byte) streamID { return readStreamID(wire.NewReader(entry))
 
 // seekID returns the position of an ID in a chunk list whose elements begin with IDs. It also returns the
 // element, or nil if the ID is absent.
-func (r *storedList) seekID(id streamID) (at chunklist.Place, element []byte, err error) {
+func (r *storedList) seekID(id streamID) (at chunklist.Position, element []byte, err error) {
 	if id == (streamID{}) {
 		return chunklist.Begin(), nil, nil
 	}
@@ -127,9 +127,9 @@ func (r *storedList) seekID(id streamID) (at chunklist.Place, element []byte, er
 func (r *storedList) elementAtEnd(end chunklist.End) (element []byte, err error) {
 	from := chunklist.Begin()
 	if end == chunklist.Back {
-		from = r.Finish()
+		from = r.PastEnd()
 	}
-	err = r.EachFrom(from, !end, func(_ chunklist.Place, e []byte) bool {
+	err = r.EachFrom(from, !end, func(_ chunklist.Position, e []byte) bool {
 		element = e
 		return false
 	})
@@ -145,13 +145,13 @@ func (s *stream) readRange(first, last streamID, to chunklist.End, limit int64) 
 	if to == chunklist.Front {
 		begin, _ = last.next() // the overflow at maxStreamID is harmless, because that case does not seek
 	}
-	at := s.Finish()
+	at := s.PastEnd()
 	if to == chunklist.Back || last != maxStreamID {
 		if at, _, err = s.seekID(begin); err != nil {
 			return nil, err
 		}
 	}
-	err = s.EachFrom(at, to, func(_ chunklist.Place, entry []byte) bool {
+	err = s.EachFrom(at, to, func(_ chunklist.Position, entry []byte) bool {
 		if id := entryID(entry); id.compare(first) < 0 || id.compare(last) > 0 {
 			return false
 		}

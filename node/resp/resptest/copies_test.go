@@ -39,7 +39,7 @@ func request(t *testing.T, method, target, contentType, body string) (status int
 func copies(t *testing.T, from, to, how string) string {
 	t.Helper()
 	status, answer := request(t, "POST", "/copy/"+to+"?from="+from+how, "", "")
-	var out schema.CopiedJSON
+	var out schema.CopyResult
 	_, document, _ := strings.Cut(answer, "[]") // no author
 	if err := json.Unmarshal([]byte(document), &out); err != nil || status != 200 || len(out.Failed) > 0 {
 		t.Fatalf("%d %s, %v", status, answer, err)

@@ -15,27 +15,27 @@ type Ticket struct {
 	Number uint64
 }
 
-// Call tells a ticket's node that the client should look again.
-type Call struct {
+// Wakeup tells a ticket's node that the client should look again.
+type Wakeup struct {
 	Ticket
 
 	Turn uint32 // which call of the ticket this is
 }
 
-// Lines are the clients that wait at one node for what it stores, in lines by the keys of which they wait for
+// Queues are the clients that wait at one node for what it stores, in lines by the keys of which they wait for
 // items, each in the order in which they came. A client that looks for itself stays in its line meanwhile, so that
 // nothing is stored unseen. The zero Lines is ready. It is not safe for concurrent use.
-type Lines struct {
+type Queues struct {
 	lines  map[kv.Key]*line
 	under  map[kv.Key][]*line // the lines whose keys name an item, by the key without the item
 	places map[Ticket]*place
 	visits map[kv.NodeID]*visit
-	calls  []Call
+	calls  []Wakeup
 }
 
 const (
-	// Most bounds how many tickets there are.
-	Most = 1 << 17
+	// MaxTickets bounds how many tickets there are.
+	MaxTickets = 1 << 17
 	// calledAtOnce bounds how many are called in one line at a time.
 	calledAtOnce = 16
 )
@@ -74,13 +74,13 @@ func (p *place) compare(o *place) int {
 	return cmp.Or(cmp.Compare(p.since, o.since), cmp.Compare(p.Node, o.Node), cmp.Compare(p.Number, o.Number))
 }
 
-// Look has a ticket begin to look for something. So many are before it who have a right to what is
+// BeginAttempt has a ticket begin to look for something. So many are before it who have a right to what is
 // there; none, if it was called. A new ticket gets the place of one that came at since. ok is false if
 // there are too many tickets. now is later than at each call before.
-func (l *Lines) Look(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok bool) {
+func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok bool) {
 	p := l.places[t]
 	if p == nil {
-		if len(l.places) >= Most {
+		if len(l.places) >= MaxTickets {
 			return 0, false
 		}
 		p = l.join(t, at, since, now)
@@ -93,7 +93,7 @@ func (l *Lines) Look(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok boo
 	return before, true
 }
 
-func (l *Lines) join(t Ticket, at kv.Key, since, now kv.HLC) *place {
+func (l *Queues) join(t Ticket, at kv.Key, since, now kv.HLC) *place {
 	if l.places == nil {
 		l.lines, l.places, l.visits = map[kv.Key]*line{}, map[Ticket]*place{}, map[kv.NodeID]*visit{}
 		l.under = map[kv.Key][]*line{}
@@ -122,9 +122,9 @@ func (l *line) find(p *place) (int, bool) {
 	return slices.BinarySearchFunc(l.places, p, (*place).compare)
 }
 
-// Rest has a ticket wait that has found nothing for itself. left says that something is there for
+// Wait has a ticket wait that has found nothing for itself. left says that something is there for
 // those ahead of it.
-func (l *Lines) Rest(t Ticket, left bool) {
+func (l *Queues) Wait(t Ticket, left bool) {
 	p := l.places[t]
 	if p == nil {
 		return
@@ -137,8 +137,8 @@ func (l *Lines) Rest(t Ticket, left bool) {
 	l.callNext(p.line)
 }
 
-// Serve takes a ticket out of its line that has got something. left says that more is there.
-func (l *Lines) Serve(t Ticket, left bool) {
+// Complete takes a ticket out of its line that has got something. left says that more is there.
+func (l *Queues) Complete(t Ticket, left bool) {
 	if p := l.places[t]; p != nil {
 		l.remove(p)
 		p.line.note(left)
@@ -148,30 +148,30 @@ func (l *Lines) Serve(t Ticket, left bool) {
 
 // Leave takes a ticket out of its line that has got nothing. The item that it was called for goes to the next
 // ticket.
-func (l *Lines) Leave(t Ticket) {
+func (l *Queues) Leave(t Ticket) {
 	if p := l.places[t]; p != nil {
 		l.drop(p)
 		l.callNext(p.line)
 	}
 }
 
-func (l *Lines) drop(p *place) {
+func (l *Queues) drop(p *place) {
 	l.remove(p)
 	if p.state == called {
 		p.line.stored++
 	}
 }
 
-// Answered is called when the node of a ticket has answered a call. If the ticket has not looked here
+// AckWakeup is called when the node of a ticket has answered a call. If the ticket has not looked here
 // since, it waits somewhere else or not at all.
-func (l *Lines) Answered(c Call) {
+func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.places[c.Ticket]; p != nil && p.state == called && p.turn == c.Turn {
 		l.Leave(c.Ticket)
 	}
 }
 
-// Forget takes all tickets of a node out of their lines.
-func (l *Lines) Forget(node kv.NodeID) {
+// RemoveNode takes all tickets of a node out of their lines.
+func (l *Queues) RemoveNode(node kv.NodeID) {
 	left := map[*line]bool{}
 	for t, p := range l.places {
 		if t.Node == node {
@@ -184,7 +184,7 @@ func (l *Lines) Forget(node kv.NodeID) {
 	}
 }
 
-func (l *Lines) remove(p *place) {
+func (l *Queues) remove(p *place) {
 	if i, there := p.line.find(p); there {
 		p.line.places = slices.Delete(p.line.places, i, i+1)
 	}
@@ -202,7 +202,7 @@ func (l *Lines) remove(p *place) {
 	}
 }
 
-func (l *Lines) close(empty *line) {
+func (l *Queues) close(empty *line) {
 	at := empty.at
 	delete(l.lines, at)
 	at.Item = ""
@@ -215,7 +215,7 @@ func (l *Lines) close(empty *line) {
 
 // Visit returns a number of the present visit of a node: that of a later one is higher. It is 0 if
 // the node has no tickets.
-func (l *Lines) Visit(node kv.NodeID) kv.HLC {
+func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	if v := l.visits[node]; v != nil {
 		return v.number
 	}
@@ -223,27 +223,27 @@ func (l *Lines) Visit(node kv.NodeID) kv.HLC {
 }
 
 // Len returns how many tickets there are.
-func (l *Lines) Len() int { return len(l.places) }
+func (l *Queues) Len() int { return len(l.places) }
 
-// Stored is called when an item was stored under a key.
-func (l *Lines) Stored(at kv.Key) {
+// ItemStored is called when an item was stored under a key.
+func (l *Queues) ItemStored(at kv.Key) {
 	if to := l.lines[at]; to != nil {
 		to.stored++
 		l.callNext(to)
 	}
 }
 
-// Holds is called when something has changed under a key that has n items now.
-func (l *Lines) Holds(at kv.Key, n int) {
+// LengthChanged is called when something has changed under a key that has n items now.
+func (l *Queues) LengthChanged(at kv.Key, n int) {
 	if to := l.lines[at]; to != nil {
 		to.stored = max(0, n-to.called)
 		l.callNext(to)
 	}
 }
 
-// Concerns calls every ticket that waits at a stream, and one ticket in the line of each item of its key. Such a line is a
+// StreamChanged calls every ticket that waits at a stream, and one ticket in the line of each item of its key. Such a line is a
 // consumer group: its members share the entries, so calling all would cost a request each for one entry.
-func (l *Lines) Concerns(at kv.Key) {
+func (l *Queues) StreamChanged(at kv.Key) {
 	for _, to := range l.under[at] {
 		if to.stored = 1; to.called == 0 { // two calls at a time could be served out of order
 			l.callNext(to)
@@ -263,7 +263,7 @@ func (l *line) note(left bool) {
 }
 
 // callNext calls as many as there may be something for.
-func (l *Lines) callNext(at *line) {
+func (l *Queues) callNext(at *line) {
 	for _, p := range at.places {
 		if at.stored == 0 || at.called == calledAtOnce {
 			break
@@ -275,13 +275,13 @@ func (l *Lines) callNext(at *line) {
 		p.turn++
 		at.called++
 		at.stored--
-		l.calls = append(l.calls, Call{p.Ticket, p.turn})
+		l.calls = append(l.calls, Wakeup{p.Ticket, p.turn})
 	}
 	at.stored = min(at.stored, len(at.places))
 }
 
-// Calls returns the calls that are to be made since it was last asked.
-func (l *Lines) Calls() []Call {
+// TakeWakeups returns the calls that are to be made since it was last asked.
+func (l *Queues) TakeWakeups() []Wakeup {
 	calls := l.calls
 	l.calls = nil
 	return calls

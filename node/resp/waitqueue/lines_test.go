@@ -46,7 +46,7 @@ func TestLines(t *testing.T) {
 }
 
 type lineUnderTest struct {
-	Lines
+	Queues
 
 	turns map[uint64]uint32 // the last call of each ticket
 	now   kv.HLC
@@ -65,31 +65,31 @@ func (l *lineUnderTest) do(t *testing.T, step string) string {
 	l.now++
 	switch verb {
 	case "look":
-		l.Look(who, jobs, l.now, l.now)
+		l.BeginAttempt(who, jobs, l.now, l.now)
 	case "look-since":
-		l.Look(who, jobs, kv.HLC(number), l.now)
+		l.BeginAttempt(who, jobs, kv.HLC(number), l.now)
 	case "rest", "rest-left":
-		l.Rest(who, verb == "rest-left")
+		l.Wait(who, verb == "rest-left")
 	case "serve", "serve-left":
-		l.Serve(who, verb == "serve-left")
+		l.Complete(who, verb == "serve-left")
 	case "leave":
 		l.Leave(who)
 	case "answer":
-		l.Answered(Call{who, l.turns[number]})
+		l.AckWakeup(Wakeup{who, l.turns[number]})
 	case "answer-earlier":
-		l.Answered(Call{who, l.turns[number] - 1})
+		l.AckWakeup(Wakeup{who, l.turns[number] - 1})
 	case "forget":
-		l.Forget(kv.NodeID(number))
+		l.RemoveNode(kv.NodeID(number))
 	case "hold":
-		l.Holds(jobs, int(number))
+		l.LengthChanged(jobs, int(number))
 	case "concern":
-		l.Concerns(jobs)
+		l.StreamChanged(jobs)
 	case "store":
-		l.Stored(jobs)
+		l.ItemStored(jobs)
 	default:
 		t.Fatal(step)
 	}
-	calls := l.Calls()
+	calls := l.TakeWakeups()
 	called := make([]uint64, len(calls))
 	for i, c := range calls {
 		l.turns[c.Number], called[i] = c.Turn, c.Number
@@ -99,32 +99,32 @@ func (l *lineUnderTest) do(t *testing.T, step string) string {
 
 // An entry of a stream calls one consumer of each group, and all plain readers.
 func TestConcernsGroups(t *testing.T) {
-	var l Lines
+	var l Queues
 	for number, group := range []string{"a", "a", "", "b", "", "b"} {
 		at, who := jobs, Ticket{1, uint64(number)}
 		at.Item = group
-		l.Look(who, at, kv.HLC(number+1), kv.HLC(number+1))
-		l.Rest(who, false)
+		l.BeginAttempt(who, at, kv.HLC(number+1), kv.HLC(number+1))
+		l.Wait(who, false)
 	}
-	l.Concerns(jobs)
-	l.Concerns(jobs) // the next consumer waits until the first has looked
+	l.StreamChanged(jobs)
+	l.StreamChanged(jobs) // the next consumer waits until the first has looked
 	called := make([]uint64, 0, 4)
-	for _, c := range l.Calls() {
+	for _, c := range l.TakeWakeups() {
 		called = append(called, c.Number)
 	}
 	if !slices.Equal(called, []uint64{0, 3, 2, 4}) {
 		t.Error("called:", called)
 	}
-	if l.Forget(1); len(l.under) > 0 {
+	if l.RemoveNode(1); len(l.under) > 0 {
 		t.Error("empty lines stay:", l.under)
 	}
 }
 
 // A new ticket learns how many earlier tickets have a right to the items.
 func TestLook(t *testing.T) {
-	var l Lines
+	var l Queues
 	look := func(number uint64) int {
-		before, ok := l.Look(Ticket{1, number}, jobs, kv.HLC(number), kv.HLC(number))
+		before, ok := l.BeginAttempt(Ticket{1, number}, jobs, kv.HLC(number), kv.HLC(number))
 		if !ok {
 			t.Error(number, "was refused")
 		}
@@ -133,10 +133,10 @@ func TestLook(t *testing.T) {
 	if got := []int{look(5), look(7), look(6), look(5)}; !slices.Equal(got, []int{0, 1, 1, 0}) {
 		t.Error(got)
 	}
-	l.Rest(Ticket{1, 5}, false)
-	l.Rest(Ticket{1, 6}, false)
-	l.Stored(jobs)
-	l.Stored(jobs)
+	l.Wait(Ticket{1, 5}, false)
+	l.Wait(Ticket{1, 6}, false)
+	l.ItemStored(jobs)
+	l.ItemStored(jobs)
 	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) { // 6 was called
 		t.Error(got)
 	}
@@ -144,10 +144,10 @@ func TestLook(t *testing.T) {
 
 // A visit lasts while a node has tickets.
 func TestVisit(t *testing.T) {
-	var l Lines
+	var l Queues
 	one, two := Ticket{1, 1}, Ticket{1, 2}
-	l.Look(one, jobs, 5, 10)
-	l.Look(two, jobs, 5, 20)
+	l.BeginAttempt(one, jobs, 5, 10)
+	l.BeginAttempt(two, jobs, 5, 20)
 	l.Leave(one)
 	if got := l.Visit(1); got != 10 {
 		t.Error("the visit is", got)
@@ -156,28 +156,28 @@ func TestVisit(t *testing.T) {
 	if got := l.Visit(1); got != 0 || l.Len() != 0 || len(l.lines) != 0 {
 		t.Error("the node has no tickets, and its visit is", got)
 	}
-	if l.Look(one, jobs, 5, 30); l.Visit(1) != 30 {
+	if l.BeginAttempt(one, jobs, 5, 30); l.Visit(1) != 30 {
 		t.Error("the next visit is", l.Visit(1))
 	}
 }
 
 // As many are called as there may be items, up to a bound.
 func TestManyAreCalled(t *testing.T) {
-	var l Lines
+	var l Queues
 	for i := range uint64(3 * calledAtOnce) {
-		l.Look(Ticket{1, i}, jobs, kv.HLC(i), kv.HLC(i))
-		l.Rest(Ticket{1, i}, false)
+		l.BeginAttempt(Ticket{1, i}, jobs, kv.HLC(i), kv.HLC(i))
+		l.Wait(Ticket{1, i}, false)
 	}
 	for range 2 * calledAtOnce {
-		l.Stored(jobs)
+		l.ItemStored(jobs)
 	}
-	called := l.Calls()
+	called := l.TakeWakeups()
 	if len(called) != calledAtOnce {
 		t.Fatal(len(called), "were called at once")
 	}
 	for len(called) > 0 {
-		l.Serve(called[0].Ticket, false)
-		called = append(called[1:], l.Calls()...)
+		l.Complete(called[0].Ticket, false)
+		called = append(called[1:], l.TakeWakeups()...)
 	}
 	if l.Len() != calledAtOnce {
 		t.Error(l.Len(), "were not served")

@@ -225,7 +225,7 @@ func BenchmarkWarm(b *testing.B) {
 				if err != nil {
 					b.Fatal(err)
 				}
-				s, opened := openStoreTimed(b, d, storage.Options{Cache: cache, Warm: size})
+				s, opened := openStoreTimed(b, d, storage.Options{Cache: cache, WarmBytes: size})
 				before := cpuTime(b)
 				n, last := awaitWarm(s)
 				warmed += float64(n)

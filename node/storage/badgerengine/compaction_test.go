@@ -233,7 +233,7 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 	if len(descriptions) != 1 || !compactionPattern.MatchString(descriptions[0]) {
 		t.Errorf("badger described its compactions as %q, want one description that matches the pattern", descriptions)
 	}
-	if got, want := e.Damage(), (engine.Damage{Mended: uint64(3 * len(paths))}); got != want {
+	if got, want := e.Damage(), (engine.Damage{Repaired: uint64(3 * len(paths))}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 	verifyWrites(t, s, 600)

@@ -77,7 +77,7 @@ func TestKillNine(t *testing.T) {
 		}
 		acked = append(acked, killChild(t, child, lines)...)
 		s := openStore(t, d)
-		if end := d.lastEngine(t).End(); end != engine.EndWhole {
+		if end := d.lastEngine(t).LogState(); end != engine.LogIntact {
 			t.Errorf("round %d: log state is %d, want intact", round, end)
 		}
 		for _, line := range acked {
@@ -171,7 +171,7 @@ func TestPowerCut(t *testing.T) {
 		waitChild(t, child, lines)
 		l.remountDisk(t)
 		s := openStore(t, d)
-		if d.lastEngine(t).End() == engine.EndLost {
+		if d.lastEngine(t).LogState() == engine.LogDamaged {
 			t.Error("lost unsynced writes were reported as disk damage")
 		}
 		from := durable &^ (1<<32 - 1)

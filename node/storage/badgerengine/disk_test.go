@@ -101,8 +101,8 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
 	o := testOptions()
-	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, watermark.Watermark(size, smallOptions.Reserve(size))
-	o.HighWater = watermark.HighWatermark(size, o.LowWater)
+	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, watermark.DefaultLow(size, smallOptions.Reserve(size))
+	o.HighWater = watermark.High(size, o.LowWater)
 	s, err := storage.Open(e, o)
 	if err != nil {
 		t.Fatal(err)

@@ -38,13 +38,13 @@ const kind = "badger"
 func Open(dir *datadir.Dir, o Options) (engine.Engine, error) {
 	path, err := dir.EnginePath(kind, badger.ManifestFilename)
 	if err != nil {
-		return nil, datadir.Advise(dir.Path(), err)
+		return nil, datadir.AddAdvice(dir.Path(), err)
 	}
 	e, err := openEngine(path, o)
 	if err != nil {
-		return nil, fmt.Errorf("open badger in %s: %w", path, datadir.Advise(dir.Path(), err))
+		return nil, fmt.Errorf("open badger in %s: %w", path, datadir.AddAdvice(dir.Path(), err))
 	}
-	if err := dir.EngineOpened(kind); err != nil {
+	if err := dir.MarkEngineOpened(kind); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}
 	return e, nil
@@ -140,7 +140,7 @@ type badgerEngine struct {
 	uncheckedBytes int
 }
 
-var _ engine.Sized = (*badgerEngine)(nil)
+var _ engine.Sizer = (*badgerEngine)(nil)
 
 // Size implements [engine.Sizer]. It does not count data that is still in a memtable.
 func (e *badgerEngine) Size() (bytes uint64) {

@@ -48,7 +48,7 @@ func (d *disk) lastEngine(tb testing.TB) *badgerEngine {
 }
 
 func (d *disk) openWith(o Options) (engine.Engine, error) {
-	dir, err := datadir.OpenDir(d.path, "node", func() uint64 { return 1 })
+	dir, err := datadir.Open(d.path, "node", func() uint64 { return 1 })
 	if err != nil {
 		return nil, err
 	}

@@ -50,7 +50,7 @@ type inspector struct {
 	lastChecked  map[uint64]time.Time // when each table was last verified completely, by id
 	damage       engine.Damage
 	lost         []engine.Range
-	logState     engine.End // worst state of the write-ahead logs found at startup
+	logState     engine.LogState // worst state of the write-ahead logs found at startup
 }
 
 func newInspector(dir string, log *zap.Logger) *inspector {
@@ -66,7 +66,7 @@ func (in *inspector) checkTable(id uint64, part engine.Range) error {
 	path := table.NewFilename(id, in.dir)
 	f, err := checkFile(path, part)
 	in.mu.Lock()
-	in.damage.Mended += uint64(f.repaired)
+	in.damage.Repaired += uint64(f.repaired)
 	in.damage.Lost += uint64(len(f.lost))
 	in.lost = append(in.lost, f.lost...)
 	if part.From == nil && part.To == nil {

@@ -84,7 +84,7 @@ func (o Options) compactionTrigger() int {
 	if o.diskBytes == 0 {
 		return l0CompactionTrigger
 	}
-	available := o.diskBytes - min(o.diskBytes, watermark.Watermark(o.diskBytes, o.Reserve(o.diskBytes)))
+	available := o.diskBytes - min(o.diskBytes, watermark.DefaultLow(o.diskBytes, o.Reserve(o.diskBytes)))
 	return int(min(max(available/4/uint64(o.memTable()), 2), l0CompactionTrigger))
 }
 

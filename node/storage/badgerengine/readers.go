@@ -117,7 +117,7 @@ type snapshot struct {
 	version uint64
 }
 
-func (e *badgerEngine) Snapshot() (engine.EngineSnapshot, error) {
+func (e *badgerEngine) Snapshot() (engine.Snapshot, error) {
 	s := &snapshot{engine: e}
 	if !e.readers.pinSnapshot(s) {
 		return nil, engine.ErrClosed

@@ -28,7 +28,7 @@ func TestReleaseOpens(t *testing.T) {
 	}
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
-	dir, err := datadir.OpenDir(filepath.Join(path, "data"), "n1", draw)
+	dir, err := datadir.Open(filepath.Join(path, "data"), "n1", draw)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,7 +69,7 @@ func checkReleaseData(t *testing.T, name string) {
 	}
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
-	dir, err := datadir.OpenDir(filepath.Join(path, "data"), "n1", draw)
+	dir, err := datadir.Open(filepath.Join(path, "data"), "n1", draw)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -37,7 +37,7 @@ func revisionValue(key, n uint64) []byte {
 
 func writeRevision(s *storage.Store, key, n uint64, repair bool) error {
 	value, done := revisionValue(key, n), make(chan error, 1)
-	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Mend: repair, Done: func(err error) { done <- err }}
+	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Repair: repair, Done: func(err error) { done <- err }}
 	u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
 		v := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(value)), Checksum: xxhash.Sum64(value)}
 		if v.External = len(value) > kv.InlineLimit; !v.External {
@@ -212,7 +212,7 @@ func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (ou
 		t.Fatal(err)
 	}
 	h := repairer{t: t, s: s, others: others, suspect: make(map[leafID]bool)}
-	if err := errors.Join(s.Damaged(h.markSuspect), s.Patrol(0, h.markSuspect)); err != nil {
+	if err := errors.Join(s.ScanDamagedLeaves(h.markSuspect), s.CheckFiles(0, h.markSuspect)); err != nil {
 		t.Error(err)
 	}
 	found := h.readAll()
@@ -309,7 +309,7 @@ func (h *repairer) readAll() (outcome string) {
 		}
 		outcome = "repaired from another replica"
 		at := leafID{testSlot(key).Partition, testSlot(key).Key.Leaf()}
-		if errors.Is(h.s.CheckLeaf(at.partition, at.leaf), storage.ErrLeaf) {
+		if errors.Is(h.s.CheckLeaf(at.partition, at.leaf), storage.ErrLeafMismatch) {
 			h.suspect[at] = true
 		}
 		if !h.suspect[at] && !errors.Is(err, engine.ErrCorrupt) && !errors.Is(err, engine.ErrNotFound) {
@@ -324,7 +324,7 @@ func (h *repairer) readAll() (outcome string) {
 func (h *repairer) repairAll() {
 	for partition := range uint16(testPartitions) {
 		for leaf := range 256 {
-			if errors.Is(h.s.CheckLeaf(partition, uint8(leaf)), storage.ErrLeaf) {
+			if errors.Is(h.s.CheckLeaf(partition, uint8(leaf)), storage.ErrLeafMismatch) {
 				h.suspect[leafID{partition, uint8(leaf)}] = true
 			} else if err := h.s.CheckIndex(partition, uint8(leaf)); err != nil {
 				h.t.Error(err)
@@ -343,7 +343,7 @@ func (h *repairer) repairAll() {
 		if h.checkKey(uint64(key)) == nil {
 			continue
 		}
-		u := storage.Update{Slot: slot, Mend: true, Done: onDone, Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
+		u := storage.Update{Slot: slot, Repair: true, Done: onDone, Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
 			return storage.Change{Record: old.Merge(other.record), Blobs: other.blobs}, nil
 		}}
 		if err := errors.Join(h.s.Submit(u), <-done); err != nil {
@@ -351,7 +351,7 @@ func (h *repairer) repairAll() {
 		}
 	}
 	for at := range h.suspect {
-		if err := h.s.Trust(at.partition, at.leaf); err != nil {
+		if err := h.s.TrustLeaf(at.partition, at.leaf); err != nil {
 			h.t.Error(err)
 		}
 	}

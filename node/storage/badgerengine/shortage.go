@@ -24,7 +24,7 @@ import (
 // counts as a shortage, because its unwritten data is lost.
 var shortageErrnos = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
 
-func isShortage(err error) bool { return datadir.Caused(err, shortageErrnos...) }
+func isShortage(err error) bool { return datadir.CausedBy(err, shortageErrnos...) }
 
 const (
 	// spareFiles is the number of file descriptors that must be free before badger may continue. Each of the
@@ -61,9 +61,9 @@ func measureTables(dir string, log *zap.Logger) (stored uint64, err error) {
 	}
 	switch count := uint64(len(tables)); {
 	case count >= limit:
-		return 0, fmt.Errorf("the store has %d table files, but the open file limit is %d: %s", count, limit, datadir.MoreFiles)
+		return 0, fmt.Errorf("the store has %d table files, but the open file limit is %d: %s", count, limit, datadir.OpenFilesAdvice)
 	case count+nonTableFiles > limit:
-		log.Warn("the store's table files leave few file descriptors for clients, so writes may stall: "+datadir.MoreFiles,
+		log.Warn("the store's table files leave few file descriptors for clients, so writes may stall: "+datadir.OpenFilesAdvice,
 			zap.Uint64("tables", count), zap.Uint64("open_files", limit))
 	}
 	return stored, nil
@@ -92,7 +92,7 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
 	since := time.Now()
-	s.log.Error("writes are blocked by a lack of file descriptors: "+datadir.MoreFiles+", or reduce their use", zap.Error(err))
+	s.log.Error("writes are blocked by a lack of file descriptors: "+datadir.OpenFilesAdvice+", or reduce their use", zap.Error(err))
 	for isShortage(err) {
 		select {
 		case <-s.closing:
@@ -107,9 +107,9 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 }
 
 // Shortage implements [engine.Waiter].
-func (e *badgerEngine) Short() error {
+func (e *badgerEngine) Shortage() error {
 	if e.shortages.waiting.Load() > 0 {
-		return engine.ErrShort
+		return engine.ErrShortage
 	}
 	return nil
 }

@@ -73,7 +73,7 @@ func TestFileDescriptorShortage(t *testing.T) {
 		case err := <-done:
 			done <- err
 		case <-time.After(waits): // the shortage lasts this long
-			if errors.Is(waiter.Short(), engine.ErrShort) {
+			if errors.Is(waiter.Shortage(), engine.ErrShortage) {
 				short++
 				if canRead(t, s, waits) {
 					served++
@@ -85,7 +85,7 @@ func TestFileDescriptorShortage(t *testing.T) {
 			t.Fatalf("writes from %d: %v", n, err)
 		}
 	}
-	if err := waiter.Short(); err != nil || short == 0 || served < short/2 {
+	if err := waiter.Shortage(); err != nil || short == 0 || served < short/2 {
 		t.Errorf("final shortage error %v; the engine reported %d shortages, and reads succeeded during %d", err, short, served)
 	}
 	verifyWrites(t, s, writes)

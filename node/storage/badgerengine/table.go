@@ -186,7 +186,7 @@ func readEntry(b, first []byte) (blockEntry, bool) {
 	case meta&^metaTxn == metaDelete:
 		return e, len(stored) == 0
 	case meta&^metaTxn == 0:
-		return e, keys.Sealed(e.userKey(), stored)
+		return e, keys.IsSealed(e.userKey(), stored)
 	}
 	return blockEntry{}, false
 }
@@ -346,7 +346,7 @@ func (t tableFile) repairBlock(b blockHandle, next []byte, f *checkResult) error
 	}
 	lost := engine.Range{From: bytes.Clone(userKey(b.first)), To: bytes.Clone(next)}
 	block := rebuildBlock(len(old), entries, b.first)
-	if block == nil || keys.Irreplaceable(lost) {
+	if block == nil || keys.IsIrreplaceable(lost) {
 		return fmt.Errorf("%w: %s at byte %d", engine.ErrCorrupt, t.path, b.from)
 	}
 	f.lost = append(f.lost, lost)

@@ -217,11 +217,11 @@ func (in *inspector) repairLogs() error {
 				return err
 			}
 		}
-		if end == engine.EndLost {
+		if end == engine.LogDamaged {
 			in.log.Error("a write-ahead log is damaged, and the latest writes are lost: check the disk for faults", zap.String("log", path))
 			in.damage.Lost++
 		}
-		in.damage.Mended += uint64(repaired)
+		in.damage.Repaired += uint64(repaired)
 		in.logState = max(in.logState, end)
 	}
 	return err
@@ -230,11 +230,11 @@ func (in *inspector) repairLogs() error {
 var _ engine.Replayer = (*badgerEngine)(nil)
 
 // LogState implements [engine.Replayer].
-func (e *badgerEngine) End() engine.End { return e.inspector.logState }
+func (e *badgerEngine) LogState() engine.LogState { return e.inspector.logState }
 
 // ClearLogState implements [engine.Replayer].
-func (e *badgerEngine) ForgetEnd() error {
-	if e.inspector.logState == engine.EndWhole {
+func (e *badgerEngine) ClearLogState() error {
+	if e.inspector.logState == engine.LogIntact {
 		return nil
 	}
 	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
@@ -247,11 +247,11 @@ func (in *inspector) saveLogState() error {
 	text, err := os.ReadFile(path)
 	switch {
 	case err == nil && len(text) == 1:
-		in.logState = max(in.logState, engine.End(text[0]-'0'))
+		in.logState = max(in.logState, engine.LogState(text[0]-'0'))
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
-	if in.logState == engine.EndWhole {
+	if in.logState == engine.LogIntact {
 		return nil
 	}
 	return datadir.ReplaceFile(path, []byte{'0' + byte(in.logState)})
@@ -259,9 +259,9 @@ func (in *inspector) saveLogState() error {
 
 // repairLog corrects single-bit errors in the entries of a write-ahead log, in place. It returns the number
 // of corrections and the state of the log.
-func repairLog(log []byte) (repaired int, end engine.End) {
+func repairLog(log []byte) (repaired int, end engine.LogState) {
 	if len(log) < logHeaderLen {
-		return 0, engine.EndWhole
+		return 0, engine.LogIntact
 	}
 	if bytes.Count(log[:8], []byte{0}) != 8 { // the encryption key id must be zero
 		clear(log[:8])
@@ -280,20 +280,20 @@ func repairLog(log []byte) (repaired int, end engine.End) {
 		}
 		at += size
 	}
-	return repaired, engine.EndWhole
+	return repaired, engine.LogIntact
 }
 
 // classifyLogEnd returns the state of a log whose first unreadable entry is at offset at. It tells a crash
 // from disk damage by looking for zeros. A new log is all zeros, so data that never reached the disk reads as
 // zeros, either in whole sectors or at the end of a sector.
-func classifyLogEnd(log []byte, at int) engine.End {
+func classifyLogEnd(log []byte, at int) engine.LogState {
 	switch {
 	case !isPartlyWritten(log, at):
-		return engine.EndLost
+		return engine.LogDamaged
 	case containsTxnEnd(log[at:]):
-		return engine.EndGap
+		return engine.LogGap
 	}
-	return engine.EndWhole
+	return engine.LogIntact
 }
 
 // isPartlyWritten reports whether some part of the log entry at offset at was never written. The signs are a

@@ -72,18 +72,18 @@ func TestLogState(t *testing.T) {
 	for _, c := range []struct {
 		what    string
 		corrupt func(log []byte)
-		want    engine.End
+		want    engine.LogState
 	}{
-		{"killed", func([]byte) {}, engine.EndWhole},
-		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, engine.EndWhole},
-		{"killed in an entry's header", func(log []byte) { clear(log[middle+2:]) }, engine.EndWhole},
-		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, engine.EndWhole},
-		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, engine.EndGap},
-		{"the end of a page not synced", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, engine.EndGap},
-		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, engine.EndLost},
-		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, engine.EndLost},
-		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, engine.EndLost},
-		{"the last checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.EndLost},
+		{"killed", func([]byte) {}, engine.LogIntact},
+		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, engine.LogIntact},
+		{"killed in an entry's header", func(log []byte) { clear(log[middle+2:]) }, engine.LogIntact},
+		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, engine.LogIntact},
+		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, engine.LogGap},
+		{"the end of a page not synced", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, engine.LogGap},
+		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, engine.LogDamaged},
+		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, engine.LogDamaged},
+		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, engine.LogDamaged},
+		{"the last checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.LogDamaged},
 	} {
 		log := bytes.Clone(text)
 		c.corrupt(log)
@@ -94,7 +94,7 @@ func TestLogState(t *testing.T) {
 	for at := 512; at < used; at += 512 { // a killed process typically stops at a page boundary
 		log := bytes.Clone(text)
 		clear(log[at:])
-		if _, got := repairLog(log); got != engine.EndWhole {
+		if _, got := repairLog(log); got != engine.LogIntact {
 			t.Errorf("killed at byte %d: log state %d, want intact", at, got)
 		}
 	}
@@ -102,7 +102,7 @@ func TestLogState(t *testing.T) {
 		log := bytes.Clone(text)
 		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
-		if _, got := repairLog(log); got != engine.EndWhole {
+		if _, got := repairLog(log); got != engine.LogIntact {
 			t.Errorf("killed before the first bytes of the entry at %d were written: log state %d, want intact", at, got)
 		}
 	}
@@ -110,7 +110,7 @@ func TestLogState(t *testing.T) {
 	for at := logHeaderLen; at < used; at += 97 {
 		log := bytes.Clone(text)
 		copy(log[at:], "damaged by the disk")
-		if _, got := repairLog(log); got == engine.EndWhole {
+		if _, got := repairLog(log); got == engine.LogIntact {
 			t.Errorf("damaged at byte %d of %d: log state %d, want not intact", at, used, got)
 		}
 	}
@@ -120,14 +120,14 @@ func TestLogState(t *testing.T) {
 		t.Fatal(err)
 	}
 	// Every start reports the damage until ClearLogState is called.
-	for start, want := range []engine.End{engine.EndLost, engine.EndLost, engine.EndWhole} {
+	for start, want := range []engine.LogState{engine.LogDamaged, engine.LogDamaged, engine.LogIntact} {
 		s = openStore(t, d)
 		e := d.lastEngine(t)
-		if got := e.End(); got != want {
+		if got := e.LogState(); got != want {
 			t.Errorf("start %d: log state %d, want %d", start, got, want)
 		}
 		if start > 0 {
-			if err := e.ForgetEnd(); err != nil {
+			if err := e.ClearLogState(); err != nil {
 				t.Error(err)
 			}
 		}

@@ -14,11 +14,11 @@ import (
 )
 
 // OpenFilesAdvice tells operators how to fix a shortage of file descriptors.
-const MoreFiles = "raise the open file limit (ulimit -n, or LimitNOFILE in systemd)"
+const OpenFilesAdvice = "raise the open file limit (ulimit -n, or LimitNOFILE in systemd)"
 
 // CausedBy reports whether err was caused by one of the given system errors. It also compares error texts,
 // because badger keeps only the text of the errors that it passes on.
-func Caused(err error, by ...syscall.Errno) bool {
+func CausedBy(err error, by ...syscall.Errno) bool {
 	return err != nil && slices.ContainsFunc(by, func(e syscall.Errno) bool {
 		return errors.Is(err, e) || strings.Contains(err.Error(), e.Error())
 	})
@@ -27,22 +27,22 @@ func Caused(err error, by ...syscall.Errno) bool {
 // AddAdvice appends a remedy for the operator to an error from opening the data directory dir. It suggests
 // another directory only if damage was found. It never suggests emptying this one, because the node cannot
 // know whether other nodes have copies of its data.
-func Advise(dir string, err error) error {
+func AddAdvice(dir string, err error) error {
 	var advice string
 	switch {
 	case err == nil:
 		return nil
-	case Caused(err, syscall.EACCES, syscall.EPERM):
+	case CausedBy(err, syscall.EACCES, syscall.EPERM):
 		advice = permissionAdvice(dir, os.Getuid(), os.Getgid())
-	case Caused(err, syscall.EROFS):
+	case CausedBy(err, syscall.EROFS):
 		advice = "mount the file system read-write; if it was mounted that way, check dmesg for disk errors"
-	case Caused(err, syscall.EIO, syscall.ESTALE, syscall.ENOTCONN, syscall.ENODEV, syscall.ENXIO):
+	case CausedBy(err, syscall.EIO, syscall.ESTALE, syscall.ENOTCONN, syscall.ENODEV, syscall.ENXIO):
 		advice = "the disk or mount is failing, but the data may be intact: check dmesg, then mount it again"
-	case Caused(err, syscall.ENOLCK, syscall.EOPNOTSUPP):
+	case CausedBy(err, syscall.ENOLCK, syscall.EOPNOTSUPP):
 		advice = "the file system does not support locks or another required feature: use a file system on a local disk"
-	case Caused(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
-		advice = MoreFiles
-	case errors.Is(err, engine.ErrDiskFull), Caused(err, syscall.ENOSPC, syscall.EDQUOT):
+	case CausedBy(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
+		advice = OpenFilesAdvice
+	case errors.Is(err, engine.ErrDiskFull), CausedBy(err, syscall.ENOSPC, syscall.EDQUOT):
 		advice = "free some space outside this directory, or move it to a larger disk"
 	case errors.Is(err, ErrIncomplete):
 		advice = "mount all file systems of the directory and restore any files that were moved; if they are lost, " + kv.KeepDirectory

@@ -43,7 +43,7 @@ func TestAdvise(t *testing.T) {
 		{engine.ErrCorrupt, "keep the data directory"},
 		{datadir.ErrInUse, datadir.ErrInUse.Error()},
 	} {
-		got := datadir.Advise(dir, c.err)
+		got := datadir.AddAdvice(dir, c.err)
 		if !errors.Is(got, c.err) || !strings.Contains(got.Error(), c.says) {
 			t.Errorf("%v: %v, want %q", c.err, got, c.says)
 		}
@@ -52,7 +52,7 @@ func TestAdvise(t *testing.T) {
 			t.Errorf("advice must mention an empty directory if and only if the data is damaged: %v", got)
 		}
 	}
-	if err := datadir.Advise(dir, nil); err != nil {
+	if err := datadir.AddAdvice(dir, nil); err != nil {
 		t.Error(err)
 	}
 }

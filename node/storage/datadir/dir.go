@@ -65,16 +65,16 @@ type Identity struct {
 // Open fails with [ErrInUse] if another process uses the directory, with [ErrForeign] if it belongs to
 // another node or contains unrelated files, with [engine.ErrFormat] if its format is unknown, and with
 // [engine.ErrCorrupt] if its marker file is damaged.
-func OpenDir(path, name string, random func() uint64) (*Dir, error) {
+func Open(path, name string, random func() uint64) (*Dir, error) {
 	d, err := openDir(path, name, random)
 	if err != nil {
-		return nil, fmt.Errorf("data directory: %w", Advise(path, err))
+		return nil, fmt.Errorf("data directory: %w", AddAdvice(path, err))
 	}
 	return d, nil
 }
 
 // Check returns the error that [Open] would return, as far as that can be determined without writing.
-func CheckDir(path, name string) error {
+func Check(path, name string) error {
 	m, err := readMarker(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -83,16 +83,16 @@ func CheckDir(path, name string) error {
 		err = m.checkName(path, name)
 	}
 	if err == nil {
-		err = checkAccess(Nearest(path))
+		err = checkAccess(NearestExisting(path))
 	}
 	if err != nil {
-		return fmt.Errorf("data directory %s: %w", path, Advise(path, err))
+		return fmt.Errorf("data directory %s: %w", path, AddAdvice(path, err))
 	}
 	return nil
 }
 
 // NearestExisting returns path if it exists, and otherwise its closest ancestor that exists.
-func Nearest(path string) string {
+func NearestExisting(path string) string {
 	path = filepath.Clean(path)
 	for parent := filepath.Dir(path); path != parent; path, parent = parent, filepath.Dir(parent) {
 		if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
@@ -225,7 +225,7 @@ func writePID(f *os.File) error {
 func (d *Dir) Path() string { return d.path }
 
 // IsNew reports whether no engine has ever been opened in the directory.
-func (d *Dir) New() bool { return !d.currentMarker().Engine.Initialised }
+func (d *Dir) IsNew() bool { return !d.currentMarker().Engine.Initialised }
 
 // Identity returns the identity of the node that the directory belongs to.
 func (d *Dir) Identity() Identity {
@@ -275,7 +275,7 @@ func (d *Dir) Renew(random func() uint64) error {
 
 // ClearPending resets the Emptied and Renewed flags. Call it once the loss of the disk, or the invalidation
 // of its data, is durably recorded elsewhere.
-func (d *Dir) Recorded() error {
+func (d *Dir) ClearPending() error {
 	return d.updateMarker(func(m *marker) error {
 		m.Emptied, m.Renewed = false, false
 		return nil
@@ -306,7 +306,7 @@ func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 
 // MarkEngineOpened durably records that the directory contains an engine of the given kind. From then on,
 // [Dir.EnginePath] requires its files to exist.
-func (d *Dir) EngineOpened(kind string) error {
+func (d *Dir) MarkEngineOpened(kind string) error {
 	return d.updateMarker(func(m *marker) error {
 		m.Engine = engineState{Kind: kind, Initialised: true}
 		return nil

@@ -21,7 +21,7 @@ func fixed(id uint64) func() uint64 { return func() uint64 { return id } }
 // mustOpenDir opens a directory for a node named anna.
 func mustOpenDir(t *testing.T, path string, random func() uint64) *datadir.Dir {
 	t.Helper()
-	d, err := datadir.OpenDir(path, "anna", random)
+	d, err := datadir.Open(path, "anna", random)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -92,9 +92,9 @@ func TestDirRefusesAnotherCluster(t *testing.T) {
 func TestDirRefusesAnotherName(t *testing.T) {
 	path := t.TempDir()
 	mustClose(t, mustOpenDir(t, path, fixed(1)))
-	_, err := datadir.OpenDir(path, "bert", fixed(1))
+	_, err := datadir.Open(path, "bert", fixed(1))
 	wantRefusal(t, err, datadir.ErrForeign, `"anna"`, `"bert"`, "another directory or name")
-	if _, err := datadir.OpenDir(path, "", fixed(1)); err == nil {
+	if _, err := datadir.Open(path, "", fixed(1)); err == nil {
 		t.Error("opened without a name")
 	}
 }
@@ -104,7 +104,7 @@ func TestDirRefusesForeignFiles(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(path, "photo.jpg"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := datadir.OpenDir(path, "anna", fixed(1))
+	_, err := datadir.Open(path, "anna", fixed(1))
 	wantRefusal(t, err, datadir.ErrForeign, `"photo.jpg"`, "empty directory")
 	left, err := os.ReadDir(path)
 	if err != nil || len(left) != 1 {
@@ -159,7 +159,7 @@ func TestDirWithInvalidMarker(t *testing.T) {
 			if err := os.WriteFile(file, changed, 0o600); err != nil {
 				t.Fatal(err)
 			}
-			_, err = datadir.OpenDir(path, "anna", fixed(1))
+			_, err = datadir.Open(path, "anna", fixed(1))
 			wantRefusal(t, err, tt.kind, append(tt.words, file)...)
 		})
 	}
@@ -168,7 +168,7 @@ func TestDirWithInvalidMarker(t *testing.T) {
 func TestDirInUse(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDir(t, path, fixed(1))
-	_, err := datadir.OpenDir(path, "anna", fixed(1))
+	_, err := datadir.Open(path, "anna", fixed(1))
 	wantRefusal(t, err, datadir.ErrInUse, fmt.Sprint("process ", os.Getpid()))
 	mustClose(t, d)
 	mustOpenDir(t, path, fixed(1))
@@ -189,7 +189,7 @@ func TestDirOfAKilledProcess(t *testing.T) {
 	if _, err := out.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
-	_, err = datadir.OpenDir(path, "anna", fixed(1))
+	_, err = datadir.Open(path, "anna", fixed(1))
 	wantRefusal(t, err, datadir.ErrInUse, "process "+strconv.Itoa(child.Process.Pid))
 	if err := child.Process.Kill(); err != nil {
 		t.Fatal(err)
@@ -217,7 +217,7 @@ func TestDirKnowsItsEngine(t *testing.T) {
 		t.Fatal(err)
 	}
 	sentinel := filepath.Join(eng, "MANIFEST")
-	if err := errors.Join(os.Mkdir(eng, 0o700), os.WriteFile(sentinel, nil, 0o600), d.EngineOpened("badger")); err != nil {
+	if err := errors.Join(os.Mkdir(eng, 0o700), os.WriteFile(sentinel, nil, 0o600), d.MarkEngineOpened("badger")); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, d)
@@ -263,21 +263,21 @@ func TestReplaceFile(t *testing.T) {
 
 func TestDirTakeOver(t *testing.T) {
 	path := t.TempDir()
-	d, err := datadir.OpenDir(path, "n1", func() uint64 { return 7 })
+	d, err := datadir.Open(path, "n1", func() uint64 { return 7 })
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := errors.Join(d.TakeOver(9), d.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if d, err = datadir.OpenDir(path, "n1", func() uint64 { return 7 }); err != nil {
+	if d, err = datadir.Open(path, "n1", func() uint64 { return 7 }); err != nil {
 		t.Fatal(err)
 	}
 	defer d.Close()
 	if got := d.Identity(); got.Node != 9 || !got.Emptied {
 		t.Errorf("identity %+v, want node 9, emptied", got)
 	}
-	if err := d.Recorded(); err != nil || d.Identity().Emptied {
+	if err := d.ClearPending(); err != nil || d.Identity().Emptied {
 		t.Errorf("Emptied is still set after it was cleared (%v)", err)
 	}
 }
@@ -307,7 +307,7 @@ func TestDirRenew(t *testing.T) {
 	if got := d.Identity(); got != want {
 		t.Errorf("identity %+v, want %+v", got, want)
 	}
-	if err := d.Recorded(); err != nil {
+	if err := d.ClearPending(); err != nil {
 		t.Fatal(err)
 	}
 	formatIs("1")
@@ -316,7 +316,7 @@ func TestDirRenew(t *testing.T) {
 	}
 	mustClose(t, d)
 	// A renewed directory accepts a new name, because another node may have taken the old one.
-	d, err := datadir.OpenDir(path, "bert", fixed(8))
+	d, err := datadir.Open(path, "bert", fixed(8))
 	if err != nil {
 		t.Fatal(err)
 	}

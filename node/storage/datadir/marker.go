@@ -98,13 +98,13 @@ func parseMarker(text []byte) (marker, error) {
 
 // ReadOwner returns the name of the node that the directory at path belongs to, and whether that node is in a
 // cluster. It does not lock the directory. The name is empty if the directory has no owner yet.
-func Owner(path string) (name string, inCluster bool, err error) {
+func ReadOwner(path string) (name string, inCluster bool, err error) {
 	m, err := readMarker(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", false, nil
 	}
 	if err != nil {
-		return "", false, fmt.Errorf("data directory: %w", Advise(path, err))
+		return "", false, fmt.Errorf("data directory: %w", AddAdvice(path, err))
 	}
 	return m.Node, m.Cluster != hexID{}, nil
 }

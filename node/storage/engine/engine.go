@@ -39,7 +39,7 @@ type Engine interface {
 
 	// Snapshot returns a view of the current state that later commits do not change. An open snapshot delays
 	// neither commits nor Close.
-	Snapshot() (EngineSnapshot, error)
+	Snapshot() (Snapshot, error)
 
 	// Commit applies b atomically. With sync, it also makes b and all earlier batches durable, even if b is
 	// empty. It may retain the keys and values in b, but not b itself. Calls must not overlap.
@@ -63,7 +63,7 @@ type Getter interface {
 
 // Snapshot is the state of an [Engine] at one point in time. It is safe for concurrent use. Reads that begin
 // after Release, or after the engine's Close, return [ErrClosed].
-type EngineSnapshot interface {
+type Snapshot interface {
 	Getter
 
 	// Scan is like [Engine.Scan].
@@ -84,11 +84,11 @@ type Viewer interface {
 // failing.
 type Waiter interface {
 	// Shortage returns the reason why writes are currently waiting, or nil if they are not.
-	Short() error
+	Shortage() error
 }
 
 // Sizer is an engine that can report its disk usage.
-type Sized interface {
+type Sizer interface {
 	// Size returns the approximate size of the stored data, in bytes.
 	Size() uint64
 	// Tables returns the number of table files that the engine keeps open.
@@ -191,8 +191,8 @@ type Checker interface {
 
 // Damage counts the damaged parts that an engine has found in its files.
 type Damage struct {
-	Mended uint64 // number of damaged parts that were restored exactly
-	Lost   uint64 // number of damaged parts from which entries were lost
+	Repaired uint64 // number of damaged parts that were restored exactly
+	Lost     uint64 // number of damaged parts from which entries were lost
 }
 
 // Range is the interval of storage keys [From, To). A nil To means no upper bound.
@@ -205,17 +205,17 @@ func (r Range) Overlaps(o Range) bool {
 
 // LogState describes how much of its write-ahead log an engine recovered after the process or the machine
 // crashed. A larger value is worse.
-type End uint8
+type LogState uint8
 
 // The log states. In each of them, the writes that were in progress during the crash may be missing.
 const (
 	// LogIntact means that no completed write is missing.
-	EndWhole End = iota
+	LogIntact LogState = iota
 	// LogGap means that some writes are missing although later ones survived. This is normal after an
 	// operating system crash, because the missing writes were not synced.
-	EndGap
+	LogGap
 	// LogDamaged means that writes which had reached the disk were lost to damage.
-	EndLost
+	LogDamaged
 )
 
 // Replayer is an engine that replays a write-ahead log when it is opened.
@@ -223,8 +223,8 @@ type Replayer interface {
 	Engine
 
 	// LogState returns the worst state in which the log was found at any start since the last ClearLogState.
-	End() End
+	LogState() LogState
 	// ClearLogState is called once the node has handled the result of LogState, so that later starts do not
 	// report it again.
-	ForgetEnd() error
+	ClearLogState() error
 }

@@ -33,7 +33,7 @@ var (
 
 	// ErrShortage means that the process has run out of file descriptors or memory maps for the engine.
 	// Writes resume once some are available.
-	ErrShort = errors.New("the node has run out of file descriptors or memory maps for its storage")
+	ErrShortage = errors.New("the node has run out of file descriptors or memory maps for its storage")
 
 	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")

@@ -69,7 +69,7 @@ func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
 
 // IsSealed reports whether value is an intact envelope for key. An engine can use it to salvage entries from
 // a damaged file.
-func Sealed(key, value []byte) bool {
+func IsSealed(key, value []byte) bool {
 	_, _, err := openEnvelope(key, value)
 	return err == nil
 }

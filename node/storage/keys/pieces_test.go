@@ -36,7 +36,7 @@ func (mapEngine) Scan([]byte, []byte, func(_, _ []byte) error) error { return en
 
 func (mapEngine) ScanBack([]byte, []byte, func(_, _ []byte) error) error { return engine.ErrClosed }
 
-func (mapEngine) Snapshot() (engine.EngineSnapshot, error) { return nil, engine.ErrClosed }
+func (mapEngine) Snapshot() (engine.Snapshot, error) { return nil, engine.ErrClosed }
 
 func (mapEngine) Commit(*engine.Batch, bool) error { return engine.ErrClosed }
 

@@ -83,7 +83,7 @@ func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
 // IsIrreplaceable reports whether a key range may contain metadata, of which no other node has a copy. An
 // engine must not discard damaged data in such a range.
-func Irreplaceable(r engine.Range) bool {
+func IsIrreplaceable(r engine.Range) bool {
 	for _, s := range []Space{SpaceMeta, SpaceStore} {
 		if from, to := s.Range(); r.Overlaps(engine.Range{from, to}) {
 			return true

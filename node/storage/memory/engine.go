@@ -71,7 +71,7 @@ func (e *memEngine) copyEntries(from, to []byte) ([]entry, error) {
 	return e.disk.current.copyRange(from, to), nil
 }
 
-func (e *memEngine) Snapshot() (engine.EngineSnapshot, error) {
+func (e *memEngine) Snapshot() (engine.Snapshot, error) {
 	entries, err := e.copyEntries(nil, nil)
 	if err != nil {
 		return nil, err

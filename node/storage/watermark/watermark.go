@@ -65,18 +65,18 @@ const queueSlack = 80 << 20
 // MinLow returns the lowest safe low watermark for an engine that may need reserve bytes beyond its stored
 // data. It adds room for queued writes. The margin matters because an engine with memory-mapped files crashes
 // on a full disk.
-func LeastFree(reserve uint64) uint64 { return reserve + queueSlack }
+func MinLow(reserve uint64) uint64 { return reserve + queueSlack }
 
 // DefaultLow returns the default low watermark for a disk of total bytes: 2% of the disk up to 8 GiB, but at
 // least 256 MiB and at least [MinLow].
-func Watermark(total, reserve uint64) uint64 {
-	return max(LeastFree(reserve), 256<<20, min(total/50, 8<<30))
+func DefaultLow(total, reserve uint64) uint64 {
+	return max(MinLow(reserve), 256<<20, min(total/50, 8<<30))
 }
 
 // High returns the free space at which a full disk accepts writes again, which is a tenth above low. On a
 // small disk the difference is at most a quarter of the space for data, because the engine's log and last
 // tables remain even after a compaction.
-func HighWatermark(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
+func High(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
 // Config configures a [Guard].
 type Config struct {

@@ -69,8 +69,8 @@ func TestGuardMeasuresPeriodically(t *testing.T) {
 
 // During a shortage, record writes are refused, but metadata writes are admitted.
 func TestShortage(t *testing.T) {
-	w := NewGuard(Config{Shortage: func() error { return engine.ErrShort }})
-	if err := w.Admit(ForRecords); !errors.Is(err, engine.ErrShort) {
+	w := NewGuard(Config{Shortage: func() error { return engine.ErrShortage }})
+	if err := w.Admit(ForRecords); !errors.Is(err, engine.ErrShortage) {
 		t.Errorf("record write: %v, want a shortage error", err)
 	}
 	if err := w.Admit(ForMetadata); err != nil {
@@ -86,7 +86,7 @@ func TestDefaultLow(t *testing.T) {
 		{100 * gib, gib, 2 * gib},
 		{4000 * gib, gib, 8 * gib},
 	} {
-		if low := Watermark(tt.total, tt.reserve); low != tt.low {
+		if low := DefaultLow(tt.total, tt.reserve); low != tt.low {
 			t.Errorf("low watermark for %d bytes with reserve %d is %d, want %d", tt.total, tt.reserve, low, tt.low)
 		}
 	}
