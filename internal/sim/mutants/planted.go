@@ -65,9 +65,9 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "an increment adds to a sibling of the counter", breaks: "a value written concurrently with a counter stays its sibling",
-			file: "kv/rooted.go", scene: "counted",
-			old: "	at, counts := r.basis(0)\n	if !counts {\n",
-			new: "	at, counts := r.basis(0)\n	if counts = false; !counts {\n",
+			file: "kv/counter.go", scene: "counted",
+			old: "	at, counts := r.findBaseValue(0)\n	if !counts {\n",
+			new: "	at, counts := r.findBaseValue(0)\n	if counts = false; !counts {\n",
 		},
 		{
 			name: "an actor is reused after a restart", breaks: "a dot identifies one value",
@@ -99,15 +99,15 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a write is acknowledged although its commit failed", breaks: "w nodes hold an acknowledged write",
-			file: "node/replica/store.go",
-			old:  "	answer(told(err))",
-			new:  "	answer(nil)",
+			file: "node/replica/write.go",
+			old:  "	reply(clientError(err))",
+			new:  "	reply(nil)",
 		},
 		{
 			name: "a hint is not stored", breaks: "a write that counted toward a sloppy w is kept",
-			file: "node/replica/store.go",
-			old:  "		if err := s.mergeIn(tx, p, s.req.Blobs); err != nil {",
-			new:  "		if p.slot.Target != 0 {\n			continue\n		}\n		if err := s.mergeIn(tx, p, s.req.Blobs); err != nil {",
+			file: "node/replica/write.go",
+			old:  "		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {",
+			new:  "		if p.slot.Target != 0 {\n			continue\n		}\n		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {",
 		},
 		{
 			name: "the merge drops tombstones", breaks: "deleted data stays deleted",
@@ -124,7 +124,7 @@ func requestBugs() []plantedBug {
 		{
 			name: "a batched read asks one replica", breaks: "each key of a batch is read from r replicas",
 			file: "coordinator/batch.go",
-			old:  "b.ReadOrder(p, here), p.RepliesNeeded(l.R)\n",
+			old:  "b.ReadOrder(p, here), p.RepliesNeeded(q.R)\n",
 			new:  "b.ReadOrder(p, here), 1\n",
 		},
 		{
@@ -142,13 +142,13 @@ func requestBugs() []plantedBug {
 		{
 			name: "reads use only the new n", breaks: "a bucket's n can change at any time", scene: "resized",
 			file: "coordinator/internal/read/get.go",
-			old:  "p.WithWidths(b.Widths), g)",
+			old:  "p.WithFactors(b.Factors), g)",
 			new:  "p, g)",
 		},
 		{
 			name: "writes use only the new n", breaks: "a node that still uses the old n reads the writes made with the new one", scene: "resized",
 			file: "coordinator/internal/write/routing.go",
-			old:  "		pl = pl.WithWidths(widths)\n",
+			old:  "		pl = pl.WithFactors(factors)\n",
 			new:  "",
 		},
 		{
@@ -159,27 +159,27 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a retried procedure runs again", breaks: "a procedure runs once, on whichever replica it is retried", scene: "taken",
-			file: "coordinator/internal/home/turn.go",
-			old:  "; kept.There {",
-			new:  "; kept.There && false {",
+			file: "coordinator/internal/home/txn.go",
+			old:  "; kept.Exists {",
+			new:  "; kept.Exists && false {",
 		},
 		{
 			name: "a procedure's reads are not validated", breaks: "the items that a procedure read are unchanged when it commits", scene: "copied",
-			file: "coordinator/internal/write/editor.go",
-			old:  "	return !slices.ContainsFunc(e.Seen.Read,",
-			new:  "	return true || !slices.ContainsFunc(e.Seen.Read,",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "	return !slices.ContainsFunc(m.ReadSet.Reads,",
+			new:  "	return true || !slices.ContainsFunc(m.ReadSet.Reads,",
 		},
 		{
 			name: "a procedure's listings are not validated", breaks: "the ranges that a procedure read are unchanged when it commits", scene: "copied",
 			file: "coordinator/message/mutation.go",
-			old:  "!were[at].Known || were[at] != are[at]",
+			old:  "!before[at].Known || before[at] != after[at]",
 			new:  "false",
 		},
 		{
 			name: "each_quorum ignores zones", breaks: "each_quorum is a majority in each zone",
 			file: "coordinator/quorum/zones.go",
 			old:  "	if !c.ByZone() {\n		return t\n",
-			new:  "	if c.word != countLocalQuorum {\n		return t\n",
+			new:  "	if c.kind != countLocalQuorum {\n		return t\n",
 		},
 		{
 			name: "a blind write replaces all siblings", breaks: "a write replaces only the values that its writer has seen",
@@ -207,15 +207,15 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a replica overwrites instead of merging", breaks: "a replica merges a write into its current record",
-			file: "node/replica/store.go",
+			file: "node/replica/write.go",
 			old:  "	if incoming.Covers(old) {",
 			new:  "	if true {",
 		},
 		{
 			name: "a partly replicated write is reported as not applied", breaks: "the outcome of a failed write is reported correctly",
 			file: "coordinator/internal/write/replicate.go",
-			old:  "	e.Outcome, e.W = kv.Unknown, s.tally.Need()",
-			new:  "	e.Outcome, e.W = kv.NotApplied, s.tally.Need()",
+			old:  "	e.Outcome, e.W = kv.Unknown, rep.tally.Need()",
+			new:  "	e.Outcome, e.W = kv.NotApplied, rep.tally.Need()",
 		},
 		{
 			name: "reads ignore the client's token", breaks: "read-your-writes and monotonic reads",

@@ -6,8 +6,8 @@ func estimateBugs() []plantedBug {
 		{
 			name: "a survey asks only the replicas of the read", breaks: "a survey asks all replicas, and reports for each r",
 			file: "coordinator/internal/read/sampling.go",
-			old:  "c.ReadOrder(p, c.Locality(p.View))",
-			new:  "c.ReadOrder(p, c.Locality(p.View))[:s.R]",
+			old:  "rd.ReadOrder(p, rd.Locality(p.View))",
+			new:  "rd.ReadOrder(p, rd.Locality(p.View))[:s.R]",
 			pkg:  "./coordinator", test: "TestSurveyAsksAllOwners",
 		},
 		{
@@ -20,22 +20,22 @@ func estimateBugs() []plantedBug {
 		{
 			name: "a write in flight counts as missed", breaks: "a write counts once it was acknowledged",
 			file: "internal/whatif/estimate.go",
-			old:  "acknowledged(acked, age)\n",
-			new:  "acknowledged(nil, age)\n",
+			old:  "ackedShare(acked, age)\n",
+			new:  "ackedShare(nil, age)\n",
 			pkg:  "./coordinator", test: "TestEstimateMatchesWhatClientsSee",
 		},
 		{
 			name: "replaced writes never count as missed", breaks: "a replica that lags behind a busy key misses writes",
-			file: "internal/whatif/survey.go",
-			old:  "return append(all, c.replaced(other, oldest)...)",
+			file: "internal/whatif/sample.go",
+			old:  "return append(all, c.missedOverwritten(other, oldest)...)",
 			new:  "return all",
 			pkg:  "./internal/whatif", test: "TestReplacedWriteIsMissed",
 		},
 		{
 			name: "a write is timed only until w", breaks: "all replicas of a write are timed",
 			file: "coordinator/internal/write/sampling.go",
-			old:  "len(t.open) == 0 {",
-			new:  "len(t.owners)-len(t.open) == t.write.W {",
+			old:  "len(sw.open) == 0 {",
+			new:  "len(sw.owners)-len(sw.open) == sw.write.W {",
 			pkg:  "./coordinator", test: "TestWritesTimeAllOwners",
 		},
 		{
@@ -62,16 +62,16 @@ func estimateBugs() []plantedBug {
 		{
 			name: "a survey updates latency estimates", breaks: "a survey does not affect how reads are routed",
 			file: "coordinator/internal/read/sampling.go",
-			old:  "		c.Spawn(func() {",
-			new:  "		for _, r := range replies {\n			c.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		c.Spawn(func() {",
+			old:  "		rd.Spawn(func() {",
+			new:  "		for _, r := range replies {\n			rd.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		rd.Spawn(func() {",
 			pkg:  "./coordinator", test: "TestSurveyChangesNothing",
 		},
 		{
 			name: "a smaller n is estimated from all replicas", breaks: "a smaller n uses only its first replicas",
-			file: "internal/whatif/survey.go",
-			old:  "a.Failed || a.Place >= n",
+			file: "internal/whatif/sample.go",
+			old:  "a.Failed || a.Position >= n",
 			new:  "a.Failed",
-			pkg:  "./internal/whatif", test: "TestSmallerNGoesByItsFirstOwners",
+			pkg:  "./internal/whatif", test: "TestSmallerNUsesFirstReplicas",
 		},
 	}
 }
