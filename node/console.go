@@ -64,8 +64,8 @@ func (consoleService) CheckStop(known schema.Cluster, repairs map[string]schema.
 // WhatIf returns the samples from which starling whatif estimates the effect of other quorum sizes.
 func (o consoleService) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
 
-// Several returns the recently written local keys that have siblings.
-func (o consoleService) Several() []schema.KeyWithSiblings { return o.KeysWithSiblings() }
+// ListSiblingKeys returns the recently written local keys that have siblings.
+func (o consoleService) ListSiblingKeys() []schema.KeyWithSiblings { return o.KeysWithSiblings() }
 
 const (
 	sampleInterval = 5 * time.Second

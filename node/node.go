@@ -335,7 +335,7 @@ type gossipDiscovery struct{ *membership.Gossip }
 
 // KnownNodes returns the members of the view that gossip has seen, and the other live nodes of the same
 // cluster.
-func (n gossipDiscovery) Met(v ring.View) (met []ring.Member) {
+func (n gossipDiscovery) KnownNodes(v ring.View) (met []ring.Member) {
 	for _, p := range n.Peers() {
 		if _, member := v.Member(p.ID); member || p.State == membership.Alive && p.Cluster == v.Cluster() {
 			met = append(met, ring.Member{ID: p.ID, Name: p.Name, Address: p.PeerAddress, Zone: p.Zone, Weight: p.Weight})

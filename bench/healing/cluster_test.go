@@ -103,8 +103,8 @@ func (b *binder) Bind(to ring.ClusterID) error {
 // allAlive is a [core.Discovery] that reports every member as alive and discovers no new nodes.
 type allAlive struct{}
 
-func (allAlive) Alive(kv.NodeID) bool        { return true }
-func (allAlive) Met(ring.View) []ring.Member { return nil }
+func (allAlive) Alive(kv.NodeID) bool               { return true }
+func (allAlive) KnownNodes(ring.View) []ring.Member { return nil }
 
 // start starts node i on its data directory, and returns how long it took until the cluster admitted it.
 func (c *cluster) start(i int) time.Duration {

@@ -36,7 +36,7 @@ type TrackerConfig struct {
 // Tracker holds a node's durable recovery state: its own history, the positions that other nodes have
 // announced, and its catch-up progress after data loss. It is safe for concurrent use.
 //
-// Every read calls [Tracker.Registered], [Tracker.Standing] and [Tracker.Doubted], so these methods never
+// Every read calls [Tracker.Registered], [Tracker.InSync] and [Tracker.IsSuspect], so these methods never
 // wait for the disk. A change becomes visible only after it is durable. The exception is a data loss, which
 // is visible immediately because that is the safe side.
 type Tracker struct {

@@ -19,7 +19,7 @@ var (
 )
 
 // TestLinearizable checks that buckets with homes reply to Redis clients as a single server would.
-// The flags -sim.seed, -sim.from, -sim.seedCount, -sim.for and -sim.log work as for TestSim.
+// The flags -sim.seed, -sim.from, -sim.seeds, -sim.for and -sim.log work as for TestSim.
 func TestLinearizable(t *testing.T) {
 	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag}
 	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(32, 600))

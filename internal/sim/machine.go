@@ -159,8 +159,8 @@ func (m *machine) start() error {
 // after [virtual.DetectionTime].
 func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net.IsKnownCut(m.id, id) }
 
-// Met implements [core.Discovery].
-func (m *machine) Met(ring.View) []ring.Member { return nil }
+// KnownNodes implements [core.Discovery].
+func (m *machine) KnownNodes(ring.View) []ring.Member { return nil }
 
 // crash ends the machine's process immediately. forgets decides which unsynced writes the disk loses. If
 // reset is true, peers see their connections reset, as they do when the operating system survives. The

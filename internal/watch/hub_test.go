@@ -362,7 +362,7 @@ func TestResetListsAllKeysDespiteNow(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write("old")
 		c.scanned = func(_ kv.NodeID, _ ScanRequest, r *ScanReply) error {
-			r.History.Forgot = map[uint16]kv.Moment{0: maxLogEntries}
+			r.History.Reaped = map[uint16]kv.Moment{0: maxLogEntries}
 			return nil
 		}
 		v, released := client{query: Query{Now: true}}, make(chan struct{})

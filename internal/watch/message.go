@@ -106,9 +106,9 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 func (r ScanReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Next)), uint64(r.Until))
 	dst = binary.AppendUvarint(dst, uint64(r.History.Floor))
-	dst = binary.AppendUvarint(dst, uint64(len(r.History.Forgot)))
-	for _, p := range slices.Sorted(maps.Keys(r.History.Forgot)) {
-		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.History.Forgot[p]))
+	dst = binary.AppendUvarint(dst, uint64(len(r.History.Reaped)))
+	for _, p := range slices.Sorted(maps.Keys(r.History.Reaped)) {
+		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.History.Reaped[p]))
 	}
 	return appendChangeList(dst, r.Changes)
 }
@@ -117,10 +117,10 @@ func (r ScanReply) Append(dst []byte) []byte {
 func DecodeScanReply(b []byte) (ScanReply, error) {
 	rd := wire.NewReader(b)
 	r := ScanReply{Next: Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), Until: kv.Moment(rd.Uvarint())}
-	r.History = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Forgot: make(map[uint16]kv.Moment)}
+	r.History = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Reaped: make(map[uint16]kv.Moment)}
 	for range rd.Count(3, maxPartitions) {
 		p := rd.Uint16()
-		r.History.Forgot[p] = kv.Moment(rd.Uvarint())
+		r.History.Reaped[p] = kv.Moment(rd.Uvarint())
 	}
 	r.Changes = readChangeList(rd)
 	return r, closeMessage(rd, "scan reply")

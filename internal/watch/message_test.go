@@ -20,7 +20,7 @@ func TestCursorRoundTrip(t *testing.T) {
 
 func TestMessages(t *testing.T) {
 	n := []kv.News{newReport("ann", 1, 10), newReport("bob", 1<<60, 20)}
-	reply := ScanReply{Changes: n, Next: 70_000, Until: 5, History: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}
+	reply := ScanReply{Changes: n, Next: 70_000, Until: 5, History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}}}
 	b := reply.Append(nil)
 	got, err := DecodeScanReply(b)
 	if err != nil || string(got.Append(nil)) != string(b) || got.Changes[1].At != 1<<60 {
@@ -40,6 +40,6 @@ func FuzzMessages(f *testing.F) {
 		wiretest.Message(DecodeChangesRequest, ChangesRequest{Bucket: "b", Since: 300, Wait: time.Second}),
 		wiretest.Message(DecodeChangesReply, ChangesReply{Changes: some, Until: 5, Floor: 1, Complete: true}),
 		wiretest.Message(DecodeScanRequest, ScanRequest{Bucket: "b", Prefix: "a", Since: 3, Next: 70_000, Keys: []kv.Key{some[0].Key}}),
-		wiretest.Message(DecodeScanReply, ScanReply{Changes: some, Next: 9, History: RemovalHistory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}),
+		wiretest.Message(DecodeScanReply, ScanReply{Changes: some, Next: 9, History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}}}),
 	)
 }

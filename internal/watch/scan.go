@@ -169,7 +169,7 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 // RemovalHistory describes which past changes a node can no longer report.
 type RemovalHistory struct {
 	Floor  kv.Moment            // the node's disk is newer than all changes before this sequence number
-	Forgot map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
+	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
 
 // verdict says whether a client may resume from its cursor.
@@ -208,7 +208,7 @@ func (c Cursor) checkPartition(
 			sure = sure || current(o)
 		case since < m.Floor:
 			younger++
-		case since < m.Forgot[p]:
+		case since < m.Reaped[p]:
 			return mustReset
 		default:
 			sure = true

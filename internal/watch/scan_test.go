@@ -12,7 +12,7 @@ import (
 func TestCheckResume(t *testing.T) {
 	const floor, now = kv.Moment(100), kv.Moment(1000)
 	kept, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: now}
-	forgot := RemovalHistory{Floor: floor, Forgot: map[uint16]kv.Moment{0: 600}}
+	forgot := RemovalHistory{Floor: floor, Reaped: map[uint16]kv.Moment{0: 600}}
 	at := func(all ...kv.Moment) (p Positions) {
 		for i, m := range all {
 			p = p.Merge(singlePosition(kv.NodeID(i+1), m))

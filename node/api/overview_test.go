@@ -42,7 +42,7 @@ func (*fakeOverview) CheckStop(known schema.Cluster, _ map[string]schema.RepairS
 	return schema.StopVerdict{Node: known.Node, OK: true}
 }
 
-func (o *fakeOverview) Several() []schema.KeyWithSiblings { return slices.Clone(o.siblingKeys) }
+func (o *fakeOverview) ListSiblingKeys() []schema.KeyWithSiblings { return slices.Clone(o.siblingKeys) }
 
 func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 

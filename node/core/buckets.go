@@ -45,14 +45,14 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 // writes of each key. It implements [replica.Homed].
 type homedBuckets struct{ *Core }
 
-// Homed reports whether the bucket's keys have home nodes.
-func (b homedBuckets) Homed(name string) bool {
+// HasHomes reports whether the bucket's keys have home nodes.
+func (b homedBuckets) HasHomes(name string) bool {
 	e, _ := b.bucketTable.Current().Get(name)
 	return e.HasHomes
 }
 
-// NoteHomed records in the bucket table that the bucket's keys have home nodes.
-func (b homedBuckets) NoteHomed(name string) error {
+// EnableHomes records in the bucket table that the bucket's keys have home nodes.
+func (b homedBuckets) EnableHomes(name string) error {
 	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.EnableHomes(name), nil })
 }
 

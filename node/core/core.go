@@ -341,7 +341,7 @@ func (c *Core) Backups() admin.Backups { return backupService{c} }
 // start.
 func (c *Core) IsAdmitted() bool { return c.admission.Ready() }
 
-// Ledger returns the recovery ledger, which tracks the node's starts and the partitions in which it is in
+// Tracker returns the recovery tracker, which knows the node's starts and the partitions in which it is in
 // sync.
 func (c *Core) Tracker() *recovery.Tracker { return c.ledger }
 

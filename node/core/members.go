@@ -20,14 +20,14 @@ type Discovery interface {
 	Alive(id kv.NodeID) bool
 	// KnownNodes returns the members of the view that have ever been seen, and the live nodes of the same
 	// cluster that are not members. Each entry holds the node's own description of itself.
-	Met(v ring.View) []ring.Member
+	KnownNodes(v ring.View) []ring.Member
 }
 
 // allNodes returns every node that may serve requests, sorted by id: members, joining nodes, and other live
 // nodes. A member that has never been seen is described as in the layouts.
 func (c *Core) allNodes() []ring.Member {
 	ahead := c.pendingLayouts.PendingView()
-	all := slices.Concat(c.discovery.Met(ahead), ahead.Members())
+	all := slices.Concat(c.discovery.KnownNodes(ahead), ahead.Members())
 	slices.SortStableFunc(all, func(x, y ring.Member) int { return cmp.Compare(x.ID, y.ID) })
 	return slices.CompactFunc(all, func(x, y ring.Member) bool { return x.ID == y.ID })
 }

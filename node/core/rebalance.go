@@ -132,7 +132,7 @@ func (s rebalancerAdapter) Alive(id kv.NodeID) bool { return s.discovery.Alive(i
 func (c *Core) Newcomers() []ring.Member {
 	pending, ahead := c.pendingLayouts.Current(), c.pendingLayouts.PendingView()
 	members := ahead.Members()
-	return slices.DeleteFunc(c.discovery.Met(ahead), func(m ring.Member) bool {
+	return slices.DeleteFunc(c.discovery.KnownNodes(ahead), func(m ring.Member) bool {
 		return pending.IsGone(m.ID) || slices.ContainsFunc(members, func(o ring.Member) bool { return o.Name == m.Name })
 	})
 }

@@ -220,8 +220,8 @@ func (s *Server) handleAudience(req *transport.Request) {
 // Waits tracks the clients of blocking Redis commands: the clients of this node, and the clients of any node
 // that are queued at this node. Its methods must not block.
 type Waits interface {
-	// Wake makes a blocked client of this node retry its command, and calls done after the retry.
-	Called(ticket uint64, done func())
+	// WakeClient makes a blocked client of this node retry its command, and calls done after the retry.
+	WakeClient(ticket uint64, done func())
 	// Heartbeat removes the given tickets of another node's clients from this node's queues. It reports
 	// whether the session with that node is still valid; see [Heartbeat].
 	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
@@ -272,7 +272,7 @@ func (s *Server) handleWakeClient(req *transport.Request) {
 		s.replyBytes(req, nil, err)
 		return
 	}
-	s.Waits.Called(ticket, func() { s.replyBytes(req, nil, nil) })
+	s.Waits.WakeClient(ticket, func() { s.replyBytes(req, nil, nil) })
 }
 
 // SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still

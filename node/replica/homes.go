@@ -20,10 +20,10 @@ import (
 // use.
 type HomeBuckets interface {
 	// HasHomes reports whether the keys of a bucket have homes. It does not block.
-	Homed(bucket string) bool
+	HasHomes(bucket string) bool
 	// EnableHomes durably records that a bucket has homes. It is called when a request from a home arrives
 	// before the bucket's new properties do.
-	NoteHomed(bucket string) error
+	EnableHomes(bucket string) error
 }
 
 // HomeEpoch returns the highest home epoch that this node knows for a partition. The epoch also rises when a
@@ -52,7 +52,7 @@ var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and t
 // home. epoch is 0 for a request that does not come from a home.
 func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	if epoch == 0 {
-		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.Homed(slot.Key.Bucket) {
+		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.HasHomes(slot.Key.Bucket) {
 			return errNoHome
 		}
 		return nil
@@ -80,8 +80,8 @@ func (r *Replica) isFenced(bucket string) bool {
 // already accepted. When homes are enabled, the first home must see every such write, including the ones
 // still in the store's queue.
 func (r *Replica) fenceBucket(bucket string) error {
-	if !r.homeBuckets.Homed(bucket) {
-		if err := r.homeBuckets.NoteHomed(bucket); err != nil {
+	if !r.homeBuckets.HasHomes(bucket) {
+		if err := r.homeBuckets.EnableHomes(bucket); err != nil {
 			return err
 		}
 	}

@@ -17,9 +17,9 @@ type fakeHomeBuckets struct {
 	noted int
 }
 
-func (h *fakeHomeBuckets) Homed(string) bool { return h.all }
+func (h *fakeHomeBuckets) HasHomes(string) bool { return h.all }
 
-func (h *fakeHomeBuckets) NoteHomed(string) error {
+func (h *fakeHomeBuckets) EnableHomes(string) error {
 	h.all = true
 	h.noted++
 	return nil

@@ -71,7 +71,7 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log kv.Record
-	summarize := req.WantsLogSummary() && r.homeBuckets != nil && r.homeBuckets.Homed(req.Key.Bucket)
+	summarize := req.WantsLogSummary() && r.homeBuckets != nil && r.homeBuckets.HasHomes(req.Key.Bucket)
 	if summarize {
 		if log, err = r.getRecord(slotOf(v, req.Key.Log(), 0)); err != nil {
 			return message.FetchReply{}, clientError(err)

@@ -104,7 +104,7 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	}
 	reply.Next, reply.Until = req.Next, r.store.Sequence()
 	if req.WantHistory {
-		reply.History.Floor, reply.History.Forgot = r.store.RemovalHistory()
+		reply.History.Floor, reply.History.Reaped = r.store.RemovalHistory()
 	}
 	if req.Since == 0 && req.Next == 0 {
 		if news, ok := r.listSmallBucket(req); ok {

@@ -55,7 +55,7 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	}
 	w.Wake = func(t waitqueue.Ticket, done func(error)) {
 		if t.Node == self {
-			w.Called(t.Number, func() { done(nil) })
+			w.WakeClient(t.Number, func() { done(nil) })
 			return
 		}
 		w.homes.Wake(t.Node, t.Number, done)
@@ -180,9 +180,9 @@ func runCallbacks(callbacks []func()) {
 	}
 }
 
-// Called handles a wake-up from a home. It calls done after the client's next attempt, or immediately if the
+// WakeClient handles a wake-up from a home. It calls done after the client's next attempt, or immediately if the
 // client is not waiting.
-func (w *Waits) Called(ticket uint64, done func()) {
+func (w *Waits) WakeClient(ticket uint64, done func()) {
 	w.mu.Lock()
 	p := w.entries[ticket]
 	waiting := p != nil && !p.waiter.retained

@@ -193,7 +193,7 @@ func (q *Query) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// IfNone stays off for Absence, because it makes replicas skip the item counts of a key with an expired
+	// CountIfEmpty stays off for Absence, because it makes replicas skip the item counts of a key with an expired
 	// value.
 	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}

@@ -27,7 +27,7 @@ type ScoredMember struct {
 // Place returns the member's position in the order of scores.
 func (s *ScoredMember) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ScoreQuery returns members of a sorted set, ordered by score and then by stored name. more reports whether
+// ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
 // further members follow. If names are long, it may return fewer members than the limit even then, but at
 // least one.
 //

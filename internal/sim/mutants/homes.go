@@ -156,7 +156,7 @@ func groupLogBugs() []plantedBug {
 
 // homeBugs each leave out one rule by which a home orders the writes of a key.
 func homeBugs() []plantedBug {
-	const answers, asked = "TestHomesAnswerAsOneServer", "./coordinator"
+	const answers, coordinator = "TestHomesAreLinearizable", "./coordinator"
 	return []plantedBug{
 		{
 			name: "replicas ignore epochs", breaks: "a replica refuses a home with an older epoch", scene: "homed",
@@ -169,7 +169,7 @@ func homeBugs() []plantedBug {
 			pkg: "./node/replica", test: "TestOlderHomesAreRejected",
 			file: "node/replica/reap.go",
 			old:  "		n.byPartition[uint16(partition)] = partitionNumber{known: to, stored: to}\n",
-			new:  "		if fact != homePrefix {\n			n.byPartition[uint16(partition)] = partitionNumber{known: to, stored: to}\n		}\n",
+			new:  "		if prefix != homePrefix {\n			n.byPartition[uint16(partition)] = partitionNumber{known: to, stored: to}\n		}\n",
 		},
 		{
 			name: "a home's read does not raise the epoch", breaks: "a replica that a home has read refuses older epochs",
@@ -193,7 +193,7 @@ func homeBugs() []plantedBug {
 		},
 		{
 			name: "a retried command runs again", breaks: "a command runs once, on whichever replica it is retried",
-			pkg: asked, test: answers,
+			pkg: coordinator, test: answers,
 			file: "coordinator/internal/write/home.go",
 			old:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok {",
 			new:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok || true {",
@@ -206,7 +206,7 @@ func homeBugs() []plantedBug {
 		},
 		{
 			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
-			pkg: asked, test: "TestLateAttemptKeepsItsAnswer",
+			pkg: coordinator, test: "TestLateAttemptKeepsItsReply",
 			file: "coordinator/internal/write/home.go",
 			old:  "	case changed < 0 && in.Fresh && in.Replies == nil:",
 			new:  "	case changed < 0:",
@@ -221,7 +221,7 @@ func homeBugs() []plantedBug {
 		},
 		{
 			name: "a home replies without confirming its epoch", breaks: "a quorum confirms that there is no later home",
-			pkg: asked, test: answers,
+			pkg: coordinator, test: answers,
 			file: "coordinator/internal/home/sequencer.go",
 			old:  "	_, err := hr.readQuorum(ctx, nil)\n	return err\n",
 			new:  "	return ctx.Err()\n",
@@ -256,77 +256,77 @@ func homeBugs() []plantedBug {
 		},
 		{
 			name: "a new home reads all items", breaks: "a queue of any length fails over quickly",
-			pkg: asked, test: "TestHomeOfALargeCollectionReturns",
+			pkg: coordinator, test: "TestHomeOfALargeCollectionReturns",
 			file: "coordinator/internal/home/catchup.go",
-			old:  "if err == nil && !alike {",
-			new:  "if err == nil || alike {",
+			old:  "; err != nil || matches {",
+			new:  "; err != nil || matches && false {",
 		},
 		{
 			name: "a deposed home's request goes to the next replica", breaks: "rival homes settle under load",
-			pkg: asked, test: "TestRivalHomesComeToRest",
+			pkg: coordinator, test: "TestRivalHomesComeToRest",
 			file: "coordinator/internal/home/call.go",
 			old:  "	c.yieldToRival(pl, a.Err)\n",
 			new:  "",
 		},
 		{
 			name: "a deposed home begins a new term immediately", breaks: "a home defers to an earlier replica that is alive",
-			pkg: asked, test: "TestDeposedHomeGivesWayToEarlierOwner",
+			pkg: coordinator, test: "TestDeposedHomeGivesWayToEarlierOwner",
 			file: "coordinator/internal/home/terms.go",
 			old:  "	return time.Since(t.begun) < fanout.HomeDiskTimeout",
 			new:  "	return time.Since(t.begun) < 0*fanout.HomeDiskTimeout",
 		},
 		{
 			name: "a late home is replaced", breaks: "a home is replaced only if it serves nobody",
-			pkg: asked, test: "TestBusyHomeIsKept",
+			pkg: coordinator, test: "TestBusyHomeIsKept",
 			file: "coordinator/internal/fanout/monitor.go",
 			old:  "	l.probing = false\n",
 			new:  "	l.probing, err = false, context.DeadlineExceeded\n",
 		},
 		{
 			name: "a long queue counts as a disk that hangs", breaks: "a home gives up only if its store completes nothing",
-			pkg: asked, test: "TestBusyHomeIsKept",
+			pkg: coordinator, test: "TestBusyHomeIsKept",
 			file: "coordinator/internal/fanout/monitor.go",
 			old:  "	if storeWorks {",
 			new:  "	if storeWorks && false {",
 		},
 		{
 			name: "a refusal for overload moves the home", breaks: "a request that a busy home refuses goes to no other replica",
-			pkg: asked, test: "TestOverloadedHomeIsKept",
+			pkg: coordinator, test: "TestOverloadedHomeIsKept",
 			file: "coordinator/internal/home/call.go",
 			old:  "c.homed && isKV && isBusyHome(kvErr) {\n",
 			new:  "isKV && isBusyHome(kvErr) && false {\n",
 		},
 		{
 			name: "a home that replies to probes is always kept", breaks: "a home that completes nothing is replaced",
-			pkg: asked, test: "TestHomeWithoutProgressIsReplaced",
+			pkg: coordinator, test: "TestHomeWithoutProgressIsReplaced",
 			file: "coordinator/internal/fanout/monitor.go",
 			old:  "	case err == nil && progress != l.progress:",
 			new:  "	case err == nil:",
 		},
 		{
 			name: "a catch-up ends with its request", breaks: "a new home catches up with a collection of any size",
-			pkg: asked, test: "TestCatchUpOutlivesItsRequests",
+			pkg: coordinator, test: "TestCatchUpOutlivesItsRequests",
 			file: "coordinator/internal/home/catchup.go",
 			old:  "own.copyKey(own.Lifetime, kinds,",
 			new:  "own.copyKey(ctx, kinds,",
 		},
 		{
 			name: "a new home trusts every leaf", breaks: "a home skips its catch-up only where it matches a quorum",
-			pkg: asked, test: "TestGroupsChangeInOneStep",
+			pkg: coordinator, test: "TestGroupsChangeInOneStep",
 			file: "coordinator/internal/home/catchup.go",
 			old:  "same = same && other[leaf] == all[0][leaf]",
 			new:  "_ = other",
 		},
 		{
 			name: "a dropped reply leaves no trace", breaks: "a late attempt at a command is refused once its reply is dropped",
-			pkg: asked, test: "TestVeryLateAttemptIsNotDone",
+			pkg: coordinator, test: "TestVeryLateAttemptIsNotDone",
 			file: "coordinator/internal/write/assign.go",
 			old:  ", base.DroppedAnswer(id):",
 			new:  ":",
 		},
 		{
 			name: "a repair hides a procedure's stale read", breaks: "a procedure runs again if a key that it read has changed",
-			pkg: asked, test: "TestRepairWhileProgramRuns",
+			pkg: coordinator, test: "TestRepairWhileProcedureRuns",
 			file: "coordinator/internal/home/txn.go",
 			old:  "return !k.held.Merged.Covers(now.Merged) ||",
 			new:  "return false &&",

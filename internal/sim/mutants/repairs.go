@@ -91,7 +91,7 @@ func repairBugs() []plantedBug {
 		},
 		{
 			name: "garbage collection asks half of the members", breaks: "a record is collected only if every member has the same copy, or none",
-			file: "internal/reap/round.go",
+			file: "internal/reap/pass.go",
 			old:  "	return list\n}\n\n// next",
 			new:  "	return list[:1+(len(list)-1)/2]\n}\n\n// next",
 		},
@@ -112,7 +112,7 @@ func repairBugs() []plantedBug {
 			name: "a restore ignores reap numbers", breaks: "data deleted after a backup stays deleted",
 			file: "node/core/restore.go",
 			old:  "		fates[i] = b.decideFate(records[i], records[i].Reap)",
-			new:  "		records[i].Reap = b.replica.Number(uint16(b.partition(records[i].Key)))\n		fates[i] = b.decideFate(records[i], records[i].Reap)",
+			new:  "		records[i].Reap = b.replica.ReapNumber(b.slotOf(records[i].Key).Partition)\n		fates[i] = b.decideFate(records[i], records[i].Reap)",
 		},
 		{
 			name: "garbage collection runs during a restore", breaks: "a restore brings back all data that was not deleted since",

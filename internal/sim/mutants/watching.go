@@ -79,8 +79,8 @@ func watchBugs() []plantedBug {
 		{
 			name: "garbage-collected deletes are ignored", breaks: "a watcher that may have missed a delete is reset",
 			file: "internal/watch/scan.go",
-			old:  "case since < m.Forgot[p]:",
-			new:  "case since < m.Forgot[p] && false:",
+			old:  "case since < m.Reaped[p]:",
+			new:  "case since < m.Reaped[p] && false:",
 			pkg:  "./internal/watch", test: "TestCheckResume",
 		},
 		{

@@ -32,9 +32,9 @@ type Overview interface {
 	Diagnose(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
 	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Diagnose.
 	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
-	// KeysWithSiblings returns the keys on this node that gained siblings since the node started and still
+	// ListSiblingKeys returns the keys on this node that gained siblings since the node started and still
 	// have them.
-	Several() []schema.KeyWithSiblings
+	ListSiblingKeys() []schema.KeyWithSiblings
 	// WhatIf returns a copy of this node's request samples for the period, from which /whatif computes its
 	// estimates.
 	WhatIf(p whatif.Period) whatif.Buckets
@@ -185,7 +185,7 @@ func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	all := s.Overview.Several()
+	all := s.Overview.ListSiblingKeys()
 	if !p.self {
 		ctx, cancel := x.WithTimeout(inspectTimeout)
 		defer cancel()

@@ -230,7 +230,7 @@ type batchShare struct {
 	held   int
 }
 
-// Reserve raises the memory reserved for the response to n bytes in total. It implements [coordinator.Room].
+// Reserve raises the memory reserved for the response to n bytes in total. It implements [coordinator.MemoryBudget].
 func (s *batchShare) Reserve(n int) error {
 	s.budget.mu.Lock()
 	defer s.budget.mu.Unlock()

@@ -49,7 +49,7 @@ func (x *Exchange) reserveMore(n int) error {
 	return nil
 }
 
-// Reserve implements [coordinator.Room].
+// Reserve implements [coordinator.MemoryBudget].
 func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
@@ -117,7 +117,7 @@ func (s *sharedValues) release(v *sharedValue) {
 const shareTimeout = 250 * time.Millisecond
 
 // Share returns the bytes of a version. It calls fetch unless a concurrent request already has them or gets
-// them soon. It implements [coordinator.SharingRoom].
+// them soon. It implements [coordinator.SharingBudget].
 func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
 	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
 	x.shared = append(x.shared, v)
