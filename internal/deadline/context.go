@@ -1,10 +1,8 @@
-// Package deadline has the context of a request: one that costs next to nothing
-// unless somebody waits for its end.
+// Package deadline provides a request context that costs almost nothing unless a goroutine waits on it.
 //
-// Most requests end long before their deadline, and those that carry them out
-// look at the deadline, or now and then at the error, but wait for neither. A
-// context of the standard library costs such a request a timer and an entry in
-// the list of its parent's children, which all requests share under one lock.
+// Most requests finish long before their deadline. Their handlers check the deadline or the error, but never
+// wait for cancellation. A standard context would still cost each request a timer and an entry in its
+// parent's list of children, which all requests share under one lock.
 package deadline
 
 import (
@@ -13,28 +11,27 @@ import (
 	"time"
 )
 
-// Context ends at a time, with another context, or by [Context.Cancel]. The real
-// context, with its timer, is made when it is first asked for. A Context is safe
-// for concurrent use, and must not be copied. Its exported fields are set before
-// it is used and do not change.
+// Context is a context that ends at a deadline, when another context ends, or through [Context.Cancel]. It
+// creates a standard context, with its timer, only when one is needed. A Context is safe for concurrent use,
+// and must not be copied. Its exported fields must be set before its first use and must not change.
 type Context struct {
-	// Parent ends the context with itself; its values are the context's.
+	// Parent supplies the context's values, and cancels the context when it ends.
 	Parent context.Context
-	// Also, if set, is another whose end ends the context.
+	// Also is an optional second context that cancels this context when it ends.
 	Also context.Context
-	// At is the deadline: not after the Parent's.
+	// At is the deadline. It must not be later than the deadline of Parent.
 	At time.Time
 
 	mu     sync.Mutex
 	ended  bool
-	real   context.Context // nil until asked for
+	real   context.Context // the standard context; nil until it is needed
 	cancel context.CancelFunc
 }
 
 var _ context.Context = (*Context)(nil)
 
-// std returns the real context. Children derived from a Context attach themselves
-// to it, not to a goroutine, because Value answers through it too.
+// standardContext returns the underlying standard context, and creates it on the first call. Value delegates
+// to it, so child contexts attach to it directly and need no goroutine.
 func (c *Context) std() context.Context {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -55,7 +52,7 @@ func (c *Context) std() context.Context {
 	return c.real
 }
 
-// Cancel cancels the context and frees what it holds. It may be called again.
+// Cancel cancels the context and releases its resources. It is idempotent.
 func (c *Context) Cancel() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -68,15 +65,14 @@ func (c *Context) Cancel() {
 // Deadline implements [context.Context].
 func (c *Context) Deadline() (time.Time, bool) { return c.At, true }
 
-// Done implements [context.Context]. Whoever can do without, as it has a timer of
-// its own to wait for, saves the real context.
+// Done implements [context.Context]. It creates the standard context, so a caller that already has its own
+// timer should avoid it.
 func (c *Context) Done() <-chan struct{} { return c.std().Done() }
 
 // Value implements [context.Context].
 func (c *Context) Value(key any) any { return c.std().Value(key) }
 
-// Err implements [context.Context], without the real context while nothing has
-// ended.
+// Err implements [context.Context]. It does not create the standard context while the context is still live.
 func (c *Context) Err() error {
 	c.mu.Lock()
 	live := c.real == nil && !c.ended

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// What ends a context must show however late, or never, the real one is made.
+// Err must report each cause of cancellation, whether the standard context is created before it, after it, or
+// only by Err.
 func TestContextEnds(t *testing.T) {
 	for _, test := range []struct {
 		name string
@@ -43,8 +44,8 @@ func TestContextEnds(t *testing.T) {
 	}
 }
 
-// living returns a context of a minute and what ends its parents. It ends with
-// the test.
+// newTestContext returns a context with a one-minute deadline, and the cancel functions of its two parents.
+// The test's cleanup cancels all three.
 func living(t *testing.T) (c *Context, endParent, endAlso context.CancelFunc) {
 	t.Helper()
 	parent, endParent := context.WithCancel(t.Context())
@@ -72,7 +73,7 @@ func TestChildrenEndWithIt(t *testing.T) {
 	})
 }
 
-// An end must not be taken back: what is asked later is answered alike.
+// The error of a canceled context does not change when its deadline passes.
 func TestEndIsForGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, _ := living(t)

@@ -1,5 +1,6 @@
-// Package filewatch has at hand what files say that change while a program runs. They may lie on
-// a mount whose server is away: who asks for them never waits for that.
+// Package filewatch caches the contents of files that may change while the program runs, and rereads them
+// periodically. The files may be on a network mount whose server is down, so getting the cached contents
+// never waits for a read.
 package filewatch
 
 import (
@@ -8,24 +9,25 @@ import (
 	"time"
 )
 
-// Files are what some files said last. They are safe for concurrent use.
+// Files holds the value that was most recently read from a set of files. It is safe for concurrent use.
 type Files[T any] struct {
 	read  func(last T) T
 	last  atomic.Pointer[T]
-	since atomic.Pointer[time.Time] // when the read under way has begun; nil: there is none
+	since atomic.Pointer[time.Time] // start of the read in progress, or nil if there is none
 }
 
-// New returns files that said first, and that read reads. It is given what it returned last.
+// New returns a Files with the initial value first. The function read reads the files, and receives the
+// previous value.
 func New[T any](first T, read func(last T) T) *Files[T] {
 	f := &Files[T]{read: read}
 	f.last.Store(&first)
 	return f
 }
 
-// Last returns at once what the files said last.
+// Last returns the most recently read value without blocking.
 func (f *Files[T]) Last() T { return *f.last.Load() }
 
-// PendingFor returns for how long the files have not answered, if they are being read.
+// PendingFor returns how long the current read has been running, or 0 if no read is in progress.
 func (f *Files[T]) PendingFor() time.Duration {
 	if since := f.since.Load(); since != nil {
 		return time.Since(*since)
@@ -33,8 +35,8 @@ func (f *Files[T]) PendingFor() time.Duration {
 	return 0
 }
 
-// Read reads the files. If ctx ends first, it returns why; the read ends when the mount
-// answers, and counts for nothing. It is called by one goroutine at a time.
+// Read reads the files and updates the value. If ctx ends first, Read returns its cause; the read then
+// continues in the background, and its result is discarded. Only one goroutine at a time may call Read.
 func (f *Files[T]) Read(ctx context.Context) error {
 	begun, read := time.Now(), make(chan T, 1)
 	f.since.Store(&begun)
@@ -49,7 +51,7 @@ func (f *Files[T]) Read(ctx context.Context) error {
 	}
 }
 
-// Run reads the files again and again, with so much time between, until ctx ends.
+// Run rereads the files until ctx ends, with the given pause between reads.
 func (f *Files[T]) Run(ctx context.Context, pause time.Duration) {
 	for f.Read(ctx) == nil {
 		select {

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/filewatch"
 )
 
-// While a mount hangs, what was read before is there at once, and the end waits for nobody.
+// While a read hangs, the previous value stays available, and cancellation does not wait for the read.
 func TestHungMount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		answers := make(chan int)
@@ -33,7 +33,7 @@ func TestHungMount(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		cancel()
 		<-ended
-		answers <- 3 // too late
+		answers <- 3 // completes the read after the cancellation
 		synctest.Wait()
 		if f.Last() != 2 {
 			t.Errorf("what came after the end counts: %d", f.Last())

@@ -1,6 +1,6 @@
-// Package hugepage has memory in large pages, where Linux leaves them to programs. With small ones each
-// look at memory that is spread over many of them begins with a search for its page.
+// Package hugepage asks Linux to back memory with transparent huge pages, on systems that enable them only on
+// request. With small pages, random access to a large region of memory causes a TLB miss almost every time.
 package hugepage
 
-// Size is that of a large page in bytes, on all processors that Go runs Linux on.
+// Size is the size of a huge page in bytes, on all processors on which Go supports Linux.
 const Size = 2 << 20

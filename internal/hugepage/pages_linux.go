@@ -2,12 +2,12 @@ package hugepage
 
 import "golang.org/x/sys/unix"
 
-// Await has the kernel take large pages for a part of the memory from now on, as it fills.
-func Await(part []byte) { _ = unix.Madvise(part, unix.MADV_HUGEPAGE) } // without, it has small ones
+// Advise asks the kernel to use huge pages for region as its pages are first touched.
+func Await(part []byte) { _ = unix.Madvise(part, unix.MADV_HUGEPAGE) } // on failure, the region keeps small pages
 
-// Make makes the pages of a part of the memory large that is all in use. Pages that reach out of part stay as they
-// are. It takes 0.7 ms a page, and 5 in a virtual machine whose host has to find the memory first. Kernels before
-// 6.1 do it later, if at all.
+// Collapse converts a region that is already fully in use to huge pages. It skips huge pages that would
+// extend beyond the region. Each page takes 0.7 ms, or 5 ms in a virtual machine whose host must first
+// allocate the memory. Kernels before 6.1 convert the region later, if at all.
 func Make(part []byte) {
 	if unix.Madvise(part, unix.MADV_COLLAPSE) != nil {
 		Await(part)

@@ -2,8 +2,8 @@
 
 package hugepage
 
-// Await is for Linux alone: others choose sizes of pages themselves.
+// Advise does nothing, because systems other than Linux choose page sizes themselves.
 func Await([]byte) {}
 
-// Make is for Linux alone, too.
+// Collapse does nothing, because systems other than Linux choose page sizes themselves.
 func Make([]byte) {}

@@ -1,4 +1,5 @@
-// Package jsontext puts any bytes into JSON: names of keys and of items need not be text.
+// Package jsontext represents arbitrary bytes in JSON, because the names of keys and items need not be valid
+// UTF-8. Every byte string survives a round trip unchanged.
 package jsontext
 
 import (
@@ -12,7 +13,7 @@ import (
 	"unicode/utf8"
 )
 
-// Text is a string in JSON or, if it is no UTF-8, {"base64": "..."}.
+// Text is a byte string. Its JSON form is a string if it is valid UTF-8, and {"base64": "..."} otherwise.
 type Text string
 
 type binaryText struct {
@@ -26,12 +27,12 @@ func (t Text) MarshalJSON() ([]byte, error) {
 	}
 	var out bytes.Buffer
 	e := json.NewEncoder(&out)
-	e.SetEscapeHTML(false) // if it should be, who encodes what t is part of does so
+	e.SetEscapeHTML(false) // the encoder of the enclosing document escapes HTML if it is set to
 	err := e.Encode(string(t))
 	return out.Bytes(), err
 }
 
-// Size returns an upper bound of the length of b as a [Text] in JSON, without encoding it.
+// Size returns an upper bound on the length of b as a JSON [Text], without encoding b.
 func Size(b []byte) int {
 	if !utf8.Valid(b) {
 		return len(`{"base64":""}`) + base64.StdEncoding.EncodedLen(len(b))
@@ -114,14 +115,15 @@ func (t *Text) UnmarshalJSON(b []byte) error {
 	return fmt.Errorf("%.100s is no text: put it in quotes", b)
 }
 
-// Name is the name of a field in a JSON object, which must be a string: what is no UTF-8
-// stands there in base64 behind a mark, and so does what begins with that.
+// Name is a byte string that serves as a field name in a JSON object, where only strings are allowed. A name
+// that is not valid UTF-8, or that starts with "base64:", is written as "base64:" followed by its base64
+// encoding.
 type Name string
 
 const binaryMark = "base64:"
 
-// JSON returns the string. Package json does not ask for it: it takes the names of maps as
-// they are.
+// JSON returns the encoded name. Callers must apply it to map keys themselves, because package json writes
+// string keys unchanged.
 func (n Name) JSON() string {
 	if utf8.ValidString(string(n)) && !strings.HasPrefix(string(n), binaryMark) {
 		return string(n)
@@ -129,7 +131,7 @@ func (n Name) JSON() string {
 	return binaryMark + base64.StdEncoding.EncodeToString([]byte(n))
 }
 
-// UnmarshalText implements [encoding.TextUnmarshaler], with which package json reads maps.
+// UnmarshalText implements [encoding.TextUnmarshaler], which package json uses to decode map keys.
 func (n *Name) UnmarshalText(b []byte) error {
 	encoded, binary := bytes.CutPrefix(b, []byte(binaryMark))
 	if !binary {

@@ -29,7 +29,7 @@ func TestText(t *testing.T) {
 	}
 }
 
-// What a document may hold.
+// document is a request body that contains both texts and names.
 type document struct {
 	Items []Text        `json:"items"`
 	Named map[Name]Text `json:"named"`

@@ -1,8 +1,9 @@
-// Package notify wakes up goroutines that look for themselves what has changed.
+// Package notify wakes a goroutine without blocking. The signal carries no data: the woken goroutine checks
+// for itself what has changed.
 package notify
 
-// Set wakes up the goroutine that receives from c, now or when it is ready to. c has room for
-// one signal: those that come before it is received are one with it.
+// Set signals the goroutine that receives from c, and never blocks. c must have a buffer of one, so that
+// signals sent before the next receive are coalesced.
 func Set(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:

@@ -1,5 +1,6 @@
-// Package tablesync has the words in which nodes tell one another of a table that merges,
-// until all of them hold the same.
+// Package tablesync defines the message with which nodes synchronize a replicated table, such as the bucket
+// settings. Tables merge like a CRDT, so all nodes converge on the same table. A node first sends only a
+// digest, and whole tables are exchanged only if the digests differ.
 package tablesync
 
 import (
@@ -9,33 +10,34 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Table is a value that all nodes come to hold the same of, whatever they have heard first.
+// Table is a replicated value that converges on all nodes, regardless of the order in which they receive
+// updates.
 type Table[T any] interface {
-	// Merge returns what a node knows that has heard of both. It is commutative,
-	// associative and idempotent.
+	// Merge returns the combination of the two tables. It is commutative, associative and idempotent.
 	Merge(other T) T
-	// Digest identifies the content. It is 0 for nothing.
+	// Digest returns a hash of the table's content, or 0 for an empty table.
 	Digest() uint64
-	// Append appends the encoding.
+	// Append appends the encoded table to dst.
 	Append(dst []byte) []byte
 }
 
 const (
-	// wordVersion is the first byte of a word. Later releases add to its end.
+	// messageVersion is the first byte of an encoded message. Later releases may append fields without
+	// changing it.
 	wordVersion = 1
-	// maxTableBytes bounds a table on its way: many nodes, each cut off from the others, may
-	// have filled theirs.
+	// maxTableBytes limits the size of a received table. The limit is generous, because many nodes may each
+	// have filled their own table during a network partition.
 	maxTableBytes = 64 << 20
 )
 
-// Message is what one node tells another of its table.
+// Message describes the sender's table. It serves as both request and reply.
 type Message[T Table[T]] struct {
-	Digest uint64 // of the table that the teller holds
-	Table  T      // that table, or nothing where its digest may be enough
+	Digest uint64 // digest of the sender's table
+	Table  T      // the sender's table, or empty if the digest may be enough
 }
 
-// Reply returns what a node that holds a table says to a word, of whose table that is a
-// part by now.
+// Reply returns the reply to the message m, which includes the local table only if the digests differ. The
+// caller must already have merged m.Table into local.
 func Reply[T Table[T]](held T, w Message[T]) Message[T] {
 	answer := Message[T]{Digest: held.Digest()}
 	if answer.Digest != w.Digest {
@@ -44,7 +46,7 @@ func Reply[T Table[T]](held T, w Message[T]) Message[T] {
 	return answer
 }
 
-// Append appends the encoding of w.
+// Append appends the encoded message to dst.
 func (w Message[T]) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, wordVersion), w.Digest)
 	if w.Table.Digest() == 0 {
@@ -53,8 +55,8 @@ func (w Message[T]) Append(dst []byte) []byte {
 	return wire.AppendBytes(dst, w.Table.Append(nil))
 }
 
-// Decoder returns what reads words whose tables decode reads. It passes over what a later
-// release adds.
+// Decoder returns a function that decodes messages, using decode for their tables. The function ignores
+// trailing fields that a later release may add.
 func Decoder[T Table[T]](decode func([]byte) (T, error)) func([]byte) (Message[T], error) {
 	return func(b []byte) (w Message[T], err error) {
 		rd := wire.NewReader(b)

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// letters is a table that holds the highest letter.
+// letters is a test table that merges to the highest letter.
 type letters string
 
 func (l letters) Merge(o letters) letters { return max(l, o) }
@@ -55,7 +55,7 @@ func TestWords(t *testing.T) {
 	}
 }
 
-// Nodes of other releases read these bytes.
+// The encoding must not change, because nodes of other releases decode it.
 func TestGolden(t *testing.T) {
 	for want, w := range map[string]Message[letters]{
 		"01000000000000006200":   {Digest: 'b'},

@@ -1,6 +1,10 @@
-// Package trials says how many random runs a test makes. By default these are few, so that all tests together pass
-// within minutes; with TRIALS=all, as in CI, they are all. A number, as in TRIALS=20, makes so many times all of
-// them, to hunt a rare failure. TRIALS=few is for the race detector, under which a run takes ten times as long.
+// Package trials scales the number of random runs in tests, according to the environment variable TRIALS:
+//
+//   - If it is unset, tests make a fifth of their runs, so that the whole suite finishes within minutes.
+//   - TRIALS=all, which CI sets, makes all runs.
+//   - A number, as in TRIALS=20, multiplies the full number of runs, to find a rare failure.
+//   - TRIALS=few makes a twentieth of the runs. It is meant for the race detector, which slows each run
+//     tenfold.
 package trials
 
 import (
@@ -12,7 +16,7 @@ import (
 	_ "pgregory.net/rapid" // whose flag is set below
 )
 
-// share is the part of all runs that are made by default.
+// divisor is the factor by which the number of runs is reduced if tests do not run at full size.
 var share = shareOf(os.Getenv("TRIALS"))
 
 func shareOf(setting string) uint64 {
@@ -22,20 +26,20 @@ func shareOf(setting string) uint64 {
 	return 5
 }
 
-// times is how often all runs are made; 0: a share of them.
+// multiplier scales the full number of runs. It is 0 if tests run at a reduced size.
 var times, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // the checks of rapid are counted by a flag
 	if _, chosen := os.LookupEnv("RAPID_CHECKS"); times == 0 && !chosen {
 		const checks = 100
-		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/share, 10)) // rapid has registered it
+		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/share, 10)) // cannot fail, because package rapid has registered the flag
 	}
 }
 
 // All reports whether tests run at their full size.
 func All() bool { return times > 0 }
 
-// Of returns how many of so many runs to make, at least one.
+// Of returns the number of runs to make for a test whose full size is runs. The result is at least 1.
 func Of(runs uint64) uint64 {
 	if All() {
 		return runs * times
@@ -43,11 +47,12 @@ func Of(runs uint64) uint64 {
 	return max(1, runs/share)
 }
 
-// SetParallel lets so many parallel tests run at once, unless -parallel is given. TestMain calls it where tests mostly wait
-// for gossip: the default of one for each processor would leave the processors idle. With TRIALS=few, tests take turns.
+// SetParallel sets the number of tests that run in parallel, unless -parallel is given. TestMain calls it in
+// packages whose tests mostly wait for gossip, where the default of one test per processor would leave the
+// processors idle. With TRIALS=few, tests run one at a time.
 func SetParallel(tests int) {
 	if os.Getenv("TRIALS") == "few" {
 		tests = 1
 	}
-	_ = flag.Set("test.parallel", strconv.Itoa(tests)) // package testing has registered it
+	_ = flag.Set("test.parallel", strconv.Itoa(tests)) // cannot fail, because package testing has registered the flag
 }

@@ -1,11 +1,10 @@
-// Package wire reads and writes the primitive fields of Starling's own binary
-// formats: fixed 64-bit words, unsigned varints and length-prefixed bytes.
+// Package wire reads and writes the primitive fields of Starling's binary formats: fixed-size integers,
+// unsigned varints and length-prefixed bytes.
 //
-// A [Reader] carries its first error along, so that a decoder reads all its
-// fields and asks once. Every length is checked against what is left before
-// anything is allocated: a hostile length costs nothing. Varints must be
-// minimal, so that one value has one encoding and encodings can be compared
-// and hashed in place of values.
+// A [Reader] remembers its first error, so a decoder can read all its fields and check for an error once.
+// Every length is checked against the remaining input before anything is allocated, so a malicious length
+// costs nothing. Varints must be minimal, so each value has exactly one encoding, and encodings can be
+// compared and hashed in place of values.
 package wire
 
 import (
@@ -13,7 +12,8 @@ import (
 	"errors"
 )
 
-// Errors of a [Reader]; decoders wrap them with the name of what they read.
+// A [Reader] fails with one of these errors. Decoders wrap them with the name of the message that they
+// decode.
 var (
 	ErrShort    = errors.New("truncated")
 	ErrVarint   = errors.New("varint too long or not minimal")
@@ -22,8 +22,8 @@ var (
 	ErrBadValue = errors.New("value out of range")
 )
 
-// Reader reads fields from the front of a byte slice. The zero value reads
-// from nothing. It is not safe for concurrent use.
+// Reader reads fields from the front of a byte slice. The zero value has no input. A Reader is not safe for
+// concurrent use.
 type Reader struct {
 	rest []byte
 	err  error
@@ -32,7 +32,7 @@ type Reader struct {
 // NewReader returns a reader over b, which it does not copy.
 func NewReader(b []byte) *Reader { return &Reader{rest: b} }
 
-// Err returns the first error met.
+// Err returns the first error that occurred.
 func (r *Reader) Err() error { return r.err }
 
 // Fail records err unless an earlier error is already recorded, and makes
@@ -44,17 +44,17 @@ func (r *Reader) Fail(err error) {
 	r.rest = nil
 }
 
-// Len returns how many bytes are left.
+// Len returns the number of unread bytes.
 func (r *Reader) Len() int { return len(r.rest) }
 
-// Rest takes all bytes that are left.
+// Rest consumes and returns all unread bytes.
 func (r *Reader) Rest() []byte {
 	b := r.rest
 	r.rest = nil
 	return b
 }
 
-// Close returns the first error met, or [ErrTrailing] if bytes are left.
+// Close returns the first error that occurred, or [ErrTrailing] if unread bytes remain.
 func (r *Reader) Close() error {
 	if r.err == nil && len(r.rest) != 0 {
 		r.err = ErrTrailing
@@ -71,7 +71,7 @@ func (r *Reader) Byte() byte {
 	return b[0]
 }
 
-// Uint16 reads two bytes, big end first.
+// Uint16 reads a big-endian 16-bit integer.
 func (r *Reader) Uint16() uint16 {
 	b := r.take(2)
 	if b == nil {
@@ -80,7 +80,7 @@ func (r *Reader) Uint16() uint16 {
 	return binary.BigEndian.Uint16(b)
 }
 
-// Uint32 reads four bytes, big end first.
+// Uint32 reads a big-endian 32-bit integer.
 func (r *Reader) Uint32() uint32 {
 	b := r.take(4)
 	if b == nil {
@@ -89,7 +89,7 @@ func (r *Reader) Uint32() uint32 {
 	return binary.BigEndian.Uint32(b)
 }
 
-// Uint64 reads eight bytes, big end first.
+// Uint64 reads a big-endian 64-bit integer.
 func (r *Reader) Uint64() uint64 {
 	b := r.take(8)
 	if b == nil {
@@ -115,8 +115,8 @@ func (r *Reader) Uvarint() uint64 {
 	return v
 }
 
-// Count reads a varint that announces how many items follow, each of at least
-// least bytes, and fails if so many cannot be left or most is exceeded.
+// Count reads a varint that gives the number of items that follow, each of which takes at least minSize
+// bytes. It fails if the number exceeds limit, or if the remaining input is too short for that many items.
 func (r *Reader) Count(least, most int) int {
 	v := r.Uvarint()
 	if v > uint64(most) {
@@ -130,11 +130,11 @@ func (r *Reader) Count(least, most int) int {
 	return int(v)
 }
 
-// Bytes reads a varint length of at most most and so many bytes, which it
-// does not copy.
+// Bytes reads a varint length, which must not exceed limit, and then that many bytes. The result aliases the
+// input.
 func (r *Reader) Bytes(most int) []byte { return r.take(r.Count(1, most)) }
 
-// String reads what [AppendString] writes, as a copy.
+// String reads a string that [AppendString] wrote, of at most limit bytes. The result is a copy.
 func (r *Reader) String(most int) string { return string(r.Bytes(most)) }
 
 // Bool reads one byte that must be 0 or 1.

@@ -9,8 +9,7 @@ import (
 	"testing"
 )
 
-// TestReader reads one field from each input and looks at what comes out and
-// how many bytes are left.
+// TestReader reads one field from each input, and checks the value, the error and the number of unread bytes.
 func TestReader(t *testing.T) {
 	maxVarint := binary.AppendUvarint(nil, math.MaxUint64)
 	for _, c := range []struct {
@@ -77,8 +76,8 @@ func TestCloseRefusesTrailingBytes(t *testing.T) {
 	}
 }
 
-// TestFirstErrorStays: a decoder reads on after an error and asks once, so no
-// later field may read anything or hide the cause.
+// A decoder keeps reading after an error and checks only at the end, so later reads must return zero values
+// and must not replace the first error.
 func TestFirstErrorStays(t *testing.T) {
 	r := NewReader([]byte{0x80, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9})
 	r.Uvarint()
@@ -92,8 +91,7 @@ func TestFirstErrorStays(t *testing.T) {
 	}
 }
 
-// TestBytesCannotGrowIntoTheInput: what Bytes returns shares the input's
-// storage, and appending to it must not overwrite the next field.
+// The result of Bytes aliases the input, but appending to it must not overwrite the next field.
 func TestBytesCannotGrowIntoTheInput(t *testing.T) {
 	in := []byte{1, 'a', 'b'}
 	r := NewReader(in)
@@ -103,8 +101,8 @@ func TestBytesCannotGrowIntoTheInput(t *testing.T) {
 	}
 }
 
-// FuzzReader has the first input choose fields to read from the second. What
-// was read must encode to exactly the bytes that were consumed.
+// FuzzReader reads the sequence of fields that its first input selects from its second input. The values must
+// encode to exactly the bytes that were consumed.
 func FuzzReader(f *testing.F) {
 	f.Add("bwlqvsST", []byte{1, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0xac, 2, 2, 'h', 'i', 1, 1, 0})
 	f.Add("vvvv", []byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 0x80, 0})

@@ -1,4 +1,5 @@
-// Package workerpool does work at once, by goroutines that stay for more.
+// Package workerpool runs functions concurrently on reusable goroutines. The pool has no size limit and no
+// queue, so a function never waits for a worker.
 package workerpool
 
 import (
@@ -6,21 +7,21 @@ import (
 	"time"
 )
 
-// Pool does what it is asked to. The stack of a new goroutine would have to grow first, which
-// costs as much as a fifth of a read. Create it with [New], and close it.
+// Pool runs functions on goroutines that it reuses. A new goroutine would first have to grow its stack, which
+// costs up to a fifth of the time of a read request. Create a Pool with [New], and close it after use.
 type Pool struct {
 	work    chan func()
 	members sync.WaitGroup
 	closing sync.Once
 }
 
-// stays is how long a goroutine waits for more.
+// idleTimeout is how long an idle worker waits for more work before it exits.
 const stays = time.Second
 
-// New returns a crew without goroutines.
+// New returns a pool that has no workers yet.
 func New() *Pool { return &Pool{work: make(chan func())} }
 
-// Do has somebody do f.
+// Do runs f on an idle worker, or on a new one if none is idle. It does not wait for f.
 func (c *Pool) Do(f func()) {
 	select {
 	case c.work <- f:
@@ -36,14 +37,14 @@ func (c *Pool) serve(f func()) {
 		f()
 		idle.Reset(stays)
 		select {
-		case f = <-c.work: // nil once it is closed
+		case f = <-c.work: // f is nil once the pool is closed
 		case <-idle.C:
 			return
 		}
 	}
 }
 
-// Close waits until all have gone. Nobody may ask for anything any more.
+// Close waits until all workers have exited. Do must not be called during or after Close.
 func (c *Pool) Close() {
 	c.closing.Do(func() { close(c.work) })
 	c.members.Wait()

@@ -1,5 +1,5 @@
-// Package console is the page for operators: HTML, a style sheet and JavaScript modules, as they
-// are. The page shows what the routes of the operators' port tell, see DESIGN.md.
+// Package console embeds the web console: HTML, a style sheet and JavaScript modules, which are served
+// without a build step. The console displays data from the routes of the admin port. See DESIGN.md.
 package console
 
 import (
@@ -11,22 +11,22 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Path is what all files but the page itself are beneath.
+// Path is the URL prefix of all console files. The main page is also served at "/".
 const Path = "/console/"
 
-// Policy is the content policy of the page: a browser loads nothing for it from elsewhere, runs no
-// script but its modules, and shows it in no frame.
+// Policy is the console's Content-Security-Policy header. It forbids resources from other origins, scripts
+// other than the console's modules, and embedding in a frame.
 const Policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 
 //go:embed page
 var page embed.FS
 
-// File is a part of the page.
+// File is one static file of the console.
 type File struct {
-	Type string // of its content
+	Type string // value of the Content-Type header
 	ETag string
-	Body []byte // not to be changed
+	Body []byte // shared; callers must not modify it
 }
 
 var types = map[string]string{
@@ -42,7 +42,7 @@ func load() map[string]File {
 	all := make(map[string]File)
 	entries, err := page.ReadDir("page")
 	if err != nil {
-		panic(err) // it is in the binary
+		panic(err) // cannot happen, because the files are embedded in the binary
 	}
 	for _, e := range entries {
 		body, err := page.ReadFile("page/" + e.Name())
@@ -54,7 +54,7 @@ func load() map[string]File {
 	return all
 }
 
-// Find returns what is served under the path of a request.
+// Find returns the file for a request path, and reports whether there is one.
 func Find(target string) (File, bool) {
 	name := strings.TrimPrefix(target, Path)
 	if target == "/" || name == "" {

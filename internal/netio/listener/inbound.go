@@ -1,5 +1,6 @@
-// Package listener keeps the connections that clients open to a server: it accepts them, bounds
-// how many there are, and ends them when the server closes.
+// Package listener manages a server's client connections. It accepts them, limits their number, and drains
+// them when the server shuts down. When a port is full, unauthenticated connections are evicted to make room
+// for new ones.
 package listener
 
 import (
@@ -19,47 +20,47 @@ import (
 	"github.com/starling-kv/starling/internal/netio/rawconn"
 )
 
-// Conn is a connection as its server serves it.
+// Conn is a server's handle on one client connection.
 type Conn interface {
 	comparable
-	// Finish ends the connection once the requests that have come in are answered.
+	// Finish closes the connection after the requests already received have been answered.
 	Finish()
-	// Abort ends the connection at once.
+	// Abort closes the connection immediately.
 	Abort()
 }
 
-// Port bounds the connections of one kind.
+// Port limits the number of connections of one kind.
 type Port struct {
 	MaxConns int
-	PreAuth  *preauth.Pool // those whose clients have shown nothing yet: they give way
+	PreAuth  *preauth.Pool // the unauthenticated connections, which are evicted when the port is full
 
-	taken int // guarded by the mu of [Conns]
+	taken int // number of open connections; guarded by Conns.mu
 }
 
-// Conns are the listeners and the connections of a server. They are safe for concurrent use.
+// Conns tracks the listeners and connections of one server. It is safe for concurrent use.
 type Conns[C Conn] struct {
-	// Base is the parent of all requests. It ends when the server has closed, or when the
-	// requests get no more time.
+	// Base is the parent context of all requests. It is canceled when the server has closed, or when the
+	// shutdown's grace period is over.
 	Base context.Context //nolint:containedctx // of the server's life
 	stop context.CancelFunc
 	log  *zap.Logger
 
-	closing   atomic.Bool // set with mu held
+	closing   atomic.Bool // written only with mu held
 	mu        sync.Mutex
 	listeners map[net.Listener]struct{}
 	conns     map[C]*Port
-	ended     chan struct{} // closed when closing and nothing is left of the above
+	ended     chan struct{} // closed once the server is closing and has no listeners or connections left
 }
 
-// New returns a server's connections, of which there are none yet.
+// New returns an empty set of connections.
 func New[C Conn](log *zap.Logger) *Conns[C] {
 	s := &Conns[C]{log: log, listeners: map[net.Listener]struct{}{}, conns: map[C]*Port{}, ended: make(chan struct{})}
 	s.Base, s.stop = context.WithCancel(context.Background()) //nolint:gosec // Close calls it
 	return s
 }
 
-// Serve calls open with every connection to ln until the server closes, and then returns nil;
-// or until ln fails, and then returns why. It closes ln.
+// Serve accepts connections from ln and passes each to open. It returns nil when the server closes, or the
+// error if ln fails. It closes ln in either case.
 func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 	s.mu.Lock()
 	closing := s.closing.Load()
@@ -90,8 +91,8 @@ func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 	}
 }
 
-// accept waits for a connection. A lack of file descriptors or memory passes, so accept tries
-// again after it.
+// acceptWithRetry waits for a connection. It retries with backoff after temporary errors, such as a shortage
+// of file descriptors or memory.
 func (s *Conns[C]) accept(ln net.Listener) (net.Conn, error) {
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		c, err := ln.Accept()
@@ -106,9 +107,9 @@ func (s *Conns[C]) accept(ln net.Listener) (net.Conn, error) {
 	}
 }
 
-// Add registers a connection until [Conns.Remove], and returns its place among the strangers
-// of the port. If the port is full, or the process has too many files open, a stranger gives
-// way. If there is none, or the server closes, Enter returns nil.
+// Add registers a connection until [Conns.Remove], and returns its entry in the port's pre-auth pool. If the
+// port is full, or lowOnFiles is set because the process has too many open files, Add first evicts an
+// unauthenticated connection. It returns nil if there is none to evict, or if the server is closing.
 func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, crowded bool) *preauth.Entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -120,7 +121,7 @@ func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, crowded bool) *preauth.Entry {
 	return p.PreAuth.Add(nc)
 }
 
-// Remove is called when a connection that has entered has ended.
+// Remove unregisters a connection that has ended.
 func (s *Conns[C]) Remove(c C) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -129,30 +130,30 @@ func (s *Conns[C]) Remove(c C) {
 	s.noteEnd()
 }
 
-// noteEnd is called with mu held after something has ended.
+// signalIfDrained closes s.drained if the server is closing and no listener or connection is left. The caller
+// must hold s.mu.
 func (s *Conns[C]) noteEnd() {
 	if s.closing.Load() && len(s.listeners) == 0 && len(s.conns) == 0 {
 		close(s.ended)
 	}
 }
 
-// Closing reports whether the server closes.
+// Closing reports whether Close has been called.
 func (s *Conns[C]) Closing() bool { return s.closing.Load() }
 
-// All returns the connections that there are.
+// All returns the open connections.
 func (s *Conns[C]) All() []C {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.conns))
 }
 
-// lastWord is how long requests have to return once their contexts are ended.
+// abortTimeout is how long Close waits for requests to return after it has canceled them.
 const lastWord = 2 * time.Second
 
-// Close stops listening, lets the requests that have come in be answered, and closes their
-// connections. When ctx ends first, it ends the contexts of the requests, cuts their
-// connections, and returns the reason of ctx. ended is false if requests still run after
-// that. Close may be called again, and then waits likewise.
+// Close stops listening, waits for the requests in progress, and closes their connections. If ctx ends first,
+// Close cancels the requests, aborts their connections, and returns the cause of ctx. drained is false if
+// requests are still running even after that. Close may be called again, and then waits in the same way.
 func (s *Conns[C]) Close(ctx context.Context) (ended bool, err error) {
 	defer s.stop()
 	s.mu.Lock()

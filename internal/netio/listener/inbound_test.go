@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// request is a connection with a request under way.
+// busyConn is a connection with a request in progress.
 type request struct {
 	net.Conn
 
@@ -25,11 +25,11 @@ type request struct {
 func (*request) Finish()  {}
 func (r *request) Abort() { close(r.cut) }
 
-// TestClose has a server close while a request is under way, which ends by itself, or once it
-// is cut, or never.
+// TestClose closes a server during a request that finishes in time, finishes when it is aborted, or never
+// finishes.
 func TestClose(t *testing.T) {
 	for says, c := range map[string]struct {
-		takes       time.Duration // 0: until it is cut
+		takes       time.Duration // duration of the request; 0 means until it is aborted
 		ended, late bool
 	}{
 		"a request that ends in time":  {takes: time.Second, ended: true},

@@ -1,7 +1,11 @@
-// Package preauth keeps a port open to those who belong there while strangers fill it. Who has
-// shown nothing yet waits in a lobby. When the lobby is full, a new connection takes the place
-// of an old one. Connections from addresses where no client was ever recognised are closed
-// first, among them those of the address with the most connections, and of these the oldest.
+// Package preauth keeps a port usable for legitimate clients while unauthenticated connections flood it.
+//
+// Each connection stays in a pool of limited size until it authenticates. When the pool is full, a new
+// connection evicts an older one, chosen by these criteria in order:
+//
+//   - its address has never had an authenticated client,
+//   - its address has the most connections in the pool,
+//   - it is the oldest.
 package preauth
 
 import (
@@ -12,8 +16,7 @@ import (
 	"sync"
 )
 
-// Pool has the connections of a port that have shown nothing yet. It is safe for concurrent
-// use.
+// Pool holds the connections of one port that have not authenticated yet. It is safe for concurrent use.
 type Pool struct {
 	most  int
 	known *KnownSources
@@ -25,28 +28,28 @@ type Pool struct {
 	putOut uint64
 }
 
-// crowd are those who have come from one address.
+// sourceGroup counts the pooled connections from one source address.
 type crowd struct {
 	from  source
 	size  int
-	known bool // somebody from there has belonged before they came
+	known bool // whether a client from this source had authenticated before the group was created
 }
 
-// New returns a lobby for most connections.
+// New returns a pool for up to capacity connections.
 func New(most int, known *KnownSources) *Pool {
 	return &Pool{most: most, known: known, from: make(map[source]*crowd)}
 }
 
-// Entry is a connection in a lobby.
+// Entry represents one connection in a [Pool].
 type Entry struct {
 	in     *Pool
 	conn   net.Conn
 	of     *crowd
 	number uint64
-	at     int // among the guests; -1: it has left
+	at     int // index in Pool.entries, or -1 after removal
 }
 
-// Add lets a connection wait, and closes another one if there is no room.
+// Add puts a connection into the pool. If the pool is full, Add closes another connection.
 func (l *Pool) Add(c net.Conn) *Entry {
 	l.mu.Lock()
 	var out *Entry
@@ -73,7 +76,7 @@ func (l *Pool) crowd(from source) *crowd {
 	return of
 }
 
-// MakeRoom closes one of the connections that wait, and reports whether there was any.
+// EvictOne closes one connection in the pool, and reports whether there was one.
 func (l *Pool) MakeRoom() bool {
 	l.mu.Lock()
 	out := l.takeOut()
@@ -84,14 +87,15 @@ func (l *Pool) MakeRoom() bool {
 	return out != nil
 }
 
-// Evictions returns how many connections had to give way.
+// Evictions returns the number of connections that were closed to make room for new ones.
 func (l *Pool) Evictions() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.putOut
 }
 
-// takeOut takes out who goes first, nil if nobody waits.
+// removeVictim removes and returns the next entry to evict, or nil if the pool is empty. The caller must
+// close its connection.
 func (l *Pool) takeOut() *Entry {
 	out := l.leastWelcome()
 	if out != nil {
@@ -101,15 +105,15 @@ func (l *Pool) takeOut() *Entry {
 	return out
 }
 
-// Leave ends the waiting: the connection has ended, or is somebody else's concern. It may be
-// called again.
+// Leave removes the connection from the pool without closing it. Call it when the connection has ended or is
+// handed to other code. It is idempotent.
 func (g *Entry) Leave() {
 	g.in.mu.Lock()
 	defer g.in.mu.Unlock()
 	g.in.remove(g)
 }
 
-// MarkAuthenticated is Leave for who has shown that it belongs here.
+// MarkAuthenticated removes the connection from the pool, and remembers its source address as known.
 func (g *Entry) MarkAuthenticated() {
 	g.Leave()
 	g.in.known.add(g.of.from)
@@ -129,11 +133,11 @@ func (l *Pool) remove(g *Entry) {
 	g.at = -1
 }
 
-// examined is how many guests are looked at before one is put out. Of more, those are chosen
-// by chance: who takes most of the room is among them.
+// victimSamples limits the number of entries that are examined for one eviction. A larger pool is sampled at
+// random, and a source that fills most of the pool is almost certain to be in the sample.
 const examined = 256
 
-// leastWelcome returns who goes first, nil if nobody waits.
+// chooseVictim returns the next entry to evict, or nil if the pool is empty.
 func (l *Pool) leastWelcome() (out *Entry) {
 	all := len(l.guests)
 	for i := range min(all, examined) {
@@ -154,8 +158,8 @@ func (g *Entry) goesBefore(o *Entry) bool {
 	return cmp.Or(cmp.Compare(o.of.size, g.of.size), cmp.Compare(g.number, o.number)) < 0
 }
 
-// source is where connections come from: an IPv4 address, or the network of an IPv6 one, of
-// which a machine has as many addresses as it likes.
+// source identifies where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address,
+// because one machine can use any number of addresses in that network.
 type source = netip.Prefix
 
 func sourceOf(a net.Addr) source {
@@ -170,21 +174,22 @@ func sourceOf(a net.Addr) source {
 	}
 	from, err := ip.Prefix(bits)
 	if err != nil {
-		return source{} // it has no address
+		return source{} // the connection has no valid IP address
 	}
 	return from
 }
 
-// KnownSources remembers from where somebody has come who belonged. It is safe for concurrent use.
+// KnownSources remembers the source addresses from which clients have authenticated. It is safe for
+// concurrent use.
 type KnownSources struct {
 	mu   sync.Mutex
 	from map[source]struct{}
 }
 
-// mostKnown bounds what is remembered.
+// maxKnownSources limits the number of addresses in a [KnownSources].
 const mostKnown = 4096
 
-// Add remembers the address of somebody who belongs.
+// Add remembers the address of a legitimate client or peer.
 func (k *KnownSources) Add(a net.Addr) { k.add(sourceOf(a)) }
 
 func (k *KnownSources) add(from source) {
@@ -193,7 +198,7 @@ func (k *KnownSources) add(from source) {
 	if _, known := k.from[from]; known {
 		return
 	}
-	for other := range k.from { // any will do
+	for other := range k.from { // if the set is full, forget an arbitrary address
 		if len(k.from) < mostKnown {
 			break
 		}

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// from is a connection from an address.
+// fakeConn is a connection with a given remote IP address.
 type from struct {
 	net.Conn
 
@@ -22,7 +22,7 @@ func TestWhoIsPutOut(t *testing.T) {
 	for says, c := range map[string]struct {
 		known string
 		come  []string
-		out   int // which of them
+		out   int // index of the connection that must be evicted
 	}{
 		"the oldest of the address with most":       {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
 		"the oldest, where all have one":            {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 0},
@@ -50,7 +50,7 @@ func TestWhoIsPutOut(t *testing.T) {
 	}
 }
 
-// Who belongs is out of danger, and its address is known from then on.
+// A connection that has authenticated or left the pool is never evicted.
 func TestBelongs(t *testing.T) {
 	l := preauth.New(1, new(preauth.KnownSources))
 	first, second, third := &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.2"}
@@ -67,7 +67,7 @@ func TestBelongs(t *testing.T) {
 	}
 }
 
-// However many addresses a crowd has, one with most of the room is put out.
+// In a pool that is large enough to be sampled, only the address that floods the pool loses connections.
 func TestCrowd(t *testing.T) {
 	l := preauth.New(2000, new(preauth.KnownSources))
 	quiet := make([]*from, 0, 100)

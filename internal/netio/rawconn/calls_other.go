@@ -4,5 +4,6 @@ package rawconn
 
 import "syscall"
 
-// Other systems promise no numbers of system calls, and the race detector must see what a call reads and writes.
+// These builds use ordinary system calls. Systems other than Linux have no stable system call numbers, and
+// the race detector must see the memory that a call reads and writes.
 var read, write = syscall.Read, syscall.Write

@@ -11,17 +11,18 @@ import (
 	"syscall"
 )
 
-// mostBytes bounds one system call, since the garbage collector cannot stop a thread that is in one.
+// maxSyscallBytes limits the size of one system call, because the garbage collector cannot stop a thread
+// during a raw system call.
 const mostBytes = 256 << 10
 
-// conn behaves as its TCP connection does: deadlines, Close and errors are the same.
+// conn wraps a TCP connection, and has the same deadlines, Close behavior and errors.
 type conn struct {
 	*net.TCPConn
 
 	raw syscall.RawConn
 }
 
-// Conn returns a connection that replaces c. Any other connection than one of TCP is returned as it is.
+// Conn returns a wrapper to use in place of c. If c is not a TCP connection, Conn returns c itself.
 func Conn(c net.Conn) net.Conn {
 	tcp, ok := c.(*net.TCPConn)
 	if !ok {
@@ -53,7 +54,8 @@ func (c *conn) Write(b []byte) (int, error) {
 	return t.end(c, "write", c.raw.Write(t.writes))
 }
 
-// transfer is one Read or Write. Transfers are pooled with their callbacks, which each call would otherwise allocate.
+// transfer holds the state of one Read or Write. Transfers are pooled together with their callbacks, which
+// each call would otherwise allocate.
 type transfer struct {
 	bytes []byte
 	done  int
@@ -69,7 +71,7 @@ var transfers = sync.Pool{New: func() any {
 }}
 
 func begin(b []byte) *transfer {
-	t, _ := transfers.Get().(*transfer) // the pool makes nothing else
+	t, _ := transfers.Get().(*transfer) // the pool holds only transfers
 	t.bytes = b
 	return t
 }
@@ -86,7 +88,7 @@ func (t *transfer) write(fd uintptr) (ended bool) {
 	return !errors.Is(t.err, syscall.EAGAIN)
 }
 
-// step makes one system call, and repeats the call if a signal interrupts it.
+// callOnce makes one system call, and retries it if a signal interrupts it.
 func (t *transfer) step(call func(fd int, b []byte) (int, error), fd uintptr) {
 	rest := t.bytes[t.done:]
 	for {
@@ -100,7 +102,8 @@ func (t *transfer) step(call func(fd int, b []byte) (int, error), fd uintptr) {
 	}
 }
 
-// end returns the result in the words of package net. waited is the error of the wait for the socket.
+// finish releases the transfer, and returns its result with the error types of package net. waitErr is the
+// error from waiting for the socket to become ready.
 func (t *transfer) end(c *conn, op string, waited error) (int, error) {
 	n, err := t.done, t.err
 	t.bytes, t.done, t.err = nil, 0, nil

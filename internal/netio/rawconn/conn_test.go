@@ -41,7 +41,8 @@ func open(t *testing.T) (near, far net.Conn) {
 
 func TestContractOfConn(t *testing.T) { nettest.TestConn(t, pair) }
 
-// The transport reports a call as not run by the number of bytes that left.
+// A write that times out must report exactly how many bytes it sent. The transport uses that count to decide
+// whether a request can have reached the peer.
 func TestStalledWriteCountsItsBytes(t *testing.T) {
 	near, far := open(t)
 	if err := near.SetWriteDeadline(time.Now().Add(200 * time.Millisecond)); err != nil {

@@ -1,7 +1,9 @@
-// Package rawconn reads and writes TCP connections without telling the Go scheduler of each system call.
+// Package rawconn reads and writes TCP connections without notifying the Go scheduler of each system call.
 //
-// The sockets of package net never block, yet package net announces each read and write as if it might. The runtime's
-// monitor thread then wakes every 20 microseconds and hands the processor of a call that takes longer to another thread.
-// On a busy node that would cause half of all context switches. The price is that a monitor at rest is slow to notice a
-// call that does block: a sync of the disk may keep its processor until the sync ends.
+// The sockets of package net never block, yet package net announces each read and write to the runtime as if
+// it might. The runtime's monitor thread (sysmon) then wakes every 20 microseconds, and hands the processor
+// of any slower call to another thread. On a busy node, that would cause half of all context switches.
+//
+// The drawback is that an idle monitor thread is slow to notice a call that really blocks: an fsync may hold
+// its processor until it returns.
 package rawconn

@@ -1,4 +1,5 @@
-// Package tlsport serves clients with and without TLS on one port.
+// Package tlsport serves TLS and plaintext clients on the same port. It also limits the number of concurrent
+// handshakes and the processor time that they use.
 package tlsport
 
 import (
@@ -13,22 +14,21 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// clientHello is the first byte of every TLS connection. No request of HTTP or of Redis'
-// protocol begins so.
+// clientHello is the first byte of every TLS connection. No HTTP or Redis request starts with this byte.
 const clientHello = 0x16
 
-// Port tells by the first byte of a connection whether the client speaks TLS. It is safe
-// for concurrent use, and several ports may share one.
+// Port detects from the first byte of a connection whether the client uses TLS. It is safe for concurrent
+// use, and several listeners may share one Port.
 type Port struct {
-	// Known are the addresses from which clients have come who belong here.
+	// Known holds the addresses from which clients have authenticated.
 	Known preauth.KnownSources
 
 	config *tls.Config
 	lobby  *preauth.Pool
 }
 
-// NewPool returns a lobby for most connections of a server whose clients may speak TLS by p,
-// which may be nil.
+// NewPool returns a pre-auth pool for up to capacity connections, which shares the known addresses of p. p
+// may be nil for a server without TLS.
 func (p *Port) NewPool(most int) *preauth.Pool {
 	if p == nil {
 		return preauth.New(most, new(preauth.KnownSources))
@@ -36,28 +36,30 @@ func (p *Port) NewPool(most int) *preauth.Pool {
 	return preauth.New(most, &p.Known)
 }
 
-// maxHandshakes bounds those that a port has under way. Beyond them those of strangers end.
+// maxHandshakes limits the concurrent handshakes of a port. Beyond that number, handshakes are evicted,
+// starting with those from unknown addresses.
 const maxHandshakes = 256
 
-// slots are for who computes handshakes: all those of the process take half of the
-// processors at most.
+// cpuSlots is a semaphore for the computation in handshakes. It limits all handshakes in the process to half
+// of the processors.
 var slots = make(chan struct{}, half(runtime.GOMAXPROCS(0), runtime.NumCPU()))
 
-// half returns how many may compute at once. A process may have more threads than processors,
-// unless it has a quota.
+// slotCount returns the number of handshakes that may compute concurrently. It takes the smaller argument,
+// because GOMAXPROCS may exceed the number of processors, or be lower under a CPU quota.
 func half(threads, processors int) int { return max(1, min(threads, processors)/2) }
 
-// New returns a port that makes handshakes by config.
+// New returns a port that uses config for its handshakes.
 func New(config *tls.Config) *Port {
 	p := &Port{config: config}
 	p.lobby = p.NewPool(maxHandshakes)
 	return p
 }
 
-// Open returns the connection to go on with: c, or TLS over it if its client begins a
-// handshake, which may take so long. Reads go through in, before and after, which Open has
-// read from TLS then. It waits for the first byte by the deadline that c has, and leaves
-// c with another one.
+// Open returns the connection to use from now on: c itself, or a TLS connection over c if the client starts a
+// handshake. The handshake must finish within timeout. The caller keeps reading through in, which Open
+// switches to the TLS connection.
+//
+// Open waits for the first byte until the current deadline of c. A handshake changes that deadline.
 func (p *Port) Open(c net.Conn, in *bufio.Reader, within time.Duration) (net.Conn, error) {
 	if first, err := in.Peek(1); err != nil || !IsHandshake(first) {
 		return c, err
@@ -71,11 +73,11 @@ func (p *Port) Open(c net.Conn, in *bufio.Reader, within time.Duration) (net.Con
 	return secured, nil
 }
 
-// IsHandshake reports whether a connection on which this came first is one of TLS.
+// IsHandshake reports whether the first bytes of a connection start a TLS handshake.
 func IsHandshake(early []byte) bool { return len(early) > 0 && early[0] == clientHello }
 
-// Handshake is for who reads without a [bufio.Reader]: it returns TLS over c, of which early
-// has been read.
+// Handshake performs the server's TLS handshake on c, for callers that do not read through a [bufio.Reader].
+// early holds the bytes that the caller has already read from c.
 func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.Conn, error) {
 	defer p.lobby.Add(c).Leave()
 	end := time.Now().Add(within)
@@ -85,7 +87,7 @@ func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.C
 	beneath := &handshakeConn{Conn: c, early: early, computes: true}
 	secured := tls.Server(beneath, p.config)
 	slots <- struct{}{}
-	err := c.SetDeadline(end) // fails if it was put out while it waited: it costs no more then
+	err := c.SetDeadline(end) // fails if c was evicted while it waited for a slot, which saves the computation
 	if err == nil {
 		err = secured.Handshake() //nolint:noctx // the deadline ends it, or who closes c
 	}
@@ -97,14 +99,14 @@ func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.C
 	return secured, nil
 }
 
-// handshakeConn is a connection beneath TLS. Whoever computes a handshake holds a slot, and
-// gives it back while waiting for the client: a crowd that connects at once leaves
-// processors to others, and clients that fall silent keep nobody out.
+// handshakeConn is the connection underneath a TLS server. A handshake holds a CPU slot while it computes,
+// and releases the slot while it waits for the client. So a burst of connections leaves processors for other
+// work, and stalled clients do not block other handshakes.
 type handshakeConn struct {
 	net.Conn
 
-	early    []byte // was read before it was known that TLS begins
-	computes bool   // the handshake is under way
+	early    []byte // bytes that were read before TLS was detected
+	computes bool   // whether the handshake is still in progress
 }
 
 // Read implements [io.Reader].
@@ -125,7 +127,7 @@ func (h *handshakeConn) Write(b []byte) (int, error) {
 	return h.Conn.Write(b)
 }
 
-// wait gives the slot back until the function that it returns is called.
+// yieldSlot releases the handshake's CPU slot, and returns a function that reacquires it.
 func (h *handshakeConn) wait() (over func()) {
 	if !h.computes {
 		return func() {}

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// Handshakes leave half of the processors to others, however many threads there are.
+// Handshakes may use only half of the processors, regardless of GOMAXPROCS.
 func TestHalf(t *testing.T) {
 	for _, c := range []struct{ threads, processors, want int }{{1, 1, 1}, {2, 8, 1}, {8, 8, 4}, {64, 4, 2}} {
 		if got := half(c.threads, c.processors); got != c.want {
@@ -23,7 +23,7 @@ func TestHalf(t *testing.T) {
 	}
 }
 
-// from is a connection from an address.
+// fakeConn is a connection with a given remote IP address.
 type from struct {
 	net.Conn
 
@@ -32,8 +32,7 @@ type from struct {
 
 func (c from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.ip, Port: 7} }
 
-// A crowd of one address that begins handshakes and falls silent has ends of its own, and
-// keeps nobody else out.
+// If one address floods the port with stalled handshakes, only that address's connections are evicted.
 func TestCrowd(t *testing.T) {
 	p := New(nil)
 	var open sync.WaitGroup
@@ -65,7 +64,7 @@ func TestCrowd(t *testing.T) {
 	}
 }
 
-// A client that takes nothing keeps nobody else from a handshake.
+// Clients that never read the server's reply do not block other handshakes.
 func TestStuckClient(t *testing.T) {
 	config := &tls.Config{Certificates: []tls.Certificate{certificate(t)}}
 	p := New(config)
@@ -76,7 +75,7 @@ func TestStuckClient(t *testing.T) {
 		defer here.Close()
 		open.Go(func() { _, _ = p.Handshake(there, nil, time.Minute) })
 		hello := &first{Conn: here}
-		_ = tls.Client(hello, &tls.Config{InsecureSkipVerify: true}).Handshake() // reads nothing of the answer
+		_ = tls.Client(hello, &tls.Config{InsecureSkipVerify: true}).Handshake() // sends its hello, but never reads the reply
 	}
 	here, there := net.Pipe()
 	open.Go(func() {
@@ -91,7 +90,7 @@ func TestStuckClient(t *testing.T) {
 	go func() { _, _ = io.Copy(io.Discard, here) }()
 }
 
-// first is a connection of which nothing is read.
+// writeOnlyConn is a connection that never reads what its peer sends.
 type first struct{ net.Conn }
 
 func (first) Read([]byte) (int, error) { return 0, io.EOF }

@@ -1,4 +1,4 @@
-// Package wiretest fuzzes decoders of Starling's own formats.
+// Package wiretest fuzzes the decoders of Starling's binary formats.
 package wiretest
 
 import (
@@ -6,15 +6,15 @@ import (
 	"testing"
 )
 
-// Codec is a decoder under test, with encodings from which the fuzzer starts.
+// Codec is a decoder under test, together with seed inputs for the fuzzer.
 type Codec struct {
 	seeds [][]byte
 	check func(t *testing.T, b []byte) error
 }
 
-// Of pairs a decoder with its encoder. A decoder may skip the fields of later
-// releases, so the input need not return; but a node must be able to pass on
-// every value that it accepts, and the next node must decode the same value.
+// Of pairs a decoder with its encoder. A decoder may skip the fields of later releases, so re-encoding need
+// not reproduce the input. But a node must be able to forward every value that it accepts, and the next node
+// must decode the same value.
 func Of[M any](decode func([]byte) (M, error), encode func(M) []byte, samples ...M) Codec {
 	c := Codec{check: func(t *testing.T, b []byte) error {
 		t.Helper()
@@ -38,12 +38,12 @@ func Of[M any](decode func([]byte) (M, error), encode func(M) []byte, samples ..
 	return c
 }
 
-// Message is the codec of a type that appends its own encoding.
+// Message returns the codec for a message type that has an Append method.
 func Message[M interface{ Append(dst []byte) []byte }](decode func([]byte) (M, error), samples ...M) Codec {
 	return Of(decode, func(m M) []byte { return m.Append(nil) }, samples...)
 }
 
-// Decoder is a codec without an encoder: the decoder must only not panic.
+// Decoder returns a codec without an encoder. It checks only that decode does not panic.
 func Decoder[M any](decode func([]byte) (M, error), seeds ...[]byte) Codec {
 	return Codec{seeds: seeds, check: func(_ *testing.T, b []byte) error {
 		_, err := decode(b)

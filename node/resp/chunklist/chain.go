@@ -5,50 +5,51 @@ import (
 	"slices"
 )
 
-// End is one of the two ends of a chain.
+// End identifies one of the two ends of a list. It also serves as a direction.
 type End bool
 
-// The ends.
+// Front and Back are the two ends of a list.
 const (
 	Front End = false
 	Back  End = true
 )
 
-// List is a row of elements while a program reads and changes it. It is for one goroutine. Nobody
-// may write to the elements that it is given, or returns.
+// List is an in-memory view of a stored list, which a command reads and changes. It is not safe for
+// concurrent use. Callers must not modify the elements that they pass in or receive.
 type List struct {
 	head
 
 	read    func(numbers []uint64) ([][]byte, error)
-	chunks  map[uint64][][]byte // those that were read, or made
+	chunks  map[uint64][][]byte // the chunks that were read or created, by number
 	changed map[uint64]bool
-	ahead   int // how many chunks were read at once
+	ahead   int // number of chunks in the latest read-ahead
 }
 
-// The parts of a chain are its first elements, the chunks by their numbers, and its last elements.
+// A list consists of parts, each identified by a number: the front elements in the head, then the chunks,
+// then the back elements in the head.
 const (
 	frontPart  = 0
-	firstChunk = 1 << 63 // there is room for others before it
+	firstChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides
 	backPart   = math.MaxUint64
 )
 
-// Open returns the chain with a head, which is nil if there is none yet. read returns chunks, nil for
-// those that are not there.
+// Open returns the list with the given head record. A nil head opens an empty list. The function read must
+// return the records of the requested chunks, with nil for each missing chunk.
 func Open(head []byte, read func(numbers []uint64) ([][]byte, error)) (*List, error) {
 	h, err := decodeHead(head)
 	return &List{head: h, read: read, chunks: map[uint64][][]byte{}, changed: map[uint64]bool{}}, err
 }
 
-// Len returns how many elements there are.
+// Len returns the number of elements.
 func (c *List) Len() int { return c.length }
 
-// HasDeadChunks reports whether chunks are still to be removed by later changes.
+// HasDeadChunks reports whether the list has emptied chunks whose records a later change must still remove.
 func (c *List) HasDeadChunks() bool { return len(c.dead) > 0 }
 
-// Chunks returns how many chunks there are.
+// Chunks returns the number of chunks.
 func (c *List) Chunks() int { return c.runs.count() }
 
-// outermost returns the first part seen from an end.
+// outermostPart returns the number of the part at the given end of the list.
 func outermost(end End) uint64 {
 	if end == Back {
 		return backPart
@@ -56,7 +57,8 @@ func outermost(end End) uint64 {
 	return frontPart
 }
 
-// next returns the part that follows one towards an end. Behind the last one is none.
+// nextPart returns the number of the part that follows the part at in the direction to. ok is false if no
+// part follows.
 func (c *List) next(at uint64, to End) (next uint64, ok bool) {
 	if to == Front {
 		return c.before(at)
@@ -84,8 +86,8 @@ func (c *List) before(at uint64) (uint64, bool) {
 	return frontPart, true
 }
 
-// part returns the elements of a part. A caller that walks the chain names its direction, so that the chunks that
-// follow are read, too: more each time.
+// readPart returns the elements of a part, without those that were popped. If it has to load a chunk, it also
+// reads ahead in the direction to, and each further load reads more chunks.
 func (c *List) part(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
@@ -109,7 +111,7 @@ func (c *List) part(at uint64, to End) ([][]byte, error) {
 	return all, nil
 }
 
-// mostAhead bounds how many chunks are read at once.
+// maxReadAhead limits the number of chunks in one read.
 const mostAhead = 256
 
 func (c *List) load(at uint64, to End) error {
@@ -125,7 +127,7 @@ func (c *List) load(at uint64, to End) error {
 		return err
 	}
 	for i, b := range got {
-		if c.dead.find(numbers[i]) >= 0 { // a merged run may include a chunk whose record is not removed yet
+		if c.dead.find(numbers[i]) >= 0 { // a merged run may include a dead chunk whose record still exists
 			b = nil
 		}
 		if c.chunks[numbers[i]], err = decodeChunk(b); err != nil {
@@ -135,7 +137,7 @@ func (c *List) load(at uint64, to End) error {
 	return nil
 }
 
-// set gives a part other elements. A chunk without any is removed.
+// setPart replaces the elements of a part. A chunk that becomes empty is removed.
 func (c *List) set(at uint64, elements [][]byte) {
 	switch at {
 	case frontPart:
@@ -154,7 +156,8 @@ func (c *List) set(at uint64, elements [][]byte) {
 	}
 }
 
-// untrim forgets how many elements of a chunk were popped, since the chunk is replaced or removed.
+// resetPopped clears the count of elements popped from a chunk, because the chunk is being replaced or
+// removed.
 func (c *List) untrim(at uint64) {
 	if at == c.first() {
 		c.skip = 0
@@ -164,7 +167,7 @@ func (c *List) untrim(at uint64) {
 	}
 }
 
-// Push adds elements at an end, one after the other.
+// Push adds the elements at the given end, one at a time, so the last element becomes the outermost.
 func (c *List) Push(end End, elements ...[]byte) error {
 	c.length += len(elements)
 	if end == Back {
@@ -177,7 +180,7 @@ func (c *List) Push(end End, elements ...[]byte) error {
 	return c.settle()
 }
 
-// Pop removes at most n elements from an end, and returns them: the outermost first.
+// Pop removes up to n elements from the given end, and returns them with the outermost first.
 func (c *List) Pop(end End, n int) (gone [][]byte, err error) {
 	from := outermost(end)
 	for n = min(n, c.length); n > 0; {
@@ -198,15 +201,16 @@ func (c *List) Pop(end End, n int) (gone [][]byte, err error) {
 		var more bool
 		from, more = c.next(from, !end)
 		c.shorten(at, end, k, all)
-		if n, c.length = n-k, c.length-k; !more { // a disk has lost what is missing
+		if n, c.length = n-k, c.length-k; !more { // the list is shorter than its head says, so a disk has lost chunks
 			n, c.length = 0, len(c.front)+len(c.back)
 		}
 	}
 	return gone, nil
 }
 
-// shorten takes n elements away from an end of the outermost part that has any: rest is left. A
-// chunk stays as it is until none is.
+// shortenPart removes n elements at the given end from the outermost non-empty part, which leaves the
+// elements in rest. A chunk's record is not rewritten: the head counts the removed elements until the chunk
+// is empty.
 func (c *List) shorten(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
@@ -218,7 +222,7 @@ func (c *List) shorten(at uint64, end End, n int, rest [][]byte) {
 	}
 }
 
-// settle makes chunks of the elements in the head if these are too many.
+// shrinkHead moves elements from the head into chunks if the head holds too many elements or bytes.
 func (c *List) settle() error {
 	if len(c.front) >= most {
 		if err := c.spill(Front); err != nil {
@@ -241,8 +245,8 @@ func (c *List) settle() error {
 	}
 }
 
-// spill makes chunks of the elements that the head has of an end. An outermost chunk of which a part
-// is gone is written anew with them.
+// spillHead moves the head's elements at the given end into new chunks. If the outermost chunk is partly
+// popped, it is rewritten together with these elements.
 func (c *List) spill(end End) error {
 	at, elements, gone := c.last(), c.back, c.cut
 	if end == Front {
@@ -265,7 +269,7 @@ func (c *List) spill(end End) error {
 		}
 	}
 	pieces := split(elements, end)
-	var stay [][]byte // what may become more
+	var stay [][]byte // the last piece stays in the head, where later pushes can fill it
 	if last := len(pieces) - 1; last > 0 && sizeOf(pieces[last]) <= mostBytes {
 		stay, pieces = pieces[last], pieces[:last]
 	}

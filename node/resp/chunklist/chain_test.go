@@ -9,11 +9,11 @@ import (
 	"pgregory.net/rapid"
 )
 
-// shelf has the records of a chain, as a cluster would keep them.
+// fakeStore holds the records of one list in place of a cluster.
 type shelf struct {
-	records map[uint64][]byte // 0: the head
-	reads   int               // of chunks
-	edits   int               // of more than the head
+	records map[uint64][]byte // by chunk number; 0 is the head
+	reads   int               // number of chunks read
+	edits   int               // number of changes that wrote more than the head
 }
 
 func newShelf() *shelf { return &shelf{records: map[uint64][]byte{}} }
@@ -46,8 +46,8 @@ func (s *shelf) store(c *List) {
 	}
 }
 
-// A chain shows what a plain slice would, whatever becomes of it, and never more than it should
-// have in its head.
+// After any sequence of operations, a list has the same elements as a plain slice, and its head stays within
+// 4 KiB.
 func TestChainIsASlice(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, want := newShelf(), [][]byte(nil)
@@ -171,10 +171,10 @@ func check(t *rapid.T, s *shelf, want [][]byte) {
 	}
 }
 
-// A million elements that come and go leave nothing behind, and cost the last one what they cost the
-// first.
+// A queue through which 100,000 elements pass leaves no records behind, and its operations do not become more
+// expensive.
 func TestQueueStaysSmall(t *testing.T) {
-	for _, stuck := range []int{0, 1} { // one that is never taken
+	for _, stuck := range []int{0, 1} { // number of elements that stay at the front forever
 		s := newShelf()
 		do := func(do func(*List) error) {
 			c := s.open(t)
@@ -213,7 +213,7 @@ func TestQueueStaysSmall(t *testing.T) {
 	}
 }
 
-// Elements that are removed at once are gone for readers, and their records go with later changes.
+// Trimmed elements disappear for readers immediately, even if later changes must remove their records.
 func TestManyGoInSteps(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)

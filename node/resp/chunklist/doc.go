@@ -1,8 +1,13 @@
-// Package chunklist keeps a row of elements in records of bounded size, such that an end of it is
-// changed at the same price however long it is.
+// Package chunklist stores a list in records of limited size, so that the cost of a push or pop does not
+// depend on the length of the list. Redis lists and streams are built on it.
 //
-// One record is the head: it has the first and the last elements, which were pushed lately, and says where the
-// others are. The other elements stand in chunks, which are numbered in their order. A push changes the head
-// alone, and makes a chunk once in [most] elements. A pop changes the head alone, too: it counts how many elements
-// of a chunk are gone, and removes the chunk with its last one.
+// One record is the head. It holds the most recently pushed elements at both ends, and the numbers of the
+// other records. Those records are chunks, whose numbers ascend in list order.
+//
+// A push changes only the head, except that it creates a chunk about once every 64 elements. A pop also
+// changes only the head, which counts the elements that were popped from the first and the last chunk. A
+// chunk is removed together with its last element.
+//
+// The package does no I/O. The caller passes a function that reads chunks to [Open], and stores the result of
+// [List.Changes] atomically.
 package chunklist

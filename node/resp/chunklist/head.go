@@ -9,32 +9,34 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Bounds of what stands together. A record of up to 4 KiB has its value in it.
+// These constants define the record format and its limits. Chunks and heads normally stay below 4 KiB, the
+// size up to which a value is stored inline in its record.
 const (
-	most      = 64      // elements in a chunk, and at each end in the head
-	mostBytes = 3 << 10 // of them, and of all elements in the head; a larger one has a chunk of its own
+	most      = 64      // elements per new chunk, and at each end of the head
+	mostBytes = 3 << 10 // bytes per new chunk, and in the head; a larger element gets its own chunk
 	mostRuns  = 32
-	maxChunk  = 1 << 20 // elements that are read of a record
+	maxChunk  = 1 << 20 // limit on the number of elements when decoding a record
 	maxBytes  = 1 << 28
 	version   = 1
 )
 
-// HeadName is the name of the item that stores the head of a chain.
+// HeadName is the name of the item that stores the head of a list.
 const HeadName = "head"
 
-// head is what is kept of a chain besides its chunks.
+// head is the decoded head record, which holds everything about a list except its chunks.
 type head struct {
-	// Note is what the owner of the chain wants to know of it. With one, a chain without elements stays.
+	// Note is opaque metadata that the caller stores with the list. An empty list keeps its head record as
+	// long as it has a note.
 	Note []byte
 
 	length      int
-	runs        runs // of chunks
-	dead        runs // of chunks that are still to be removed: see [List.Changes]
-	skip, cut   int  // how many of the first elements of the first chunk, and of the last of the last, are gone
+	runs        runs // numbers of the list's chunks
+	dead        runs // numbers of emptied chunks whose records must still be removed; see [List.Changes]
+	skip, cut   int  // elements popped from the front of the first chunk, and from the back of the last
 	front, back [][]byte
 }
 
-// first and last return the outermost chunks, 0 if there are none.
+// firstChunk returns the number of the first chunk, or 0 if there are no chunks.
 func (h *head) first() uint64 {
 	if len(h.runs) == 0 {
 		return 0
@@ -42,6 +44,7 @@ func (h *head) first() uint64 {
 	return h.runs[0].first
 }
 
+// lastChunk returns the number of the last chunk, or 0 if there are no chunks.
 func (h *head) last() uint64 {
 	if len(h.runs) == 0 {
 		return 0
@@ -49,8 +52,8 @@ func (h *head) last() uint64 {
 	return h.runs[len(h.runs)-1].end - 1
 }
 
-// split parts elements such that each part is good for a chunk. The last one, towards an end, may have
-// room for more.
+// splitIntoChunks splits elements into pieces that each fit into a chunk. The pieces are ordered in the
+// direction to, and the last piece may not be full.
 func split(elements [][]byte, to End) (parts [][][]byte) {
 	for len(elements) > 0 {
 		n, size := 0, 0
@@ -74,7 +77,7 @@ func split(elements [][]byte, to End) (parts [][][]byte) {
 	return parts
 }
 
-// sizeOf is about what elements take in a record.
+// sizeOf returns the approximate encoded size of elements.
 func sizeOf(elements [][]byte) (n int) {
 	for _, e := range elements {
 		n += len(e) + 2
@@ -128,7 +131,7 @@ func decodeHead(b []byte) (h head, err error) {
 	return h, nil
 }
 
-// Length returns how many elements the chain with a head has.
+// Length returns the number of elements in a list, given only its head record.
 func Length(head []byte) int {
 	rd := wire.NewReader(head)
 	if rd.Byte() != version {
@@ -149,17 +152,18 @@ func decodeChunk(b []byte) ([][]byte, error) {
 	return all, nil
 }
 
-// MaxRemovedChunks is how many chunks one change removes.
+// MaxRemovedChunks is the maximum number of chunk records that one call of [List.Changes] removes.
 const MaxRemovedChunks = 900
 
-// Record is one that has changed: the head, or a chunk by its number. Without data it is removed.
+// Record is a changed head or chunk. If Data is nil, the record must be removed.
 type Record struct {
-	Number uint64 // 0: the head
+	Number uint64 // the chunk's number, or 0 for the head
 	Data   []byte
 }
 
-// Changes returns the records that are to be stored in one step. Without elements there are none in the
-// end; but if many chunks are to be removed, some are left to later changes.
+// Changes returns the changed records, which the caller must store atomically. An empty list without a note
+// eventually has no records. If more than [MaxRemovedChunks] chunks were emptied, later changes remove the
+// rest.
 func (c *List) Changes() []Record {
 	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))
@@ -190,7 +194,8 @@ func (c *List) Changes() []Record {
 	return all
 }
 
-// reopenGaps takes the chunks that were found empty out of their merged runs, so that later readers do not cross them again.
+// reopenGaps removes the chunks that turned out to be empty from their merged runs, so that later readers do
+// not read them again.
 func (c *List) reopenGaps() {
 	var empty []uint64
 	for at, elements := range c.chunks {

@@ -2,20 +2,20 @@ package chunklist
 
 import "slices"
 
-// Position is where an element stands, or would stand. It is good until the chain changes.
+// Position identifies an element, or the end of the list. It is valid until the list changes.
 type Position struct {
 	part   uint64
 	offset int
 }
 
-// Begin is the place of the first element.
+// Begin returns the position of the first element.
 func Begin() Position { return Position{frontPart, 0} }
 
-// PastEnd is the place behind the last element.
+// PastEnd returns the position after the last element.
 func (c *List) PastEnd() Position { return Position{backPart, len(c.back)} }
 
-// EachFrom calls visit with the elements from a place on, or with those before it, the nearest first,
-// until it returns false.
+// EachFrom calls visit for each element until visit returns false. Towards the back, it starts with the
+// element at p. Towards the front, it starts with the element before p.
 func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) error {
 	for more := true; more; p.part, more = c.next(p.part, to) {
 		all, err := c.part(p.part, to)
@@ -31,7 +31,7 @@ func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) e
 			p.offset = 0
 			continue
 		}
-		if p.offset < 0 { // it begins in another part
+		if p.offset < 0 { // the walk came from the next part, so start at this part's end
 			p.offset = len(all)
 		}
 		for p.offset--; p.offset >= 0; p.offset-- {
@@ -43,7 +43,8 @@ func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) e
 	return nil
 }
 
-// Splice replaces n elements at a place with others. n is 0 or 1: the next element may be in another chunk.
+// Splice replaces n elements at position p with the given elements. n must be 0 or 1, because the next
+// element may be in another chunk.
 func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 	all, err := c.part(p.part, Back)
 	if err != nil {
@@ -57,8 +58,9 @@ func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 	return c.relieve(p.part)
 }
 
-// compact moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front. Otherwise each element
-// that outlives its neighbours would keep a chunk and a run, and readers would cross the empty chunks of merged runs.
+// compactChunks moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front.
+// Otherwise each element that outlives its neighbors would occupy a chunk and a run, and readers would have
+// to read the empty chunks in merged runs.
 func (c *List) compact(at uint64) error {
 	for n := 0; n < mostCompacted && at != frontPart && at != backPart; n++ {
 		c.ahead = 0
@@ -79,7 +81,8 @@ func (c *List) compact(at uint64) error {
 
 const mostCompacted = 8
 
-// moveDown appends the elements of a chunk to the chunk before it, or else closes the gap between the two.
+// moveDown appends the elements of the chunk at to the preceding chunk, to. If they do not fit, it renumbers
+// the chunk to close the gap between the two.
 func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	c.ahead = 0
 	all, err := c.part(to, Front)
@@ -96,8 +99,9 @@ func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	return nil
 }
 
-// Search returns the first element of a sorted chain for which before is false, and its place. If there is no such
-// element, Search returns nil and the end of the chain. It reads the last chunks first, and O(log n) chunks in all.
+// Search returns the first element of a sorted list for which before is false, and its position. If there is
+// no such element, Search returns nil and the end of the list. It reads the last chunks first, and O(log n)
+// chunks in total.
 func (c *List) Search(before func(element []byte) bool) (at Position, found []byte, err error) {
 	from := Begin()
 	switch n := len(c.front); {
@@ -119,7 +123,8 @@ func (c *List) Search(before func(element []byte) bool) (at Position, found []by
 	return at, found, err
 }
 
-// searchChunks returns the part that follows the last chunk for whose elements before is true.
+// searchChunks returns the number of the first part after the chunks in which before is true for all
+// elements.
 func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err error) {
 	low, high := 0, c.runs.count()
 	for step := 1; low < high; step *= 2 {
@@ -127,10 +132,10 @@ func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err 
 		if step > high-low {
 			at, step = (low+high)/2, high-low
 		}
-		c.ahead = 0 // a probe needs no neighbours
+		c.ahead = 0 // a binary search gains nothing from reading ahead
 		var all [][]byte
 		next := at
-		for ; len(all) == 0 && next < high; next++ { // merged runs include empty chunks
+		for ; len(all) == 0 && next < high; next++ { // skip the empty chunks in merged runs
 			if all, err = c.part(c.runs.at(next), Back); err != nil {
 				return 0, err
 			}
@@ -144,8 +149,8 @@ func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err 
 	return c.runs.at(low), nil
 }
 
-// DropFrontChunks removes whole chunks from the front as long as may says so of their number of elements and of
-// the last one. It returns how many elements are gone.
+// DropFrontChunks removes whole chunks from the front while canDrop returns true. canDrop receives the
+// chunk's number of elements and its last element. DropFrontChunks returns the number of elements removed.
 func (c *List) DropFrontChunks(may func(elements int, last []byte) bool) (gone int, err error) {
 	for len(c.runs) > 0 && len(c.front) == 0 {
 		at := c.first()

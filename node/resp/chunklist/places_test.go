@@ -15,7 +15,7 @@ func numbered(n int) []byte {
 
 func numberOf(e []byte) int { return int(binary.BigEndian.Uint64(e)) }
 
-// Elements in order are found by what they are, whatever has been removed between them.
+// Search finds elements in a sorted list after any sequence of pushes and deletions.
 func TestSearch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, want, last := newShelf(), []int(nil), 0
@@ -74,7 +74,7 @@ func (c *List) numbers(t *rapid.T, from Position, to End) (all []int) {
 	return all
 }
 
-// deleteSome removes a row of elements, one by one.
+// deleteSome removes a random range of elements, one at a time.
 func deleteSome(t *rapid.T, c *List, want []int, last int) []int {
 	from := rapid.IntRange(0, last).Draw(t, "first gone")
 	for i := from; i < from+rapid.IntRange(0, 500).Draw(t, "gone"); i++ {
@@ -94,7 +94,7 @@ func deleteSome(t *rapid.T, c *List, want []int, last int) []int {
 	return want
 }
 
-// To look near an end reads few chunks of many.
+// A search reads only a few chunks of a long list, and even fewer near the back.
 func TestSearchReadsLittle(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)
@@ -127,7 +127,8 @@ func TestSearchReadsLittle(t *testing.T) {
 	}
 }
 
-// A consumer group deletes its pending entries nearly in order, and a few stay for ever. These must not make later deletes dearer.
+// A consumer group deletes its pending entries nearly in order, but a few entries stay forever. These
+// survivors must not make later deletions more expensive.
 func TestSurvivorsAreCompacted(t *testing.T) {
 	const all, window, every = 20_000, 300, 211
 	s := newShelf()
@@ -154,7 +155,8 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 	}
 }
 
-// More chunks are emptied than one change removes, and their runs are merged: the records that are left must not show again.
+// If more chunks are emptied than one change can remove, and their runs are merged, the elements in the
+// remaining records must not reappear.
 func TestDeadChunksStayEmpty(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)
@@ -176,7 +178,8 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 	}
 }
 
-// Deletes in random order merge runs. The empty chunks in these are read once, and not by every later search.
+// Deletions in random order cause runs to be merged. The empty chunks in those runs are read once, not by
+// every later search.
 func TestEmptyChunksAreReadOnce(t *testing.T) {
 	const all = 150 * most
 	s := newShelf()

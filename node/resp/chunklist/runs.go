@@ -7,13 +7,13 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// run is a row of chunks whose numbers follow each other, up to before end.
+// run is a range of consecutive chunk numbers, from first up to but not including end.
 type run struct{ first, end uint64 }
 
-// runs are chunks by their numbers, in their order.
+// runs is a set of chunk numbers, stored as ranges in ascending order.
 type runs []run
 
-// with returns the runs with one more chunk.
+// withChunk returns rs with the chunk number at added. It may modify rs.
 func (rs runs) with(at uint64) runs {
 	i, beside := slices.BinarySearchFunc(rs, at, func(r run, at uint64) int {
 		switch {
@@ -36,12 +36,12 @@ func (rs runs) with(at uint64) runs {
 	return rs
 }
 
-// find returns the index of the run that has a chunk, or -1.
+// indexOf returns the index of the run that contains the chunk number at, or -1.
 func (rs runs) find(at uint64) int {
 	return slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
 }
 
-// without returns the runs less a chunk.
+// withoutChunk returns rs with the chunk number at removed. It may modify rs.
 func (rs runs) without(at uint64) runs {
 	i := rs.find(at)
 	if i < 0 {
@@ -52,8 +52,8 @@ func (rs runs) without(at uint64) runs {
 	return slices.Replace(rs, i, i+1, left...)
 }
 
-// atMost makes one run of the two nearest until there are few enough. The gap between them then counts as chunks
-// without elements.
+// mergeDownTo merges the two closest runs until at most limit runs remain. The numbers in the gap between two
+// merged runs then count as empty chunks.
 func (rs runs) atMost(most int) runs {
 	for len(rs) > most {
 		nearest := 1
@@ -68,7 +68,7 @@ func (rs runs) atMost(most int) runs {
 	return rs
 }
 
-// gap returns how many numbers are left out before the i-th run.
+// gapBefore returns the number of unused chunk numbers between the i-th run and the previous run.
 func (rs runs) gap(i int) uint64 { return rs[i].first - rs[i-1].end }
 
 func (rs runs) append(dst []byte) []byte {
@@ -88,7 +88,7 @@ func readRuns(rd *wire.Reader) (rs runs) {
 	return rs
 }
 
-// count returns how many chunks there are.
+// chunkCount returns the total number of chunks in all runs.
 func (rs runs) count() (n int) {
 	for _, r := range rs {
 		n += int(r.end - r.first)
@@ -96,7 +96,7 @@ func (rs runs) count() (n int) {
 	return n
 }
 
-// at returns the number of the i-th chunk.
+// nthChunk returns the number of the i-th chunk, or backPart if there are not that many chunks.
 func (rs runs) at(i int) uint64 {
 	for _, r := range rs {
 		if n := int(r.end - r.first); i >= n {

@@ -5,16 +5,14 @@ import (
 	"slices"
 )
 
-// This file has what reads and changes elements wherever they are.
-
-// largest is how many elements, and bytes of them, a chunk may come to have that was changed in
-// between, before the next one takes some.
+// An insertion in the middle of a list may grow a chunk up to these limits. Beyond them, the chunk passes
+// elements on to the next chunk.
 const (
 	largest      = 2 * most
 	largestBytes = 32 << 10
 )
 
-// Each calls visit with the elements from the i-th one on towards an end, until it returns false.
+// Each calls visit for the elements from index i on, in the direction to, until visit returns false.
 func (c *List) Each(i int, to End, visit func(i int, element []byte) bool) error {
 	part, offset, err := c.seek(i)
 	if err != nil {
@@ -30,7 +28,7 @@ func (c *List) Each(i int, to End, visit func(i int, element []byte) bool) error
 	})
 }
 
-// Range returns the elements from one on up to before another.
+// Range returns the elements from index first up to but not including index end.
 func (c *List) Range(first, end int) (all [][]byte, err error) {
 	if first >= end {
 		return nil, nil
@@ -42,10 +40,10 @@ func (c *List) Range(first, end int) (all [][]byte, err error) {
 	return all, err
 }
 
-// seek returns the part that has the i-th element, and where it is there. It goes from the end
-// that is nearer.
+// locateIndex returns the part that contains the i-th element, and the element's offset in that part. It
+// walks the list from the nearer end.
 func (c *List) seek(i int) (at uint64, offset int, err error) {
-	to, before := Back, 0 // elements that were passed
+	to, before := Back, 0 // before counts the elements in front of the current part
 	at = frontPart
 	if i >= c.length/2 {
 		to, at, before = Front, backPart, c.length
@@ -71,7 +69,7 @@ func (c *List) seek(i int) (at uint64, offset int, err error) {
 // Set replaces the i-th element.
 func (c *List) Set(i int, element []byte) error { return c.spliceAt(i, 1, element) }
 
-// Insert puts an element before the i-th one, which must be there.
+// Insert inserts an element before the i-th element, which must exist.
 func (c *List) Insert(i int, element []byte) error { return c.spliceAt(i, 0, element) }
 
 func (c *List) spliceAt(i, n int, element []byte) error {
@@ -82,7 +80,8 @@ func (c *List) spliceAt(i, n int, element []byte) error {
 	return c.Splice(Position{at, offset}, n, element)
 }
 
-// relieve has a chunk with too many elements pass some on to the next.
+// spillOverflow moves the excess elements of an oversized chunk to the next part, and repeats this while that
+// part is oversized too.
 func (c *List) relieve(at uint64) error {
 	for at != frontPart && at != backPart {
 		all, err := c.part(at, Back)
@@ -106,8 +105,8 @@ func (c *List) relieve(at uint64) error {
 	return c.settle()
 }
 
-// Remove removes the elements that equal one, from an end on and at most so many, and returns how
-// many there were.
+// Remove removes up to limit elements that equal element, starting from the given end. It returns the number
+// of elements removed.
 func (c *List) Remove(from End, element []byte, most int) (removed int, err error) {
 	at := outermost(from)
 	for more := true; more && removed < most; {
@@ -125,7 +124,8 @@ func (c *List) Remove(from End, element []byte, most int) (removed int, err erro
 	return removed, nil
 }
 
-// without returns elements less those that equal one: all itself if there are none.
+// removeEqual returns a copy of all from which up to limit occurrences of element are removed, starting from
+// the given end. If element does not occur, it returns all itself.
 func without(all [][]byte, from End, element []byte, most int) [][]byte {
 	if !slices.ContainsFunc(all, func(e []byte) bool { return bytes.Equal(e, element) }) {
 		return all
@@ -147,7 +147,7 @@ func without(all [][]byte, from End, element []byte, most int) [][]byte {
 	return all
 }
 
-// Trim removes all elements but those from one on up to before another.
+// Trim keeps only the elements from index first up to but not including index end.
 func (c *List) Trim(first, end int) error {
 	if first >= end {
 		return c.drop(Back, frontPart, 0, 0)
@@ -169,8 +169,8 @@ func (c *List) Trim(first, end int) error {
 	return c.drop(Front, at, len(all)-offset, end-first)
 }
 
-// drop removes what is between an end and a part, of which so many elements stay. It does not read
-// what it removes.
+// truncateAt removes all elements from the given end up to the part at, in which keep elements remain. It
+// does not read the chunks that it removes. length is the new length of the list.
 func (c *List) drop(end End, at uint64, stay, length int) error {
 	for from := outermost(end); from != at; {
 		here := from

@@ -4,7 +4,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// baseFunctions are those without a library.
+// baseFunctions holds the global functions, which belong to no library table.
 var baseFunctions map[string]function
 
 func init() { //nolint:gochecknoinits // the functions refer to one another
@@ -16,7 +16,7 @@ func init() { //nolint:gochecknoinits // the functions refer to one another
 	}
 }
 
-// text returns a value as the language writes it: numbers have 14 digits.
+// stringOf converts a value to a string as Lua does, with 14 significant digits for numbers.
 func text(v glua.LValue) string {
 	switch v := v.(type) {
 	case glua.LString:
@@ -27,7 +27,7 @@ func text(v glua.LValue) string {
 	return v.String()
 }
 
-// str returns the i-th argument, which must be a string or a number.
+// checkString returns the i-th argument, which must be a string or a number.
 func (r *run) str(ls *glua.LState, i int) string {
 	v := ls.Get(i)
 	if !joins(v) {
@@ -104,18 +104,19 @@ func xpcall(r *run, ls *glua.LState) int {
 	return r.protected(ls, 0, handler)
 }
 
-// The steps and bytes that a script is charged for each error that it catches: the interpreter
-// writes a stack trace.
+// The instructions and bytes that a script is charged for each error that it catches. Errors are expensive
+// because the interpreter builds a stack trace for each.
 const (
 	stepsOfError = 1000
 	bytesOfError = 8 << 10
 )
 
-// protected calls the function that lies below its arguments.
+// callProtected implements pcall and xpcall. The stack holds the function to call, followed by args
+// arguments.
 func (r *run) protected(ls *glua.LState, args int, handler *glua.LFunction) int {
 	ls.CheckAny(1)
 	err := ls.PCall(args, glua.MultRet, handler)
-	r.check(ls) // a bound is not caught
+	r.check(ls) // a script cannot catch an exceeded limit
 	if err == nil {
 		ls.Insert(glua.LTrue, 1)
 		return ls.GetTop()
@@ -132,14 +133,16 @@ func (r *run) protected(ls *glua.LState, args int, handler *glua.LFunction) int 
 	return 2
 }
 
-// takeMessage counts the error message on top of the stack. It is a new string, and may quote a long one of the script.
+// chargeMessage charges the script for the error message on top of the stack. The message is a new string,
+// and may quote a long string from the script.
 func (r *run) takeMessage(ls *glua.LState) {
 	if message, is := ls.Get(-1).(glua.LString); is {
 		r.take(ls, len(message))
 	}
 }
 
-// caught is what a script is told of an error: of one that a command gave, its text.
+// caughtValue returns the error value that pcall passes to the script. The error of a Redis command is a
+// table, of which the script receives only the message.
 func caught(v glua.LValue) glua.LValue {
 	if t, ok := v.(*glua.LTable); ok {
 		if s, ok := t.RawGetString("err").(glua.LString); ok {
@@ -187,10 +190,10 @@ func typeOf(_ *run, ls *glua.LState) int {
 	return 1
 }
 
-// maxUnpacked is how many values a call takes or returns.
+// maxUnpacked limits the number of values that one library call may return.
 const maxUnpacked = 8000
 
-// nameUnpack is the name of a function in several libraries.
+// nameUnpack is a function name that several libraries use.
 const nameUnpack = "unpack"
 
 func unpack(r *run, ls *glua.LState) int {
@@ -236,7 +239,7 @@ func rawEqual(_ *run, ls *glua.LState) int {
 func getMetatable(_ *run, ls *glua.LState) int {
 	v := ls.Get(1)
 	if _, is := v.(*glua.LTable); !is {
-		ls.Push(glua.LNil) // those of other values are shared
+		ls.Push(glua.LNil) // the metatables of other types are shared, so scripts must not reach them
 		return 1
 	}
 	if shown := ls.GetMetaField(v, "__metatable"); shown != glua.LNil {
@@ -258,10 +261,10 @@ func setMetatable(_ *run, ls *glua.LState) int {
 	return 1
 }
 
-// checkInt returns the i-th argument, which must be a number, or a text that is one.
+// checkInt returns the i-th argument as an integer. The argument must be a number or a numeric string.
 func checkInt(ls *glua.LState, i int) int { return int(whole(float64(ls.CheckNumber(i)))) }
 
-// optInt is checkInt for an argument that may be missing.
+// optInt is like checkInt, but returns fallback if the argument is missing or nil.
 func optInt(ls *glua.LState, i, otherwise int) int {
 	if ls.Get(i) == glua.LNil {
 		return otherwise

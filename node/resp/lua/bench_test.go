@@ -2,7 +2,7 @@ package lua
 
 import "testing"
 
-// A limiter's script, without what its commands cost.
+// BenchmarkRun measures a typical rate limiter script, without the cost of its Redis commands.
 func BenchmarkRun(b *testing.B) {
 	s, err := Compile(`local n = redis.call("incr", KEYS[1]) if tonumber(n) == 1 then redis.call("pexpire", KEYS[1], ARGV[1]) end return n`)
 	if err != nil {

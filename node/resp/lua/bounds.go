@@ -10,60 +10,63 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// Limits bound one run of a script.
+// Limits restricts the resources of one script execution.
 type Limits struct {
 	Instructions int64
-	Bytes        int64 // of all strings and tables that it makes
-	Depth        int   // of calls within calls
+	Bytes        int64 // total size of all strings and tables that the script creates
+	Depth        int   // maximum depth of nested function calls
 	Time         time.Duration
 }
 
-// DefaultLimits leave usual scripts a hundred times what they need.
+// DefaultLimits allows about a hundred times the resources that a typical script needs.
 var DefaultLimits = Limits{Instructions: 5_000_000, Bytes: 32 << 20, Depth: 200, Time: time.Second}
 
-// BoundError says that a script has passed one of its [Limits].
+// LimitError reports that a script has exceeded one of its [Limits].
 type BoundError struct{ Bound string }
 
-// Error names the bound.
+// Error returns a message that names the exceeded limit.
 func (e *BoundError) Error() string {
 	return "the script was ended, it may not take more than " + e.Bound + "; nothing was written"
 }
 
-// Memory bounds what all scripts of a process take together. It is safe for concurrent use.
+// Memory limits the total memory of all scripts that are running in a process. It is safe for concurrent use.
 type Memory struct{ left atomic.Int64 }
 
-// memoryStep is how much a run reserves at once. The first is free.
+// memoryStep is the number of bytes that a script reserves from the shared [Memory] at a time. The first
+// memoryStep bytes of each script need no reservation.
 const memoryStep = 1 << 20
 
-// NewMemory returns room for so many bytes.
+// NewMemory returns a shared memory limit of the given number of bytes.
 func NewMemory(bytes int64) *Memory {
 	m := new(Memory)
 	m.left.Store(bytes)
 	return m
 }
 
-// ErrMemory ends a script while others take all the memory that there is for them.
+// ErrMemory stops a script when the running scripts have used up the shared [Memory].
 var ErrMemory = errors.New("the scripts of this node take too much memory together, nothing was written: try again in a moment")
 
-// bounds is the context of a run. The interpreter asks for its end before each
-// instruction, and thereby counts them.
+// budget tracks the resources that one script execution has left. It also serves as the interpreter's
+// context: the interpreter calls Done before each instruction, which lets Done count the instructions.
 type bounds struct {
 	context.Context //nolint:containedctx // it is one
 
 	limits Limits
-	steps  int64         // left
-	bytes  int64         // left
-	late   atomic.Bool   // the time is up; checked at every instruction, because one on a long string can take milliseconds
-	timer  *time.Timer   // sets late
-	ends   time.Time     // when the time is up; every command postpones it
-	over   chan struct{} // nil while the script may go on
-	err    error         // why it may not
+	steps  int64 // number of instructions left
+	bytes  int64 // number of bytes left
+	// timedOut is set when the timer fires. It is checked at every instruction, because one instruction on a
+	// long string can take milliseconds.
+	late  atomic.Bool
+	timer *time.Timer   // sets timedOut
+	ends  time.Time     // when the time limit expires; each Redis command extends it
+	over  chan struct{} // nil while the script may run, and a closed channel afterwards
+	err   error         // the reason why the script was stopped
 
 	memory   *Memory
-	reserved int64 // of it, in bytes
+	reserved int64 // bytes reserved from the shared memory
 }
 
-// stepsBetweenLooks is how many steps a run takes between two checks of its context.
+// stepsPerCheck is the number of instructions between two checks of the request's context.
 const stepsBetweenLooks = 1 << 10
 
 var closed = func() chan struct{} {
@@ -76,7 +79,7 @@ func newBounds(ctx context.Context, l Limits) *bounds {
 	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes, ends: time.Now().Add(l.Time)}
 }
 
-// Done implements [context.Context].
+// Done implements [context.Context]. Each call counts as one instruction.
 func (b *bounds) Done() <-chan struct{} {
 	if b.steps--; b.steps%stepsBetweenLooks == 0 || b.steps < 0 || b.late.Load() {
 		b.look()
@@ -87,6 +90,8 @@ func (b *bounds) Done() <-chan struct{} {
 // Err implements [context.Context].
 func (b *bounds) Err() error { return b.err }
 
+// checkLimits aborts the script if it is out of instructions or time, or if its request was canceled. If
+// commands have extended the deadline, checkLimits restarts the timer instead.
 func (b *bounds) look() {
 	switch {
 	case b.err != nil:
@@ -102,14 +107,15 @@ func (b *bounds) look() {
 	}
 }
 
-// end lets no further instruction run, whatever the script catches.
+// abort stops the script with err. No further instruction runs, even if the script catches the error.
 func (b *bounds) end(err error) {
 	if b.err == nil {
 		b.err, b.over = err, closed
 	}
 }
 
-// spend counts what a function of the library does as instructions.
+// chargeSteps charges the work of a library function as a number of instructions. It raises a Lua error if
+// the script has exceeded a limit.
 func (b *bounds) spend(ls *glua.LState, steps int) {
 	before := b.steps / stepsBetweenLooks
 	if b.steps -= int64(steps); b.steps < 0 || b.steps/stepsBetweenLooks != before || b.late.Load() {
@@ -118,8 +124,8 @@ func (b *bounds) spend(ls *glua.LState, steps int) {
 	b.check(ls)
 }
 
-// take counts bytes before they are allocated. What is freed is not counted back: so the
-// bound holds whatever the garbage collector does.
+// chargeBytes charges the script for memory, and must be called before the allocation. Freed memory is never
+// refunded, so the limit holds regardless of when the garbage collector runs.
 func (b *bounds) take(ls *glua.LState, bytes int) {
 	if b.bytes -= int64(bytes); b.bytes < 0 {
 		b.passed()
@@ -137,14 +143,14 @@ func (b *bounds) reserve(bytes int64) {
 	}
 }
 
-// release gives back what was reserved.
+// releaseMemory returns the script's reservation to the shared [Memory].
 func (b *bounds) release() {
 	if b.memory != nil {
 		b.memory.left.Add(b.reserved)
 	}
 }
 
-// passed ends the run because it takes too much memory.
+// abortOverMemory stops the script because it has exceeded its own memory limit.
 func (b *bounds) passed() {
 	b.end(&BoundError{fmt.Sprintf("%d MiB of strings and tables", b.limits.Bytes>>20)})
 }

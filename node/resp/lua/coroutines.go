@@ -6,7 +6,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// ofInterpreter are the interpreter's own functions for coroutines.
+// builtinCoroutines returns the interpreter's own coroutine functions, by name.
 var ofInterpreter = sync.OnceValue(func() map[string]glua.LGFunction {
 	ls := glua.NewState(glua.Options{SkipOpenLibs: true})
 	defer ls.Close()
@@ -20,7 +20,7 @@ var ofInterpreter = sync.OnceValue(func() map[string]glua.LGFunction {
 	return all
 })
 
-// bytesOfCoroutine is about what a coroutine takes before it runs.
+// coroutineBytes is the approximate size of a coroutine that has not started yet.
 const bytesOfCoroutine = 16 << 10
 
 func coroutineLibrary(r *run) *glua.LTable {
@@ -46,8 +46,8 @@ func coroutineLibrary(r *run) *glua.LTable {
 	return t
 }
 
-// yield refuses to leave a function of a library that has called the script, such as pcall: the
-// interpreter could not go on there.
+// yieldCoroutine implements coroutine.yield. It raises an error if a Go function, such as pcall, is on the
+// call stack, because the interpreter could not resume that function.
 func yield(ls *glua.LState, leave glua.LGFunction) int {
 	for level := 1; ; level++ {
 		caller, ok := ls.GetStack(level)
@@ -61,15 +61,15 @@ func yield(ls *glua.LState, leave glua.LGFunction) int {
 	}
 }
 
-// begin makes a coroutine that counts towards the bounds of the run: the interpreter gives it a
-// context of its own.
+// createCoroutine calls create, and makes the new coroutine share the script's budget. By default, the
+// interpreter gives each coroutine a separate context.
 func (r *run) begin(ls *glua.LState, create glua.LGFunction) int {
 	r.take(ls, bytesOfCoroutine)
 	n := create(ls)
 	switch made := ls.Get(-1).(type) {
 	case *glua.LState:
 		made.SetContext(r.bounds)
-	case *glua.LFunction: // which resumes it
+	case *glua.LFunction: // coroutine.wrap returns a function that resumes the coroutine
 		if co, is := made.Upvalues[0].Value().(*glua.LState); is {
 			co.SetContext(r.bounds)
 		}

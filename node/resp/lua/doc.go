@@ -1,9 +1,10 @@
-// Package lua runs the Lua scripts of Redis clients: EVAL and its kin.
+// Package lua runs the Lua scripts of Redis clients (EVAL and related commands) in a sandbox.
 //
-// A script knows nothing of the cluster: the commands that it calls are carried out by
-// whoever runs it, see [Commands]. It reaches no file, no clock and no other script, and
-// ends with an error that names the bound if it takes too many instructions, too much time,
-// memory or depth: see [Limits]. The interpreter alone bounds neither the length of strings nor
-// what one call of its library takes. So the syntax tree is changed before it is compiled
-// (guard.go), and most of the library is our own.
+// A script knows nothing about the cluster: the caller executes the Redis commands that the script issues,
+// see [Commands]. A script has no access to files, the clock or other scripts. If it exceeds a limit on
+// instructions, time, memory or call depth, it stops with an error that names the limit, see [Limits].
+//
+// The interpreter, gopher-lua, limits neither the length of strings nor the cost of one library call. This
+// package therefore rewrites the syntax tree before compiling it (see rewrite.go), and replaces most of the
+// standard library with functions that charge their cost to the script's budget.
 package lua

@@ -9,14 +9,15 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// directive is a part such as %-5.2f of a format.
+// directive is one conversion in a format string, such as %-5.2f.
 type directive struct {
 	flags            string
-	width, precision string // digits; that of the precision begins with a point
+	width, precision string // decimal digits; precision includes the leading "."
 	verb             byte
 }
 
-// readDirective reads what follows the % at the beginning of s, and returns its length.
+// readDirective parses the directive at the start of s, which is the text after a "%". It also returns the
+// number of bytes consumed.
 func readDirective(ls *glua.LState, s string) (d directive, n int) {
 	span := func(chars string) string {
 		part := s[n:]
@@ -70,9 +71,9 @@ func strFormat(r *run, ls *glua.LState) int {
 	return 1
 }
 
-// formatted writes the i-th argument.
+// formatArg formats the i-th argument according to d.
 func (r *run) formatted(ls *glua.LState, d directive, i int) string {
-	if strings.IndexByte("uxXo", d.verb) >= 0 { // they have no sign
+	if strings.IndexByte("uxXo", d.verb) >= 0 { // unsigned conversions ignore the sign flags
 		d.flags = strings.NewReplacer("+", "", " ", "").Replace(d.flags)
 	}
 	spec := "%" + d.flags + d.width + d.precision
@@ -112,7 +113,8 @@ func (d directive) float(f float64) string {
 	return fmt.Sprintf("%"+d.flags+d.width+d.precision+string(d.verb), f)
 }
 
-// padded applies width and precision to a text. They count bytes.
+// padString truncates s to the directive's precision and pads it to the directive's width. Both count bytes,
+// not characters.
 func (d directive) padded(s string) string {
 	if d.precision != "" {
 		most, _ := strconv.Atoi(d.precision[1:])
@@ -126,7 +128,7 @@ func (d directive) padded(s string) string {
 	return room + s
 }
 
-// quoted writes a string so that the language reads it.
+// quoteString returns s as a Lua string literal, for the %q directive.
 func quoted(s string) string {
 	out := []byte{'"'}
 	for i := range len(s) {

@@ -5,10 +5,11 @@ import (
 	"testing"
 )
 
-// smallLimits keep a run short, however the fuzzer makes it loop.
+// smallLimits keeps each execution short, even if the fuzzer generates an endless loop.
 var smallLimits = Limits{Instructions: 20_000, Bytes: 1 << 20, Depth: DefaultLimits.Depth, Time: DefaultLimits.Time}
 
-// runFuzzed fails on a panic of Go, which the interpreter would report as an error of the script.
+// runFuzzed runs a script, and fails the test on a Go panic, which the interpreter would report as a script
+// error.
 func runFuzzed(t *testing.T, s *Script, args ...string) {
 	t.Helper()
 	_, err := s.Run(t.Context(), Input{Commands: echoless{}, Keys: []string{"a"}, Args: args, Limits: smallLimits})
@@ -17,13 +18,14 @@ func runFuzzed(t *testing.T, s *Script, args ...string) {
 	}
 }
 
-// echoless answers every command alike: the store of the other tests trusts its arguments.
+// constantCommands gives the same reply to every command. The fuzz tests cannot use fakeStore, which does not
+// validate its arguments.
 type echoless struct{}
 
 func (echoless) Call([][]byte, bool) ([]byte, error)   { return []byte("*2\r\n:1\r\n$1\r\nx\r\n"), nil }
 func (echoless) Allows([][]byte) (known, allowed bool) { return true, true }
 
-// FuzzLibraries gives any text to each library function that parses text.
+// FuzzLibraries passes arbitrary strings to each library function that parses its input.
 func FuzzLibraries(f *testing.F) {
 	sources := []string{
 		`return cjson.encode(cjson.decode(ARGV[1]))`,
@@ -56,7 +58,7 @@ func FuzzLibraries(f *testing.F) {
 	})
 }
 
-// FuzzSource compiles any source with the guards that this package adds, and runs it.
+// FuzzSource rewrites, compiles and runs arbitrary Lua source.
 func FuzzSource(f *testing.F) {
 	for _, source := range []string{
 		"#!lua flags=no-writes\nlocal t = {1, x = 2, [3] = 'c'} t.a, t[1] = #t .. 'x', nil return t",

@@ -8,28 +8,34 @@ import (
 	"github.com/yuin/gopher-lua/ast"
 )
 
-// The interpreter joins strings and grows tables without a bound: `s=s..s` takes 256 MiB
-// after 76 instructions, and `t[6e7]=1` a GiB after one. So these operations, and tables, are
-// replaced by calls of functions that count what they take. The script cannot reach them:
-// they are local, and their names are none that a script can spell.
+// These are the names of the guard functions.
+//
+// The interpreter concatenates strings and grows tables without any limit: `s=s..s` reaches 256 MiB after 76
+// instructions, and `t[6e7]=1` takes 1 GiB in one. The rewriter therefore replaces concatenations, table
+// assignments and table constructors with calls to guard functions, which charge for the memory. A script
+// cannot refer to the guards, because they are local variables whose names are not valid identifiers.
 const (
-	nameConcat = "(concat)" // of all its arguments
-	nameSet    = "(set)"    // table, key, value
-	nameTable  = "(table)"  // a table, how many named fields it has, then keys and values
-	nameNumber = "(number)" // of a loop, which the interpreter takes from no text
+	nameConcat = "(concat)" // concatenates all its arguments
+	nameSet    = "(set)"    // arguments: table, key, value
+	nameTable  = "(table)"  // arguments: table, number of named fields, then pairs of key and value
+	// nameNumber converts an operand of a numeric for loop to a number, because the interpreter does not
+	// accept strings there.
+	nameNumber = "(number)"
 )
 
 var guardNames = []string{nameConcat, nameSet, nameTable, nameNumber}
 
-// Bounds of what is compiled: the compiler calls itself for each level.
+// These limits protect the compiler. maxLevels limits the nesting of the syntax tree, because the compiler
+// recurses for each level.
 const (
 	maxLevels = 200
-	// maxFunctions bounds the memory of the compiler.
+	// maxFunctions limits the number of functions in a script, and thus the compiler's memory.
 	maxFunctions = 1000
-	// maxConstantSearch bounds the time of the compiler, which searches a function's list of constants at every use of one.
-	// It is the number of comparisons for 15,000 different constants.
+	// maxConstantSearch limits the compile time. The compiler searches a function's list of constants
+	// linearly each time a constant is used. The value is the number of comparisons for 15,000 distinct
+	// constants.
 	maxConstantSearch = 15_000 * 15_000 / 2
-	// pairsAtOnce is how many computed keys one call is given.
+	// pairsPerCall is the maximum number of computed keys that are passed to one call of the (table) guard.
 	pairsAtOnce = 32
 )
 
@@ -39,7 +45,8 @@ var (
 	errConstants = errors.New("too many different constants to compile quickly (about 15,000 in one function): pass the data in ARGV")
 )
 
-// guard rewrites a script. A rewritten chunk is called with the functions of guardNames.
+// insertGuards rewrites a parsed script to call the guard functions. The rewritten chunk expects the guards
+// as its arguments, in the order of guardNames.
 func guard(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -55,16 +62,19 @@ func guard(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	return append([]ast.Stmt{local}, body...), nil
 }
 
+// rewriter walks a syntax tree, inserts calls to the guard functions, and enforces the compiler's limits. It
+// panics with an error when a limit is exceeded.
 type guarding struct {
 	level     int
-	functions int // around what is looked at
-	all       int // functions so far
+	functions int // number of functions that enclose the current node
+	all       int // number of functions seen so far
 
-	constants   map[any]int // of the current function, each with its position in the compiler's list
-	comparisons int         // that the compiler will make to find constants
+	constants   map[any]int // the current function's constants, with their positions in the compiler's list
+	comparisons int         // estimated number of comparisons that the compiler needs to find constants
 }
 
-// countConstant estimates what the compiler spends on finding the constant of an expression, if it may have one.
+// countConstant adds the comparisons that the compiler needs to look up the constant in e, if e may contain
+// one.
 func (g *guarding) countConstant(e ast.Expr) {
 	var constant any
 	switch e := e.(type) {
@@ -72,11 +82,11 @@ func (g *guarding) countConstant(e ast.Expr) {
 		constant = e.Value
 	case *ast.StringExpr:
 		constant = e.Value
-	case *ast.IdentExpr: // may be a global variable
+	case *ast.IdentExpr: // may be a global variable, whose name is a constant
 		constant = e.Value
 	case *ast.FuncCallExpr:
 		constant = e.Method
-	case *ast.ArithmeticOpExpr: // may be folded into a new number
+	case *ast.ArithmeticOpExpr: // may be folded into a new numeric constant
 		constant = e
 	default:
 		return
@@ -91,7 +101,7 @@ func (g *guarding) countConstant(e ast.Expr) {
 	}
 }
 
-// enter counts a level until what it returns is called.
+// enterLevel increments the nesting level, and returns a function that decrements it.
 func (g *guarding) enter() func() {
 	if g.level++; g.level > maxLevels {
 		panic(errLevels)
@@ -174,7 +184,7 @@ func (g *guarding) expr(e ast.Expr) ast.Expr {
 	case *ast.TableExpr:
 		return g.table(e)
 	case *ast.Comma3Expr:
-		if g.functions == 0 { // a script has no arguments but KEYS and ARGV
+		if g.functions == 0 { // "..." is nil at the top level: the script must not see the guards
 			return at(&ast.NilExpr{}, e)
 		}
 	case *ast.AttrGetExpr:
@@ -212,7 +222,8 @@ func (g *guarding) operands(e ast.Expr) {
 	}
 }
 
-// concat makes one call of a chain: a..b..c is a..(b..c).
+// rewriteConcat replaces a chain of concatenations with one call of the (concat) guard. The parser represents
+// a..b..c as a..(b..c).
 func (g *guarding) concat(e *ast.StringConcatOpExpr) ast.Expr {
 	var parts []ast.Expr
 	var last ast.Expr = e
@@ -226,7 +237,8 @@ func (g *guarding) concat(e *ast.StringConcatOpExpr) ast.Expr {
 	return call(nameConcat, e, append(parts, single(g.expr(last)))...)
 }
 
-// table counts what a table takes. Keys that are computed are set one by one.
+// rewriteTable wraps a table constructor in calls of the (table) guard, which charges for the table. Fields
+// with computed keys are moved out of the constructor, so that the guard can set them one by one.
 func (g *guarding) table(e *ast.TableExpr) ast.Expr {
 	var computed []ast.Expr
 	var rest []*ast.Field
@@ -253,7 +265,8 @@ func (g *guarding) table(e *ast.TableExpr) ast.Expr {
 	return out
 }
 
-// inTable reports whether a place is one that (set) is to fill.
+// asTableField reports whether an assignment target is a table field, which must be assigned through the
+// (set) guard.
 func inTable(place ast.Expr) (at *ast.AttrGetExpr, ok bool) {
 	at, ok = place.(*ast.AttrGetExpr)
 	return at, ok
@@ -282,7 +295,8 @@ func (g *guarding) assign(s *ast.AssignStmt) ast.Stmt {
 	return several(s)
 }
 
-// several assigns to several places: all that is computed comes first.
+// rewriteMultiAssign rewrites an assignment with several targets. It evaluates all tables, keys and values
+// into local variables before it stores any value.
 func several(s *ast.AssignStmt) ast.Stmt {
 	var names, values []string
 	var exprs []ast.Expr
@@ -306,7 +320,7 @@ func several(s *ast.AssignStmt) ast.Stmt {
 	return at(&ast.DoBlockStmt{Stmts: append([]ast.Stmt{first, second}, stores...)}, s)
 }
 
-// single has an expression give one value.
+// singleValued truncates an expression that may yield several values to its first value.
 func single(e ast.Expr) ast.Expr {
 	switch e := e.(type) {
 	case *ast.FuncCallExpr:
@@ -321,7 +335,8 @@ func call(name string, from ast.PositionHolder, args ...ast.Expr) *ast.FuncCallE
 	return at(&ast.FuncCallExpr{Func: at(&ast.IdentExpr{Value: name}, from), Args: args, AdjustRet: true}, from)
 }
 
-// at gives a new node the place of an old one, for messages.
+// withPosition copies the line numbers of an original node to a new node, so that error messages point to the
+// right line.
 func at[T ast.PositionHolder](node T, from ast.PositionHolder) T {
 	node.SetLine(from.Line())
 	node.SetLastLine(from.LastLine())

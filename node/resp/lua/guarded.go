@@ -4,7 +4,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// guards are the functions of guardNames.
+// guardFunctions returns the guard functions, in the order of guardNames.
 func (r *run) guards(ls *glua.LState) []glua.LValue {
 	return []glua.LValue{ls.NewFunction(r.concat), ls.NewFunction(r.set), ls.NewFunction(r.table), ls.NewFunction(loopNumber)}
 }
@@ -26,7 +26,7 @@ func (r *run) concat(ls *glua.LState) int {
 			out = r.concatMeta(ls, next, out)
 			continue
 		}
-		first := n // all strings and numbers before are joined at once
+		first := n // concatenate the whole run of preceding strings and numbers in one step
 		for first > 1 && joins(ls.Get(first-1)) {
 			first--
 		}
@@ -39,7 +39,7 @@ func (r *run) concat(ls *glua.LState) int {
 
 func joins(v glua.LValue) bool { return v.Type() == glua.LTString || v.Type() == glua.LTNumber }
 
-// join joins the arguments from first to last and then end.
+// joinArgs concatenates the arguments from index first through last, followed by end.
 func (r *run) join(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
 	parts, size := make([]string, 0, last-first+2), 0
 	for i := first; i <= last; i++ {
@@ -81,14 +81,14 @@ func (r *run) set(ls *glua.LState) int {
 	return 0
 }
 
-// Tables take about so many bytes.
+// These are the approximate memory costs of a table, in bytes.
 const (
 	tableBytes = 128
-	entryBytes = 32  // of an array, which grows ahead
-	fieldBytes = 256 // of a map
+	entryBytes = 32  // per array entry, including the array's spare capacity
+	fieldBytes = 256 // per entry in the hash part
 )
 
-// store is t[key] = value.
+// storeField performs the assignment to[key] = value, and honors the __newindex metamethod.
 func (r *run) store(ls *glua.LState, to, key, value glua.LValue) {
 	for range glua.MaxTableGetLoop {
 		t, isTable := to.(*glua.LTable)

@@ -7,34 +7,34 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// jsonSettings are those of one copy of the library cjson.
+// jsonSettings holds the settings of one instance of the cjson library.
 type jsonSettings struct {
 	encodeDepth, decodeDepth int
-	precision                int  // digits of numbers
-	keepBuffer               bool // changes nothing here
-	invalidIn                bool // decode numbers that JSON does not have, such as 0x10
+	precision                int  // significant digits of encoded numbers
+	keepBuffer               bool // accepted for compatibility; has no effect
+	invalidIn                bool // whether to decode numbers that are not valid JSON, such as 0x10
 	invalidOut               string
 
-	// An array is sparse if its last place is above safe, and above ratio times the values. A
-	// sparse one is an error, or converted to an object.
+	// An array is sparse if its highest index exceeds both safe and ratio times the number of values. A
+	// sparse array is encoded as an object if convert is set, and is an error otherwise.
 	convert     bool
 	ratio, safe int
 }
 
-// Values of invalidOut.
+// These values of jsonSettings.encodeInvalid select how NaN and infinities are encoded.
 const (
 	invalidRefused = ""
 	invalidWritten = "true"
 	invalidNull    = "null"
 )
 
-// maxJSONDepth bounds the depth that a script can choose: each level takes room on the stack.
+// maxJSONDepth caps the nesting limit that a script can set, because each level uses Go stack space.
 const maxJSONDepth = 10_000
 
-// bytesOfJSONLibrary is about what one copy of the library takes.
+// jsonLibraryBytes is the approximate size of one instance of the cjson library.
 const bytesOfJSONLibrary = 3 << 10
 
-// jsonLibrary is what scripts know as cjson.
+// jsonLibrary builds the cjson library.
 func jsonLibrary(r *run) *glua.LTable {
 	j := &jsonSettings{encodeDepth: 1000, decodeDepth: 1000, precision: 14, keepBuffer: true, invalidIn: true, ratio: 2, safe: 10}
 	t := r.functions(map[string]function{
@@ -60,7 +60,7 @@ func jsonLibrary(r *run) *glua.LTable {
 	return t
 }
 
-// inBounds returns the i-th argument, which must be a number from low to high.
+// checkIntRange returns the i-th argument, which must be a number between low and high, inclusive.
 func inBounds(ls *glua.LState, i, low, high int) int {
 	n := checkInt(ls, i)
 	if n < low || n > high {
@@ -69,7 +69,8 @@ func inBounds(ls *glua.LState, i, low, high int) int {
 	return n
 }
 
-// numberSetting changes a setting if there is an argument, and returns it.
+// numberSetting returns a Lua function that sets *to if it is given an argument, and then returns the current
+// value.
 func numberSetting(to *int, low, high int) function {
 	return func(_ *run, ls *glua.LState) int {
 		if ls.Get(1) != glua.LNil {
@@ -136,7 +137,7 @@ func (j *jsonSettings) setInvalidOut(ls *glua.LState) int {
 	return 1
 }
 
-// jsonNull is the one value that stands for null.
+// jsonNull returns the unique value cjson.null, which represents JSON's null.
 func (r *run) jsonNull() *glua.LUserData {
 	if r.null == nil {
 		r.null = r.ls.NewUserData()
@@ -197,13 +198,13 @@ func (e *jsonWriter) number(f float64) {
 			return
 		}
 		if math.IsNaN(f) {
-			f = math.NaN() // without a sign
+			f = math.NaN() // drop the sign of a negative NaN
 		}
 	}
 	e.b = append(e.b, formatNumber(f, e.precision)...)
 }
 
-// places returns the highest place of an array, 0 if the table is none.
+// arrayLength returns the highest index of t, or 0 if t must be encoded as an object.
 func (e *jsonWriter) places(t *glua.LTable) int {
 	last, fields, isArray := 0, 0, true
 	t.ForEach(func(key, _ glua.LValue) {
@@ -223,7 +224,7 @@ func (e *jsonWriter) places(t *glua.LTable) int {
 	return 0
 }
 
-// table writes an array if all keys of the table are places.
+// writeTable encodes t as an array if all its keys are positive integers, and otherwise as an object.
 func (e *jsonWriter) table(t *glua.LTable, level int) {
 	if n := e.places(t); n > 0 {
 		e.b = append(e.b, '[')
@@ -258,7 +259,8 @@ func (e *jsonWriter) table(t *glua.LTable, level int) {
 	e.b = append(e.b, '}')
 }
 
-// appendJSONString writes bytes as they are: they need not be UTF-8.
+// appendJSONString appends s as a JSON string. It copies non-ASCII bytes unchanged, even if they are not
+// valid UTF-8.
 func appendJSONString(b []byte, s string) []byte {
 	const digits = "0123456789abcdef"
 	b = append(b, '"')

@@ -9,7 +9,8 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// jsonReader reads JSON as the library cjson does: strings may be any bytes, and numbers those of C.
+// jsonReader parses JSON as the cjson library does: strings may contain any bytes, and numbers follow the
+// syntax of C.
 type jsonReader struct {
 	*run
 	*jsonSettings
@@ -20,11 +21,11 @@ type jsonReader struct {
 	found token
 }
 
-// token is the next part of the text. Its kind is the name that messages have for it.
+// token is one lexical unit of the JSON input. Its kind is also its name in error messages.
 type token struct {
 	kind string
 	from int
-	v    glua.LValue // of strings, numbers and so on
+	v    glua.LValue // the value of a string, number, boolean or null token
 }
 
 const (
@@ -56,12 +57,12 @@ func jsonDecode(r *run, ls *glua.LState, j *jsonSettings) int {
 	return 1
 }
 
-// fail says that another token was expected than the one that was found.
+// raiseUnexpected raises an error that says which token was expected and which was found.
 func (d *jsonReader) fail(expected string) {
 	d.ls.RaiseError("Expected %s but found %s at character %d", expected, d.found.kind, d.found.from+1)
 }
 
-// next reads the next token. Where there is none, its kind says why.
+// nextToken reads the next token into d.found. If the input is invalid, the token's kind describes the fault.
 func (d *jsonReader) next() {
 	for d.at < len(d.s) && strings.IndexByte(" \t\r\n", d.s[d.at]) >= 0 {
 		d.at++
@@ -112,7 +113,7 @@ func (d *jsonReader) number(rest string) {
 	d.at += n
 }
 
-// isForeign reports whether a number is one that C has and JSON has not.
+// isNonJSONNumber reports whether s starts with a form of number that C accepts but JSON does not.
 func isForeign(s string) bool {
 	if s[0] == '+' {
 		return true
@@ -123,7 +124,7 @@ func isForeign(s string) bool {
 
 var escapes = map[byte]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
 
-// text reads a string, up to the quote at its end.
+// readString reads a string token, including its closing quote.
 func (d *jsonReader) text() {
 	var out []byte
 	wrong := func(why string) { d.found = token{kind: why, from: d.at} }
@@ -168,7 +169,8 @@ func (d *jsonReader) text() {
 	}
 }
 
-// readUnicode reads a character such as \u00e9, or one of two halves. n is 0 if it is none.
+// readUnicode decodes an escape such as \u00e9, or a surrogate pair of two escapes. n is the number of bytes
+// consumed, or 0 if the escape is invalid.
 func readUnicode(s string) (char rune, n int) {
 	first, ok := readUnit(s)
 	if !ok {
@@ -194,7 +196,7 @@ func readUnit(s string) (rune, bool) {
 	return rune(c), err == nil
 }
 
-// value returns what begins with the token that was found.
+// readValue parses the JSON value that starts with the current token.
 func (d *jsonReader) value(level int) glua.LValue {
 	switch d.found.kind {
 	case tokenObject, tokenArray:

@@ -64,7 +64,8 @@ func mathLibrary(r *run) *glua.LTable {
 	return t
 }
 
-// random gives the same numbers in each run, as in Redis, unless the script sets a seed.
+// mathRandom implements math.random. As in Redis, every execution gets the same sequence unless the script
+// sets a seed.
 func random(r *run, ls *glua.LState) int {
 	if r.chance == nil {
 		r.chance = rand.New(rand.NewPCG(0, 0))
@@ -85,7 +86,7 @@ func random(r *run, ls *glua.LState) int {
 	return 1
 }
 
-// bitLibrary has operations on 32 bits.
+// bitLibrary builds the bit library, which provides bitwise operations on 32-bit integers.
 func bitLibrary(r *run) *glua.LTable {
 	answer := func(ls *glua.LState, n uint32) int { ls.Push(glua.LNumber(int32(n))); return 1 }
 	all := func(f func(a, b uint32) uint32) function {

@@ -7,7 +7,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// msgpackLibrary is what scripts know as cmsgpack.
+// msgpackLibrary builds the cmsgpack library.
 func msgpackLibrary(r *run) *glua.LTable {
 	t := r.functions(map[string]function{
 		"pack": msgPack, nameUnpack: msgUnpack,
@@ -74,8 +74,9 @@ func (r *run) packTable(ls *glua.LState, b []byte, t *glua.LTable, level int) []
 	return b
 }
 
-// sizes are the first bytes of a kind of value by its length: with the length in it, up to
-// most, or with 1, 2 or 4 bytes behind it.
+// headerCodes lists the first bytes that MessagePack uses for one type of value. A length below fixLimit is
+// stored in the first byte itself, combined with fix. Longer lengths follow the first byte in one, two or
+// four bytes.
 type sizes struct {
 	within         byte
 	most           int
@@ -95,7 +96,7 @@ func packHead(b []byte, n int, s sizes) []byte {
 }
 
 func packNumber(b []byte, f float64) []byte {
-	if n := int64(f); f >= math.MinInt64 && f < 1<<63 && float64(n) == f { // it is not NaN either
+	if n := int64(f); f >= math.MinInt64 && f < 1<<63 && float64(n) == f { // an exact integer; NaN fails these comparisons
 		return packWhole(b, n)
 	}
 	if short := float32(f); float64(short) == f {
@@ -131,7 +132,8 @@ func msgUnpack(r *run, ls *glua.LState) int {
 	return u.values(math.MaxInt)
 }
 
-// unpackSome returns up to limit values, and before them where the next one begins, or -1.
+// unpackSome implements unpack_one and unpack_limit. The script receives the offset of the next value, or -1
+// at the end of the input, followed by up to limit values.
 func (r *run) unpackSome(ls *glua.LState, limit, from int) int {
 	s := r.str(ls, 1)
 	switch {
@@ -160,7 +162,7 @@ type unpacker struct {
 	b  string
 }
 
-// values pushes up to limit values, and returns how many they are.
+// pushValues decodes up to limit values onto the Lua stack, and returns their number.
 func (u *unpacker) values(limit int) (n int) {
 	for ; u.b != "" && n < limit; n++ {
 		if n == maxUnpacked {
@@ -171,7 +173,7 @@ func (u *unpacker) values(limit int) (n int) {
 	return n
 }
 
-// cut returns the next n bytes.
+// readBytes consumes and returns the next n bytes of the input.
 func (u *unpacker) cut(n int) string {
 	if n > len(u.b) || n < 0 {
 		u.ls.RaiseError("Missing bytes in input.")
@@ -181,7 +183,7 @@ func (u *unpacker) cut(n int) string {
 	return s
 }
 
-// number reads one of so many bytes.
+// readUint reads a big-endian unsigned integer of the given number of bytes.
 func (u *unpacker) number(bytes int) (n uint64) {
 	for _, c := range []byte(u.cut(bytes)) {
 		n = n<<8 | uint64(c)
@@ -210,7 +212,8 @@ func (u *unpacker) value(level int) glua.LValue {
 	return u.tagged(c, level)
 }
 
-// tagged reads a value whose first byte only says what it is, and how long.
+// readTagged reads a value whose first byte, c, is only a type tag. The length and data, if any, follow that
+// byte.
 func (u *unpacker) tagged(c, level int) glua.LValue {
 	switch {
 	case c >= 0xca && c <= 0xd3:
@@ -231,7 +234,7 @@ func (u *unpacker) tagged(c, level int) glua.LValue {
 	return glua.LNil
 }
 
-// long reads a number that does not fit into its first byte.
+// readNumber reads a number that follows its type tag c.
 func (u *unpacker) long(c int) glua.LValue {
 	switch {
 	case c == 0xca:
@@ -251,7 +254,8 @@ func (u *unpacker) text(n int) glua.LValue {
 	return glua.LString(u.cut(n))
 }
 
-// room refuses more values than there are bytes.
+// chargeTable charges for a table of n entries, each of the given size. It raises an error if the remaining
+// input has fewer than n bytes.
 func (u *unpacker) room(n, bytes int) {
 	if n > len(u.b) {
 		u.ls.RaiseError("Missing bytes in input.")

@@ -8,7 +8,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// formatNumber writes a number as C does by %.NNg.
+// formatNumber formats f like C's printf with "%.*g" and the given number of significant digits.
 func formatNumber(f float64, digits int) string {
 	sign := ""
 	if math.Signbit(f) {
@@ -28,7 +28,8 @@ func formatNumber(f float64, digits int) string {
 	return strconv.FormatFloat(f, 'g', digits, 64)
 }
 
-// readFloat reads the number at the beginning of s as C does, and returns how many bytes it takes.
+// readFloat parses the number at the start of s like C's strtod. It also returns the number of bytes
+// consumed.
 func readFloat(s string) (f float64, n int) {
 	sign := 1.0
 	if s != "" && (s[0] == '-' || s[0] == '+') {
@@ -58,7 +59,7 @@ func readFloat(s string) (f float64, n int) {
 		}
 	}
 	if whole == 0 {
-		if exponent == 'p' { // the 0 before the x
+		if exponent == 'p' { // "0x" without digits is the number 0
 			return 0, n + 1
 		}
 		return 0, 0
@@ -68,11 +69,12 @@ func readFloat(s string) (f float64, n int) {
 	if exponent == 'p' && !strings.ContainsAny(number, "pP") {
 		number += "p0"
 	}
-	f, _ = strconv.ParseFloat(number, 64) // what is out of range is infinite, or 0
+	f, _ = strconv.ParseFloat(number, 64) // an out-of-range number becomes infinite or 0
 	return f, end
 }
 
-// pastExponent returns where the exponent ends that begins at a place with a letter, or that place.
+// skipExponent returns the index after the exponent that starts at s[at] with the given letter. It returns at
+// if no exponent starts there.
 func pastExponent(s string, at int, letter byte) int {
 	if at == len(s) || s[at]|0x20 != letter {
 		return at

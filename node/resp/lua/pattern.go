@@ -6,13 +6,13 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// The patterns of Lua. The interpreter's own matcher cannot be ended while it tries: a
-// pattern such as (.-)(.-)(.-)x takes days for a text of some kilobytes. This one counts
-// what it does as instructions.
+// This file implements Lua patterns. The interpreter's own matcher cannot be interrupted while it backtracks,
+// and a pattern such as (.-)(.-)(.-)x takes days on a few kilobytes of text. This matcher charges its work as
+// instructions.
 
 const (
 	maxCaptures = 32
-	maxTries    = 200 // of matches within matches
+	maxTries    = 200 // maximum recursion depth of the matcher
 	unfinished  = -1
 	position    = -2
 )
@@ -22,13 +22,13 @@ type matcher struct {
 
 	ls       *glua.LState
 	src, pat string
-	level    int // of captures
+	level    int // number of captures started so far
 	capture  [maxCaptures]struct{ at, length int }
 	depth    int
 }
 
-// match returns where a match ends that begins at s, -1 if there is none. p is where the
-// rest of the pattern begins.
+// match matches the pattern from index p against the text from index s. It returns the index at which the
+// match ends, or -1 if there is no match.
 func (m *matcher) match(s, p int) int {
 	if m.depth++; m.depth > maxTries {
 		m.ls.RaiseError("pattern too complex")
@@ -41,8 +41,8 @@ func (m *matcher) match(s, p int) int {
 	return s
 }
 
-// step matches the next item of the pattern, and returns where both go on; or where the
-// whole match ends, if that is over.
+// matchItem matches the next pattern item, and returns the next indexes in the text and in the pattern. If
+// done is true, the whole match is decided, and at is its end or -1.
 func (m *matcher) step(s, p int) (at, next int, over bool) {
 	if p == len(m.pat) {
 		return s, p, true
@@ -65,7 +65,8 @@ func (m *matcher) step(s, p int) (at, next int, over bool) {
 	return m.repeated(s, p)
 }
 
-// escaped matches what a percent sign begins but a class: ok is false for that.
+// matchEscape matches %b, %f or a back reference. ok is false for any other escape, which is a character
+// class.
 func (m *matcher) escaped(s, p int) (at, next int, ok bool) {
 	switch c := m.pat[p]; {
 	case c == 'b':
@@ -82,7 +83,8 @@ func (m *matcher) escaped(s, p int) (at, next int, ok bool) {
 	return 0, 0, false
 }
 
-// repeated matches a class as often as the sign behind it says.
+// matchRepetition matches a character class as often as its suffix (?, *, + or -) allows, or once if it has
+// no suffix.
 func (m *matcher) repeated(s, p int) (at, next int, over bool) {
 	end := m.classEnd(p)
 	sign := byte(0)
@@ -139,7 +141,7 @@ func (m *matcher) classEnd(p int) int {
 	return p + 1
 }
 
-// single reports whether the byte at s is of the class from p to end.
+// matchesClass reports whether the byte at index s belongs to the character class in pat[p:end].
 func (m *matcher) single(s, p, end int) bool {
 	if s >= len(m.src) {
 		return false
@@ -156,7 +158,8 @@ func (m *matcher) single(s, p, end int) bool {
 	return m.pat[p] == c
 }
 
-// inSet reports whether c is in the set that begins at p and ends at its bracket.
+// inSet reports whether c is in the set whose opening and closing brackets are at the pattern indexes p and
+// end.
 func (m *matcher) inSet(c byte, p, end int) bool {
 	m.spend(m.ls, (end-p)/8)
 	in := true
@@ -183,7 +186,7 @@ func (m *matcher) inSet(c byte, p, end int) bool {
 	return !in
 }
 
-// classes are those that a letter names, in lower case.
+// classes maps the lowercase letter of each character class, such as %a, to its predicate.
 var classes = map[byte]func(c byte) bool{
 	'a': isLetter,
 	'c': func(c byte) bool { return c < ' ' || c == 127 },
@@ -200,7 +203,8 @@ var classes = map[byte]func(c byte) bool{
 func isLetter(c byte) bool { return 'a' <= c|0x20 && c|0x20 <= 'z' }
 func isDigit(c byte) bool  { return '0' <= c && c <= '9' }
 
-// inClass reports whether c is in a class. A capital names all others.
+// inClass reports whether c is in the character class with the given letter. An uppercase letter selects the
+// complement.
 func inClass(c, class byte) bool {
 	if is, ok := classes[lowerByte(class)]; ok {
 		return is(c) == ('a' <= class)
@@ -208,7 +212,8 @@ func inClass(c, class byte) bool {
 	return class == c
 }
 
-// most tries the class as often as it matches, then less often.
+// matchGreedy matches a class as often as possible, and then backtracks until the rest of the pattern
+// matches.
 func (m *matcher) most(s, p, end int) int {
 	n := 0
 	for m.single(s+n, p, end) {
@@ -235,7 +240,8 @@ func (m *matcher) least(s, p, end int) int {
 	}
 }
 
-// open begins a capture, or notes the position for ().
+// openCapture starts a capture, or records the position for an empty capture "()". It then matches the rest
+// of the pattern.
 func (m *matcher) open(s, p int) int {
 	kind := unfinished
 	if p < len(m.pat) && m.pat[p] == ')' {
@@ -269,7 +275,7 @@ func (m *matcher) closes(s, p int) int {
 	return to
 }
 
-// balanced matches %bxy.
+// matchBalanced matches the item %bxy, which is text between balanced delimiters x and y.
 func (m *matcher) balanced(s, p int) int {
 	if p+1 >= len(m.pat) {
 		m.ls.RaiseError("unbalanced pattern")
@@ -291,7 +297,7 @@ func (m *matcher) balanced(s, p int) int {
 	return -1
 }
 
-// frontier matches %f[set], and returns where the set ends.
+// matchFrontier matches the item %f[set], and returns the pattern index after the set.
 func (m *matcher) frontier(s, p int) (end int, ok bool) {
 	if p >= len(m.pat) || m.pat[p] != '[' {
 		m.ls.RaiseError("missing '[' after '%%f' in pattern")
@@ -307,7 +313,7 @@ func (m *matcher) frontier(s, p int) (end int, ok bool) {
 	return end, !m.inSet(before, p, end-1) && m.inSet(at, p, end-1)
 }
 
-// again matches what a capture has matched before.
+// matchBackReference matches the text of an earlier capture, as in %1.
 func (m *matcher) again(s int, digit byte) int {
 	l := int(digit) - '1'
 	if l < 0 || l >= m.level || m.capture[l].length < 0 {
@@ -321,7 +327,7 @@ func (m *matcher) again(s int, digit byte) int {
 	return s + len(was)
 }
 
-// captured returns the i-th capture; the whole match, if there is none.
+// captureValue returns the i-th capture, or the whole match if the pattern has no captures.
 func (m *matcher) captured(i, from, to int) glua.LValue {
 	if i >= m.level {
 		if i > 0 {
@@ -341,10 +347,11 @@ func (m *matcher) captured(i, from, to int) glua.LValue {
 	return glua.LString(m.src[c.at : c.at+c.length])
 }
 
-// stringBytes is what a string takes that shares its bytes with another.
+// stringBytes is the memory cost of a substring, which shares its bytes with another string.
 const stringBytes = 16
 
-// push pushes all captures, or the whole match if there are none.
+// pushCaptures pushes all captures onto the Lua stack, or the whole match if there are none. It returns the
+// number of values pushed.
 func (m *matcher) push(from, to int) int {
 	n := max(m.level, 1)
 	for i := range n {
@@ -353,7 +360,7 @@ func (m *matcher) push(from, to int) int {
 	return n
 }
 
-// find looks for the first match from s on.
+// find returns the bounds of the first match at or after index s, or -1, -1.
 func (m *matcher) find(s int) (from, to int) {
 	p := 0
 	anchored := strings.HasPrefix(m.pat, "^")

@@ -6,7 +6,7 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// redisLibrary is what scripts know as redis.
+// redisLibrary builds the redis library, through which scripts run commands.
 func redisLibrary(r *run) *glua.LTable {
 	t := r.functions(map[string]function{
 		"call":  func(r *run, ls *glua.LState) int { return r.command(ls, true) },
@@ -29,7 +29,7 @@ func redisLibrary(r *run) *glua.LTable {
 		},
 		"setresp":            setResp,
 		"acl_check_cmd":      checkCommand,
-		"breakpoint":         func(_ *run, ls *glua.LState) int { ls.Push(glua.LFalse); return 1 }, // there is no debugger
+		"breakpoint":         func(_ *run, ls *glua.LState) int { ls.Push(glua.LFalse); return 1 }, // there is no script debugger
 		"debug":              func(*run, *glua.LState) int { return 0 },
 		"log":                func(*run, *glua.LState) int { return 0 },
 		"set_repl":           func(*run, *glua.LState) int { return 0 },
@@ -46,7 +46,7 @@ func redisLibrary(r *run) *glua.LTable {
 	return t
 }
 
-// Version is that of the Redis whose scripts these are.
+// Version is the Redis release whose scripting API this package implements.
 const Version = "7.0.15"
 
 func setResp(r *run, ls *glua.LState) int {
@@ -58,7 +58,8 @@ func setResp(r *run, ls *glua.LState) int {
 	return 0
 }
 
-// command has a command carried out. If it fails, it raises the error or returns it.
+// callCommand implements redis.call and redis.pcall. If the command fails, it raises the error if raise is
+// set, and otherwise returns the error to the script.
 func (r *run) command(ls *glua.LState, raise bool) int {
 	answer := r.answer(ls)
 	if t, ok := answer.(*glua.LTable); ok && raise {
@@ -70,7 +71,7 @@ func (r *run) command(ls *glua.LState, raise bool) int {
 	return 1
 }
 
-// checkCommand says whether a script may call a command.
+// checkCommand implements redis.acl_check_cmd, which reports whether the script may call a command.
 func checkCommand(r *run, ls *glua.LState) int {
 	args, wrong := r.words(ls)
 	if wrong != "" {
@@ -99,7 +100,8 @@ func (r *run) answer(ls *glua.LState) glua.LValue {
 	return (&decoder{run: r, b: b}).value()
 }
 
-// words returns the words of a command, or what is wrong with them.
+// commandArgs converts the Lua arguments to the arguments of a Redis command. If they are invalid, it returns
+// an error message instead.
 func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
 	if ls.GetTop() == 0 {
 		return nil, "Please specify at least one argument for this redis lib call"
@@ -108,7 +110,7 @@ func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
 	for i := range args {
 		switch v := ls.Get(i + 1).(type) {
 		case glua.LString:
-			r.take(ls, len(v)) // before the copy: the arguments may be one long string many times
+			r.take(ls, len(v)) // charge before copying: every argument may be the same long string
 			args[i] = []byte(v)
 		case glua.LNumber:
 			args[i] = []byte(formatNumber(float64(v), 17))
@@ -121,8 +123,9 @@ func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
 }
 
 const (
-	// stepsOfCommand is how many instructions a command counts.
+	// stepsPerCommand is the number of instructions that are charged for each Redis command.
 	stepsOfCommand = 20
-	// timeOfCommand is by how much a command extends the time limit, so that a script can change 100,000 items one by one.
+	// timePerCommand is the amount by which each Redis command extends the time limit, so that a script can
+	// change 100,000 items one by one.
 	timeOfCommand = 10 * time.Microsecond
 )

@@ -7,11 +7,11 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// maxNested is how deep tables and answers may lie within one another.
+// maxNested limits the nesting of tables in a script's reply and in MessagePack data.
 const maxNested = 100
 
-// decoder reads the answer of a command into values of Lua, by the rules of Redis: no
-// value is false, a status is a table with the field ok, an error one with the field err.
+// replyDecoder converts a command's RESP reply to Lua values by the rules of Redis: a null bulk string
+// becomes false, a status becomes a table with the field ok, and an error becomes a table with the field err.
 type decoder struct {
 	*run
 
@@ -100,7 +100,7 @@ func (d *decoder) array(length string) glua.LValue {
 	return t
 }
 
-// collection reads a set or a map of RESP3.
+// readCollection reads a RESP3 set or map.
 func (d *decoder) collection(kind byte, length string) glua.LValue {
 	n, _ := strconv.Atoi(length)
 	d.take(d.ls, tableBytes+n*fieldBytes)
@@ -119,11 +119,11 @@ func (d *decoder) collection(kind byte, length string) glua.LValue {
 	return d.with("set", t)
 }
 
-// encoder writes what a script returns as the answer to the client.
+// replyEncoder encodes a script's return value as the RESP reply to the client.
 type encoder struct {
 	*run
 
-	toClient bool // in RESP3
+	toClient bool // whether the client uses RESP3
 	b        []byte
 }
 
@@ -131,7 +131,8 @@ func (e *encoder) head(kind byte, n int64) {
 	e.b = append(strconv.AppendInt(append(e.b, kind), n, 10), '\r', '\n')
 }
 
-// fits counts n more bytes of the reply, and reports whether the script is still within its limits.
+// chargeReply charges the script for n more bytes of the reply, and reports whether the script is still
+// within its limits.
 func (e *encoder) fits(n int) bool {
 	if e.bytes -= int64(n); e.bytes < 0 {
 		e.passed()
@@ -195,8 +196,8 @@ func (e *encoder) value(v glua.LValue, level int) {
 	}
 }
 
-// whole cuts off what follows the point. What is out of range becomes the least number, as
-// in Redis.
+// truncateToInt drops the fractional part of f. As in Redis, an out-of-range value becomes the smallest
+// int64.
 func whole(f float64) int64 {
 	if f > math.MinInt64 && f < math.MaxInt64 {
 		return int64(f)
@@ -279,7 +280,7 @@ func (e *encoder) verbatim(format, s string) {
 	e.b = append(append(append(append(e.b, format...), ':'), s...), '\r', '\n')
 }
 
-// fields answers a map or set of RESP3, which is an array in RESP2.
+// writeCollection encodes t as a RESP3 map or set, or as a flat array for a RESP2 client.
 func (e *encoder) fields(t *glua.LTable, kind byte, level int) {
 	n := int64(0)
 	t.ForEach(func(glua.LValue, glua.LValue) { n++ })

@@ -11,44 +11,44 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// Commands carries out the commands that a script calls. Call returns the answer as it is
-// sent to clients, in RESP2 or RESP3. Its error ends the script, whatever that catches.
+// Commands executes the Redis commands that a script calls. Call returns the reply in wire format, RESP2 or
+// RESP3. An error from Call stops the script, which cannot catch it.
 type Commands interface {
 	Call(args [][]byte, resp3 bool) (answer []byte, err error)
-	// Allows says whether there is such a command, and whether the script may call it.
+	// Allows reports whether the command exists, and whether the script may call it.
 	Allows(args [][]byte) (known, allowed bool)
 }
 
-// Input is what a script is run with.
+// Input holds the arguments and the environment of one script execution.
 type Input struct {
 	Commands Commands
 	Keys     []string
 	Args     []string
-	RESP3    bool // the client takes answers of RESP3
+	RESP3    bool // whether the client expects its reply in RESP3
 	Limits   Limits
-	Memory   *Memory // that all scripts share; nil: there is no bound
+	Memory   *Memory // memory limit shared by all scripts; nil means no shared limit
 }
 
-// RunError is an error of the script, in the words of Redis. Any other error that
-// [Script.Run] returns is that of a bound, or of [Commands].
+// RunError is an error that the script itself raised, worded as Redis words it. Any other error from
+// [Script.Run] comes from a limit, the context or [Commands].
 type RunError string
 
-// Error returns what the client is told.
+// Error returns the message for the client.
 func (e RunError) Error() string { return string(e) }
 
-// run is one run of a script.
+// execution holds the state of one running script.
 type run struct {
 	*bounds
 
 	in     Input
 	ls     *glua.LState
 	script *Script
-	resp3  bool // answers of commands are those of RESP3
+	resp3  bool // whether the script receives command replies in RESP3; see redis.setresp
 	chance *rand.Rand
-	null   *glua.LUserData // of JSON
+	null   *glua.LUserData // cjson.null, created on first use
 }
 
-// Run runs the script, and returns what it answers, as it is sent to the client.
+// Run executes the script, and returns its result as a RESP reply for the client.
 func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	r := &run{bounds: newBounds(ctx, in.Limits), in: in, script: s}
 	r.memory = in.Memory
@@ -61,7 +61,7 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	})
 	defer r.ls.Close()
 	defer func() {
-		if p := recover(); p != nil { // of the interpreter itself
+		if p := recover(); p != nil { // a panic inside the interpreter
 			answer, err = nil, RunError(fmt.Sprintf("ERR the script failed: %v", p))
 		}
 	}()
@@ -84,10 +84,10 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	return out.b, r.err
 }
 
-// maxRegistry bounds the values that all functions under way have at once.
+// maxRegistry limits the interpreter's value stack, which holds the values of all active function calls.
 const maxRegistry = 64 << 10
 
-// failure words what ended the script.
+// newRunError converts the error that stopped the script to a [RunError].
 func (r *run) failure(err error) error {
 	var text string
 	api, ok := errors.AsType[*glua.ApiError](err)
@@ -102,7 +102,7 @@ func (r *run) failure(err error) error {
 	return RunError(fmt.Sprintf("%s script: %s, on @%s.", strings.TrimSuffix(text, "."), r.script.SHA, chunkName))
 }
 
-// errorOf returns the text of an error as commands give it: a table with the field err.
+// errorMessage returns the message of a Redis error value, which is a table with the field err.
 func errorOf(v glua.LValue) string {
 	if t, ok := v.(*glua.LTable); ok {
 		if s, ok := t.RawGetString("err").(glua.LString); ok {
@@ -112,7 +112,8 @@ func errorOf(v glua.LValue) string {
 	return "ERR unknown error"
 }
 
-// withCode gives an error of one word another one before it, by which clients can go.
+// withErrorCode prefixes a one-word message with "ERR", because clients treat the first word of an error as
+// its code.
 func withCode(text string) string {
 	text = strings.TrimPrefix(text, "-")
 	if !strings.Contains(text, " ") {
@@ -121,7 +122,7 @@ func withCode(text string) string {
 	return text
 }
 
-// library makes the functions of a table that scripts know by a name.
+// library builds a global table of functions, such as string or cjson.
 type library func(*run) *glua.LTable
 
 var libraries = map[string]library{
@@ -130,8 +131,8 @@ var libraries = map[string]library{
 	"coroutine": coroutineLibrary,
 }
 
-// openLibraries makes known what scripts may use. A library is made when it is asked for:
-// most scripts need one.
+// openLibraries sets up the global variables and makes them read-only. Each library is built on first use,
+// because most scripts need only one.
 func (r *run) openLibraries() {
 	global := r.ls.G.Global
 	global.RawSetString("KEYS", r.list(r.in.Keys))
@@ -166,7 +167,7 @@ func (r *run) openLibraries() {
 	r.ls.SetMetatable(glua.LString(""), ofStrings)
 }
 
-// global returns what a name stands for that was not asked for before.
+// loadGlobal builds the library or base function with the given name. It returns nil for an unknown name.
 func (r *run) global(name string) glua.LValue {
 	if open, ok := libraries[name]; ok {
 		return open(r)
@@ -177,7 +178,7 @@ func (r *run) global(name string) glua.LValue {
 	return nil
 }
 
-// function is one of a library.
+// libFunction is a library function. It returns the number of results that it has pushed onto the Lua stack.
 type function func(*run, *glua.LState) int
 
 func (r *run) bind(fn function) *glua.LFunction {

@@ -12,36 +12,36 @@ import (
 	"github.com/yuin/gopher-lua/parse"
 )
 
-// Script is a compiled script. It never changes.
+// Script is a compiled script. It is immutable.
 type Script struct {
-	SHA    string // of its source, in hexadecimal digits
+	SHA    string // SHA-1 of the source, in hexadecimal
 	Source string
 
 	proto *glua.FunctionProto
 }
 
-// MaxSource is the length of the longest source.
+// MaxSource is the maximum length of a script's source, in bytes.
 const MaxSource = 256 << 10
 
-// chunkName stands before the numbers of lines in messages.
+// chunkName is the file name that precedes line numbers in error messages.
 const chunkName = "user_script"
 
-// SHALength is the length of the names of sources.
+// SHALength is the length of the string that [SHA] returns.
 const SHALength = 2 * sha1.Size
 
-// SHA returns the name of a source.
+// SHA returns the hexadecimal SHA-1 of a source, which identifies the script in EVALSHA.
 func SHA(source string) string {
 	sum := sha1.Sum([]byte(source)) //nolint:gosec // as above
 	return hex.EncodeToString(sum[:])
 }
 
-// Compile returns the script of a source. The error is for its author.
+// Compile compiles a script. Its error messages are meant for the script's author.
 func Compile(source string) (s *Script, err error) {
 	if len(source) > MaxSource {
 		return nil, fmt.Errorf("a script has at most %d KiB, this one has %d", MaxSource>>10, len(source)>>10)
 	}
 	defer func() {
-		if r := recover(); r != nil { // the compiler gives up so on what it does not expect
+		if r := recover(); r != nil { // the compiler panics on input that it does not expect
 			s, err = nil, fmt.Errorf("%v", r)
 		}
 	}()
@@ -60,7 +60,7 @@ func Compile(source string) (s *Script, err error) {
 	return &Script{SHA: SHA(source), Source: source, proto: proto}, nil
 }
 
-// clip drops the room that the compiler leaves in each function for more: some 18 KiB.
+// shrinkProto frees the spare capacity, about 18 KiB, that the compiler leaves in each function.
 func clip(p *glua.FunctionProto) {
 	p.Code, p.Constants, p.DbgSourcePositions = exact(p.Code), exact(p.Constants), exact(p.DbgSourcePositions)
 	p.DbgLocals, p.DbgCalls, p.DbgUpvalues = exact(p.DbgLocals), exact(p.DbgCalls), exact(p.DbgUpvalues)
@@ -72,7 +72,7 @@ func clip(p *glua.FunctionProto) {
 
 func exact[T any](s []T) []T { return append(make([]T, 0, len(s)), s...) }
 
-// withoutShebang empties a first line such as "#!lua flags=no-writes".
+// withoutShebang blanks a first line such as "#!lua flags=no-writes", and keeps the line numbers.
 func withoutShebang(source string) string {
 	if !strings.HasPrefix(source, "#!") {
 		return source
@@ -81,25 +81,25 @@ func withoutShebang(source string) string {
 	return "\n" + rest
 }
 
-// Bounds of a [Cache].
+// These limits apply to each [Cache].
 const (
 	maxScripts     = 2000
-	maxSourceBytes = 4 << 20 // of all sources: compiled, they take up to 40 times as much
+	maxSourceBytes = 4 << 20 // total size of the sources; compiled scripts take up to 40 times as much
 )
 
-// Cache keeps scripts by the SHA-1 of their source. Those that were not used for longest
-// leave first. It is safe for concurrent use.
+// Cache holds compiled scripts by the SHA-1 of their source, and evicts the least recently used script first.
+// It is safe for concurrent use.
 type Cache struct {
 	mu     sync.Mutex
 	bySHA  map[string]*list.Element
-	recent *list.List // of *Script
+	recent *list.List // holds *Script values, most recently used first
 	bytes  int
 }
 
 // NewCache returns an empty cache.
 func NewCache() *Cache { return &Cache{bySHA: make(map[string]*list.Element), recent: list.New()} }
 
-// Find returns the script with a name, nil if it is not known.
+// Find returns the script with the given SHA-1, or nil if it is not cached.
 func (c *Cache) Find(sha string) *Script {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -108,11 +108,11 @@ func (c *Cache) Find(sha string) *Script {
 		return nil
 	}
 	c.recent.MoveToFront(at)
-	s, _ := at.Value.(*Script) // there is nothing else
+	s, _ := at.Value.(*Script) // the list holds only scripts
 	return s
 }
 
-// Load returns the script of a source, and keeps it.
+// Load returns the compiled script for a source. It compiles and caches the script if necessary.
 func (c *Cache) Load(source string) (*Script, error) {
 	if s := c.Find(SHA(source)); s != nil {
 		return s, nil
@@ -139,7 +139,7 @@ func (c *Cache) drop(at *list.Element) {
 	delete(c.bySHA, s.SHA)
 }
 
-// Flush forgets all scripts.
+// Flush removes all scripts from the cache.
 func (c *Cache) Flush() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

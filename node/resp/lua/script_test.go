@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// store is a few commands on strings.
+// fakeStore implements [Commands] with a few string commands on a map.
 type store map[string]string
 
 func (s store) Call(args [][]byte, resp3 bool) ([]byte, error) {
@@ -29,7 +29,7 @@ func (s store) Call(args [][]byte, resp3 bool) ([]byte, error) {
 		s[word(1)] = word(2)
 		return []byte("+OK\r\n"), nil
 	case "echo":
-		return args[1], nil // in the protocol
+		return args[1], nil // the argument is a raw RESP reply
 	case "lost":
 		return nil, errLost
 	}
@@ -52,7 +52,7 @@ func eval(t *testing.T, source string, args ...string) (string, error) {
 	return string(answer), err
 }
 
-// What scripts return, as a single Redis answers it.
+// TestReplies checks that return values are encoded as Redis encodes them.
 func TestAnswers(t *testing.T) {
 	for source, want := range map[string]string{
 		`return 1`:                           ":1\r\n",
@@ -115,7 +115,7 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-// Scripts have the functions that Redis 7.0.15 adds to the language.
+// TestLibraries checks the libraries that Redis 7.0.15 provides to scripts.
 func TestLibraries(t *testing.T) {
 	for source, want := range map[string]string{
 		`return cjson.decode('["a\255\254b"]')[1]`:                                             "a\xff\xfeb",
@@ -186,7 +186,7 @@ func TestErrors(t *testing.T) {
 	}
 }
 
-// Whatever a script does, it ends soon, and takes little more memory than it may.
+// TestLimits checks that a runaway script stops quickly, and allocates little more than its memory limit.
 func TestBounds(t *testing.T) {
 	limits := Limits{Instructions: 1 << 20, Bytes: 8 << 20, Depth: 100, Time: 5 * time.Second}
 	long := strings.Repeat("a", 40000)
@@ -251,7 +251,8 @@ func TestBounds(t *testing.T) {
 	}
 }
 
-// Every function that copies a string must count the copy, or many references to one string take gigabytes.
+// Every function that copies a string must charge for the copy. Otherwise many references to one string could
+// take gigabytes.
 func TestCopiesOfOneStringAreCounted(t *testing.T) {
 	const prelude = `local s, t = ("x"):rep(1e6), {} local function fill(f) for i = 1, 300 do t[i] = f() end return t end `
 	for _, source := range []string{
@@ -282,7 +283,7 @@ func TestCopiesOfOneStringAreCounted(t *testing.T) {
 	}
 }
 
-// slowStore takes 600 ms for every command, and counts them.
+// slowStore takes 600 ms for every command, and counts the commands.
 type slowStore struct {
 	store
 
@@ -295,7 +296,7 @@ func (s *slowStore) Call([][]byte, bool) ([]byte, error) {
 	return []byte("+OK\r\n"), nil
 }
 
-// A script stops at the first instruction after its time is up, however few instructions it has run.
+// A script stops at the first instruction after its time limit, even if it has run only a few instructions.
 func TestTimeLimitWithSlowInstructions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, err := Compile(`while true do redis.call("ping") end`)
@@ -310,8 +311,7 @@ func TestTimeLimitWithSlowInstructions(t *testing.T) {
 	})
 }
 
-// Scripts that run at once share their memory, and give it back.
-// A script may change 100,000 items one by one.
+// The default instruction and memory limits allow a script to run 100,000 commands.
 func TestManyCommandsFit(t *testing.T) {
 	s, err := Compile(`for i = 1, 100000 do redis.call("get", i) end`)
 	if err != nil {
@@ -324,6 +324,7 @@ func TestManyCommandsFit(t *testing.T) {
 	}
 }
 
+// A script reserves memory from the shared limit, and releases it when the script ends.
 func TestMemory(t *testing.T) {
 	s, err := Compile(`local s = ("x"):rep(ARGV[1]) return #s`)
 	if err != nil {
@@ -372,7 +373,8 @@ func TestCompileBounds(t *testing.T) {
 	}
 }
 
-// The compiler's time grows with the square of the number of different constants in a function.
+// Compile rejects a function with too many distinct constants, because the compile time grows with the square
+// of their number.
 func TestManyConstants(t *testing.T) {
 	table := func(format string, n, different int) string {
 		var out strings.Builder
@@ -411,7 +413,7 @@ func TestCache(t *testing.T) {
 	}
 }
 
-// A script takes little more memory than its source, however many functions it has.
+// A compiled script keeps little spare capacity, even if it has the maximum number of functions.
 func TestSizeOfScripts(t *testing.T) {
 	s, err := Compile(strings.Repeat("f = function() return 1 end\n", maxFunctions))
 	if err != nil {

@@ -54,7 +54,8 @@ func strReverse(r *run, ls *glua.LState) int {
 	return 1
 }
 
-// part returns the bounds of a part of a string whose ends may count from the end.
+// sliceBounds converts an inclusive, 1-based Lua range to the bounds of a Go slice. Negative positions count
+// from the end of the string.
 func part(length, from, to int) (int, int) {
 	if from < 0 {
 		from = max(length+from+1, 1)
@@ -116,14 +117,14 @@ func strRep(r *run, ls *glua.LState) int {
 		return 1
 	}
 	if n > int(r.limits.Bytes) {
-		n = int(r.limits.Bytes) + 1 // and fails
+		n = int(r.limits.Bytes) + 1 // avoids an overflow, and still exceeds the limit
 	}
 	r.take(ls, len(s)*n)
 	ls.Push(glua.LString(strings.Repeat(s, n)))
 	return 1
 }
 
-// begin reads where a search is to begin.
+// searchStart converts the optional i-th argument, the position at which a search starts, to a Go index.
 func begin(ls *glua.LState, i, length int) int {
 	at := optInt(ls, i, 1)
 	if at < 0 {
@@ -237,7 +238,8 @@ func strGsub(r *run, ls *glua.LState) int {
 	return 2
 }
 
-// substitute appends what takes the place of a match.
+// appendReplacement appends the replacement for one match of string.gsub. by is a string, a table or a
+// function.
 func (m *matcher) substitute(out []byte, by glua.LValue, from, to int) []byte {
 	var v glua.LValue
 	switch by := by.(type) {
@@ -262,7 +264,8 @@ func (m *matcher) substitute(out []byte, by glua.LValue, from, to int) []byte {
 	return append(out, s...)
 }
 
-// expand appends a text in which %1 stands for the first capture.
+// expandTemplate appends the replacement string by, in which %0 stands for the whole match and %1 to %9 for
+// the captures.
 func (m *matcher) expand(out []byte, by string, from, to int) []byte {
 	m.take(m.ls, len(by))
 	for i := 0; i < len(by); i++ {

@@ -10,27 +10,27 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-// structLibrary packs values as structures of C have them.
+// structLibrary builds the struct library, which packs values in the binary layout of C structs.
 func structLibrary(r *run) *glua.LTable {
 	return r.functions(map[string]function{"pack": structPack, nameUnpack: structUnpack, "size": structSize})
 }
 
-// layout reads a format of the library struct, one option after the other.
+// structFormat parses a format string of the struct library, one option at a time.
 type layout struct {
 	ls     *glua.LState
 	format string
-	big    bool // the highest byte comes first
-	align  int  // at most; 1: values follow one another
+	big    bool // whether numbers are big-endian
+	align  int  // maximum alignment in bytes; 1 means no padding
 }
 
-// field is one option of a format.
+// structField describes one value in a struct format.
 type field struct {
 	option byte
-	size   int // in bytes
-	gap    int // bytes before it
+	size   int // size of the value in bytes
+	gap    int // number of padding bytes before the value
 }
 
-// Sizes in bytes.
+// These are sizes in bytes, and the option letters for strings.
 const (
 	sizeOfInt  = 4
 	maxIntSize = 32
@@ -43,7 +43,7 @@ var sizesOf = map[byte]int{
 	'b': 1, 'B': 1, 'h': 2, 'H': 2, 'l': 8, 'L': 8, 'T': 8, 'f': 4, 'd': 8, 'x': 1, textOption: 0,
 }
 
-// number reads digits at the beginning of the format.
+// readNumber consumes the digits at the start of the format. It returns fallback if there are none.
 func (l *layout) number(otherwise int) int {
 	if l.format == "" || !isDigit(l.format[0]) {
 		return otherwise
@@ -58,7 +58,8 @@ func (l *layout) number(otherwise int) int {
 	return n
 }
 
-// next returns the field that follows after so many bytes. ok is false at the end.
+// nextField parses the next field, and aligns it for the given byte offset. ok is false at the end of the
+// format.
 func (l *layout) next(after int) (f field, ok bool) {
 	for l.format != "" {
 		f.option = l.format[0]
@@ -85,7 +86,7 @@ func (l *layout) next(after int) (f field, ok bool) {
 	return f, false
 }
 
-// control applies an option that is no field.
+// applyOption applies an option that sets the byte order or the alignment.
 func (l *layout) control(option byte) {
 	switch option {
 	case ' ':
@@ -100,7 +101,7 @@ func (l *layout) control(option byte) {
 	}
 }
 
-// integer appends the lowest bytes of a number.
+// appendInt appends the size least significant bytes of n in the current byte order.
 func (l *layout) integer(b []byte, n int64, size int) []byte {
 	from := len(b)
 	for i := range size {
@@ -174,7 +175,7 @@ func structUnpack(r *run, ls *glua.LState) int {
 			break
 		}
 		at += f.gap
-		if f.option == charOption && f.size == 0 { // the number before it says how long it is
+		if f.option == charOption && f.size == 0 { // "c0" takes its length from the previously unpacked number
 			n, is := ls.Get(-1).(glua.LNumber)
 			if ls.GetTop() == 0 || !is {
 				ls.RaiseError("format 'c0' needs a previous size")
@@ -194,7 +195,8 @@ func structUnpack(r *run, ls *glua.LState) int {
 	return ls.GetTop()
 }
 
-// unpackField pushes the value at the beginning of s, and returns how long it is.
+// unpackField pushes the value at the start of s onto the Lua stack, and returns the number of bytes
+// consumed.
 func (r *run) unpackField(l *layout, s string, f field) int {
 	r.take(l.ls, stringBytes)
 	switch f.option {
@@ -215,7 +217,7 @@ func (r *run) unpackField(l *layout, s string, f field) int {
 	return f.size
 }
 
-// value reads a number.
+// decodeNumber decodes b as the numeric type that option selects.
 func (l *layout) value(b []byte, option byte) glua.LNumber {
 	if l.big {
 		slices.Reverse(b)

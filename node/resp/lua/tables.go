@@ -112,7 +112,7 @@ func tableSort(r *run, ls *glua.LState) int {
 	return 0
 }
 
-// tableForeach calls a function with each key and value, until it returns something.
+// tableForeach calls a function with each key and value, until the function returns a value other than nil.
 func tableForeach(r *run, ls *glua.LState) int {
 	t, do := ls.CheckTable(1), ls.CheckFunction(2)
 	for key, v := t.Next(glua.LNil); key != glua.LNil; key, v = t.Next(key) {

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// A closed cluster asks clients of Redis for its tokens, whose rights hold for every
-// command.
+// With authentication on, Redis clients must present an access token, and the token's permissions apply to
+// every command.
 func TestAccess(t *testing.T) {
 	cfg := configIn(t.TempDir())
 	cfg.Closed = true
@@ -84,7 +84,7 @@ func TestAccess(t *testing.T) {
 	check(c, "SCRIPT FLUSH", "NOPERM ")
 	check(c, "PUBLISH news milk", "NOPERM ")
 
-	// Messages are of the database on which they are sent.
+	// Access to a pub/sub message depends on the database in which it was published.
 	clerk := makeToken(t, n.ClientURL(), admin, `{"role": "write", "buckets": ["redis-1"]}`)
 	here, there := openAt(t, n.RedisAddress()), openAt(t, n.RedisAddress())
 	check(here, "AUTH "+clerk, "OK")
@@ -128,7 +128,7 @@ func TestAccess(t *testing.T) {
 	if _, err := c.Write([]byte(strings.Repeat("GET a\r\n", 45))); err != nil {
 		t.Fatal(err)
 	}
-	for i := range 45 { // each counts once
+	for i := range 45 { // each pipelined command counts once against the rate limit
 		if got := c.read(); got != `"1"` {
 			t.Fatalf("request %d of 50 a second: %s", i, got)
 		}
@@ -161,7 +161,7 @@ func revokeToken(t *testing.T, url, admin, token string) {
 	order(t, http.MethodDelete, url+"/tokens/"+access.NameOf(token), admin, "", &struct{}{})
 }
 
-// order has a node do what an admin may order.
+// adminRequest sends an HTTP request with the admin token, and decodes the JSON response into reply.
 func order(t *testing.T, method, url, admin, body string, answer any) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))

@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// readWhileWriting repeats the reads while another client repeats the writes, and fails if a read gets a reply other than
-// those that are allowed for it. The first round of writes comes before any read.
+// readWhileWriting repeats the reads while another client repeats the writes. It fails the test if a read
+// gets a reply that reads does not list for it. The first round of writes finishes before any read starts.
 func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
 	t.Helper()
 	const rounds = 60
@@ -66,7 +66,8 @@ func TestSetReplacesCollectionAtomically(t *testing.T) {
 	})
 }
 
-// In a database that is one group, a key that is being renamed is listed exactly once, and does not escape a flush.
+// In a database whose keys all form one atomic group, a key that is being renamed is listed exactly once, and
+// cannot escape FLUSHDB.
 func TestCommandsOnAllKeysAreAtomic(t *testing.T) {
 	c, renamer := open(t), open(t)
 	for _, line := range []string{"SELECT 11", "FLUSHDB", "SET a v"} {
@@ -111,7 +112,7 @@ func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
 	}
 }
 
-// A read of more keys than the home reads atomically still returns them all.
+// A read of too many keys for one atomic operation still covers all of them.
 func TestReadOfVeryManyKeys(t *testing.T) {
 	bulky(t)
 	c := open(t)
@@ -119,7 +120,8 @@ func TestReadOfVeryManyKeys(t *testing.T) {
 	c.expect(t, many("EXISTS", 10_001, "{many}%d"), "2")
 }
 
-// GETEX and PERSIST change the expiry of the value that they have read, and not of one that was written meanwhile.
+// GETEX and PERSIST change the expiry of the value that they read, never that of a value written
+// concurrently.
 func TestExpiryChangesAreAtomic(t *testing.T) {
 	setter, other := open(t), open(t)
 	for range 100 {
@@ -178,7 +180,7 @@ func TestFailedXGroupCreateChangesNothing(t *testing.T) {
 }
 
 func TestScriptListsKeys(t *testing.T) {
-	const count = 1100 // more than one page
+	const count = 1100 // more keys than one page of a listing holds
 	c := open(t)
 	c.expect(t, `EVAL "return redis.call('keys', '*')" 0`, "ERR a script can list keys only .*redis://HOST:PORT/8.*")
 	c.ask("SELECT 12")
@@ -204,7 +206,7 @@ func TestScriptListsKeys(t *testing.T) {
 	c.ask("DEL last")
 }
 
-// As in Redis Cluster, a key is in one group with the keys that have its name as their tag.
+// As in Redis Cluster, the key "name" is in the same atomic group as the keys with the hash tag "{name}".
 func TestNameAndItsTag(t *testing.T) {
 	testBoth(t, []step{
 		{`EVAL "redis.call('hset', 'KEY', 'owner', 1) return redis.call('incr', 'turns:{KEY}')" 2 KEY turns:{KEY}`, "1", ""},
@@ -220,10 +222,10 @@ func TestNameAndItsTag(t *testing.T) {
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
-// A database keeps the bucket that release 0.3 has created for it, and so its placement.
+// A database whose bucket was created by release 0.3 keeps that bucket, and therefore its grouping of keys.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := open(t)
-	c.ask("SELECT 7") // before the bucket exists
+	c.ask("SELECT 7") // select the database before its bucket exists
 	status, answer := request(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`)
 	if status >= 300 {
 		t.Fatal(status, answer)

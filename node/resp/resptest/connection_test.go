@@ -34,7 +34,7 @@ func TestConnection(t *testing.T) {
 	})
 }
 
-// Who sends nonsense is told so, and cut off.
+// After a protocol error, the node sends an error reply and closes the connection.
 func TestNonsense(t *testing.T) {
 	for _, text := range []string{"*9223372036854775807\r\n", "*1\r\n$9223372036854775807\r\n", "*1\r\n$-5\r\n", "*1000000000\r\n"} {
 		c := open(t)
@@ -74,7 +74,7 @@ func TestHello(t *testing.T) {
 	}
 }
 
-// Commands that come together are answered in their order.
+// Pipelined commands get their replies in order.
 func TestPipeline(t *testing.T) {
 	c := open(t)
 	var all []byte
@@ -96,7 +96,8 @@ func TestPipeline(t *testing.T) {
 	}
 }
 
-// Additions to one key that come together are stored together, and answered as if each came alone.
+// Pipelined additions to one key are stored as a batch, but each gets the same reply as if it had been sent
+// separately.
 func TestAdditionsTogether(t *testing.T) {
 	c := open(t)
 	random := rand.New(rand.NewPCG(1, 2))
@@ -138,7 +139,7 @@ func TestAdditionsTogether(t *testing.T) {
 	}
 }
 
-// What an owner of a key must decide is done once, also beside other commands.
+// Pipelined commands that depend on the key's current value, such as SET NX, are applied exactly once.
 func TestDecisionsComeTogether(t *testing.T) {
 	c := open(t)
 	var all []byte
@@ -154,7 +155,7 @@ func TestDecisionsComeTogether(t *testing.T) {
 	}
 }
 
-// Answers wait in memory until they are sent: redis-memory bounds that.
+// Replies are held in memory until they are sent, and the redis-memory setting limits their total size.
 func TestLargeAnswers(t *testing.T) {
 	c := open(t)
 	c.do("SET", t.Name(), strings.Repeat("x", 1<<20))
@@ -180,7 +181,7 @@ func TestLargeAnswers(t *testing.T) {
 	}
 }
 
-// Large answers to commands that come together do not take the room from one another.
+// Large replies to pipelined commands succeed even if their total size exceeds the memory limit.
 func TestLargeAnswersTogether(t *testing.T) {
 	c := open(t)
 	all := make([]byte, 0, 80*64)

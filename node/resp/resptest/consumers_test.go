@@ -66,7 +66,8 @@ func TestConsumerGroups(t *testing.T) {
 	})
 }
 
-// expect asks a command, and fails unless the answer matches a regular expression in which brackets stand for themselves.
+// expect sends a command, and fails the test unless the whole reply matches the regular expression want.
+// Square brackets in want are literal.
 func (c *conn) expect(t *testing.T, ask, want string) {
 	t.Helper()
 	got := c.ask(ask)
@@ -95,7 +96,8 @@ func TestDeliveriesAreCounted(t *testing.T) {
 	c.ask("DEL counted")
 }
 
-// Waiting consumers get one entry each, in the order in which they came, and learn that their group or stream is gone.
+// Blocked consumers get one entry each, in order of arrival, and get an error when their group or stream is
+// deleted.
 func TestConsumersWait(t *testing.T) {
 	c := open(t)
 	c.ask("XGROUP CREATE shared g $ MKSTREAM")
@@ -126,7 +128,7 @@ func TestConsumersWait(t *testing.T) {
 	gets(all[4], "UNBLOCKED the stream key no longer exists")
 }
 
-// A group with more records than one step removes goes with its key.
+// DEL removes a stream even if its consumer groups have more records than one atomic write can remove.
 func TestManyPending(t *testing.T) {
 	bulky(t)
 	const each, rounds = 10_000, 6

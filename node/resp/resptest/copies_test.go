@@ -11,7 +11,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// request asks the node as an operator does.
+// httpRequest sends a request to the node's admin port. The returned text consists of the response's content
+// type, author metadata and body.
 func request(t *testing.T, method, target, contentType, body string) (status int, answer string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, operators+target, strings.NewReader(body))
@@ -35,19 +36,20 @@ func request(t *testing.T, method, target, contentType, body string) (status int
 	return resp.StatusCode, fmt.Sprint(resp.Header["Content-Type"], resp.Header["X-Starling-Meta-Author"], string(text))
 }
 
-// copies has the node copy a bucket, and tells how many keys were copied, the same and deleted.
+// copyBucket asks the node to copy a bucket. It returns the numbers of copied, unchanged and deleted keys,
+// separated by spaces.
 func copies(t *testing.T, from, to, how string) string {
 	t.Helper()
 	status, answer := request(t, "POST", "/copy/"+to+"?from="+from+how, "", "")
 	var out schema.CopyResult
-	_, document, _ := strings.Cut(answer, "[]") // no author
+	_, document, _ := strings.Cut(answer, "[]") // the body follows the empty author metadata
 	if err := json.Unmarshal([]byte(document), &out); err != nil || status != 200 || len(out.Failed) > 0 {
 		t.Fatalf("%d %s, %v", status, answer, err)
 	}
 	return fmt.Sprint(out.Copied, out.Same, out.Deleted)
 }
 
-// both asks in two databases, and fails unless the answers are the same.
+// expectSameReplies sends each command on both connections, and fails the test if the replies differ.
 func both(t *testing.T, a, b *conn, asks ...string) {
 	t.Helper()
 	for _, ask := range asks {
@@ -72,7 +74,7 @@ func TestCopiedBuckets(t *testing.T) {
 	a, b := open(t), open(t)
 	a.ask("SELECT 5")
 	b.ask("SELECT 13")
-	b.ask("SET own yes") // which makes the bucket
+	b.ask("SET own yes") // the first write creates the database's bucket
 	for _, ask := range []string{
 		"SET text milk EX 3600", "INCR number", "SADD set a b c", "HSET hash a 1 b 2", "HINCRBY hash a 5", "ZADD zset 1 a 2.5 b",
 		"ZINCRBY zset 1 a", "RPUSH list a b c", "PEXPIREAT list 4102444800000", "XADD stream 1-1 name Ann", "XADD stream 2-1 name Bob",
@@ -101,7 +103,8 @@ func TestCopiedBuckets(t *testing.T) {
 	}
 	check("", "0 11 0")
 
-	// Keys that differ are replaced, and other keys stay unless they are to go.
+	// A copy replaces the keys that differ. Keys that exist only in the target are kept, unless delete=true
+	// is given.
 	for _, ask := range []string{
 		"LPOP list", "SREM large member-7",
 		"DEL text", "PERSIST list", "RPUSH long end", "HDEL hash b", "SET set x",
@@ -113,7 +116,7 @@ func TestCopiedBuckets(t *testing.T) {
 	}
 	check("&delete=true", "0 10 2")
 
-	// Keys that are there stay as clients have written them.
+	// With missing=true, a copy does not overwrite the keys that clients have written to the target.
 	for _, ask := range []string{"SADD new a", "RPUSH list x", many("SADD part", 1500, "member-%d")} {
 		a.ask(ask)
 	}
@@ -129,7 +132,7 @@ func TestCopiedBuckets(t *testing.T) {
 		t.Errorf("a key of which a part was there has %s items, and is a %s", n, kind)
 	}
 
-	for range 12 { // more than one answer holds
+	for range 12 { // build a list that is too large for one reply
 		a.ask(many("RPUSH huge", 1000, strings.Repeat("y", 900)+"%d"))
 	}
 	if got := copies(t, from, to, ""); got != "3 10 0" {
@@ -142,7 +145,7 @@ func TestCopiedBuckets(t *testing.T) {
 	}
 }
 
-// A key that changes meanwhile is copied as it was at one moment.
+// A key that is modified during a copy is copied as a consistent snapshot.
 func TestCopiesAreWhole(t *testing.T) {
 	a, b := open(t), open(t)
 	a.ask("SELECT 6")

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// repeatingCommands has at least one example of every command that takes a variable number of arguments, written for
-// [expand]. The keys are those of costFixture. KEYnone does not exist.
+// repeatingCommands has at least one example of every command that takes a variable number of arguments, in
+// the notation of [expandExample]. costFixture creates the keys, except for KEYnone, which does not exist.
 var repeatingCommands = []string{
 	"BITFIELD KEYbits <SET u1 # 1>", "BITFIELD KEYbits <OVERFLOW SAT INCRBY u8 0 0>", "BITFIELD_RO KEYbits <GET u8 #>",
 	"BITOP OR KEYout KEYbits <KEYnone#>", "BITOP AND KEYout KEYbits <KEYnone#>",
@@ -46,15 +46,17 @@ var repeatingCommands = []string{
 	"CONFIG GET <*a#*>", "CONFIG SET <hash-max-listpack-value #>", "INFO <clients>",
 }
 
-// costFixture creates data whose size grows with n, so that a cost of arguments times data shows as quadratic.
+// costFixture creates data whose size grows with n, so that a cost of arguments times data size appears as
+// quadratic growth.
 const costFixture = "SETRANGE KEYbits {256n} x ; HSET KEYhash <m# v> ; SADD KEYset <m#> ; ZADD KEYzset <# m#> ; RPUSH KEYlist <e#> ; " +
 	"MULTI <; XADD KEYstream 1-# f v> ; EXEC ; XGROUP CREATE KEYstream g 0 ; XREADGROUP GROUP g c STREAMS KEYstream {>} ; " +
 	"XGROUP CREATE KEYempty g 0 MKSTREAM ; SCRIPT LOAD return#ARGV"
 
 var repeatedPart = regexp.MustCompile(`<((?:\{>\}|[^>])*)>`)
 
-// expand turns an example into the commands to send, which semicolons separate. Words in angle brackets are repeated
-// n times, with a counter in place of #. KEY becomes a tag, which puts the keys into one group.
+// expandExample turns an example into encoded commands. Semicolons separate the commands. Words in angle
+// brackets are repeated n times, with a counter in place of #. KEY becomes a hash tag, which puts all keys
+// into one atomic group.
 func expand(example, tag string, n int) []byte {
 	example = repeatedPart.ReplaceAllStringFunc(example, func(part string) string {
 		var out strings.Builder
@@ -84,7 +86,7 @@ func runAll(t *testing.T, commands []byte) (failure string) {
 	defer sending.Wait()
 	sending.Go(func() { _, _ = c.Write(append(commands, encode("QUIT")...)) })
 	for lineStart := true; ; {
-		line, err := c.in.ReadSlice('\n') // does not allocate, which would count as the node's cost
+		line, err := c.in.ReadSlice('\n') // does not allocate; allocations here would count as the node's
 		if lineStart && failure == "" && bytes.HasPrefix(line, []byte("-")) {
 			failure = string(line)
 		}
@@ -94,7 +96,8 @@ func runAll(t *testing.T, commands []byte) (failure string) {
 	}
 }
 
-// allocatedBy returns how many bytes the process allocates during do. The node of the tests runs in this process.
+// allocatedBy returns the number of bytes that the process, including the node under test, allocates while do
+// runs.
 func allocatedBy(do func()) uint64 {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
@@ -127,7 +130,8 @@ func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
 	}
 }
 
-// TestAllocationsAreLinear checks that a command allocates about as much for each argument at two sizes.
+// TestAllocationsAreLinear checks that a command's allocations per argument are about the same for few and
+// for many arguments.
 func TestAllocationsAreLinear(t *testing.T) {
 	bulky(t)
 	const small, large = 50, 800
@@ -137,7 +141,7 @@ func TestAllocationsAreLinear(t *testing.T) {
 	}
 	perArgument := func(example string, n int) uint64 {
 		commands, failure := expand(example, tags[n], n), ""
-		for range 20 { // a node on a busy machine refuses some commands
+		for range 20 { // retry, because a node on a busy machine rejects some commands
 			allocated := allocatedBy(func() { failure = runAll(t, commands) })
 			if failure == "" {
 				return allocated / uint64(n)
@@ -147,7 +151,7 @@ func TestAllocationsAreLinear(t *testing.T) {
 		return 0
 	}
 	for _, example := range repeatingCommands {
-		// The node's background work allocates too, so a miss is measured again.
+		// The node's background work also allocates, so a failed measurement is repeated.
 		few, many := uint64(math.MaxUint64), uint64(math.MaxUint64)
 		linear := false
 		for attempt := 0; attempt < 4 && !linear; attempt++ {
@@ -160,7 +164,8 @@ func TestAllocationsAreLinear(t *testing.T) {
 	}
 }
 
-// createFixture runs commands under a new tag, and returns the tag. It starts again if a busy node refuses one.
+// createFixture runs commands under a new hash tag, and returns the tag. It starts over if a busy node
+// rejects a command.
 func createFixture(t *testing.T, commands string, n int) string {
 	t.Helper()
 	var failure string
@@ -176,13 +181,14 @@ func createFixture(t *testing.T, commands string, n int) string {
 
 var tagsUsed int
 
-// uniqueTag returns a tag that no key has yet, also when a test is run several times.
+// uniqueTag returns a hash tag that no key has yet, even if a test runs several times.
 func uniqueTag() string {
 	tagsUsed++
 	return fmt.Sprintf("cost%d", tagsUsed)
 }
 
-// TestAmplifyingCommandsAreRefused sends small commands that ask for 500 MB or more. Each must hit a limit first.
+// TestAmplifyingCommandsAreRefused sends small commands that would need 500 MB or more. Each must hit a limit
+// first.
 func TestAmplifyingCommandsAreRefused(t *testing.T) {
 	bulky(t)
 	const fixture = "SETRANGE KEYbits 1000000 x ; XADD KEYstream 1-1 f {long} ; RPUSH KEYlist {long} ; XGROUP CREATE KEYstream g 0 ; " +
@@ -243,8 +249,8 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// A blocking read of streams of several groups returns only some of them when the reply is full. A read of one group is
-// atomic, so it is refused.
+// A blocking read of streams in different key groups returns only as many streams as fit into the reply. A
+// read within one key group is atomic, so it is rejected instead.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	bulky(t)
 	c, key := open(t), uniqueTag()

@@ -9,14 +9,14 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// This file has the calls of TestGoRedis.
+// redisClient is a go-redis client or pipeline.
 
 type caller interface {
 	redis.Cmdable
 	Do(ctx context.Context, args ...any) *redis.Cmd
 }
 
-// family has a client called, and notes the calls.
+// recorder calls commands through go-redis, and records the results for TestGoRedis.
 type family struct {
 	caller
 

@@ -13,8 +13,12 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// single is the address of a Redis whose answers are recorded: go test -run TestGoRedis
-// -single 127.0.0.1:6379. It empties the last database there.
+// referenceRedis is the address of a real Redis server whose replies TestGoRedis records as the expected
+// output:
+//
+//	go test -run TestGoRedis -single 127.0.0.1:6379
+//
+// The test empties the last database of that server.
 var single = flag.String("single", "", "record the answers of the Redis at this address")
 
 const (
@@ -22,9 +26,8 @@ const (
 	database       = 15
 )
 
-// TestGoRedis has a client library of Redis call its methods for all families, one by one, in
-// a pipeline and in a transaction, in both protocols. It must understand the same as from a
-// single Redis.
+// TestGoRedis calls all command families through the go-redis library: one by one, in a pipeline and in a
+// transaction, in both protocols. The results must equal those recorded from a real Redis server.
 func TestGoRedis(t *testing.T) {
 	if *single != "" {
 		said := ask(t, *single, 2, redis.Cmdable.Pipeline)
@@ -52,7 +55,7 @@ func TestGoRedis(t *testing.T) {
 	}
 }
 
-// ask returns each command with its answer, as the client understands it.
+// runGoRedisCalls runs all calls, and returns each command with its reply as go-redis parsed it.
 func ask(t *testing.T, address string, protocol int, together func(redis.Cmdable) redis.Pipeliner) (said []string) {
 	t.Helper()
 	client := redis.NewClient(&redis.Options{Addr: address, Protocol: protocol, DB: database, MaxRetries: -1, ReadTimeout: time.Minute})
@@ -73,7 +76,7 @@ func ask(t *testing.T, address string, protocol int, together func(redis.Cmdable
 		calls(all)
 	}
 	if pipeline != nil {
-		_, _ = pipeline.Exec(t.Context()) // each command has its error
+		_, _ = pipeline.Exec(t.Context()) // each command carries its own error
 	}
 	for _, c := range asked {
 		text := strconv.QuoteToASCII(told(c))
@@ -82,7 +85,8 @@ func ask(t *testing.T, address string, protocol int, together func(redis.Cmdable
 	return said
 }
 
-// told returns a command and its answer, without what differs from time to time.
+// describeCommand formats a command and its reply. It sorts unordered results and rounds TTLs, which vary
+// between runs.
 func told(c redis.Cmder) string {
 	switch c := c.(type) {
 	case *redis.StringSliceCmd:

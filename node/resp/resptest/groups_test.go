@@ -10,7 +10,8 @@ import (
 const apart = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
 
-// Keys of one group change in one step: those with one tag in databases 0 to 7, all from 8 on.
+// Commands on several keys work if the keys are in one atomic group. In databases 0 to 7, the keys with the
+// same hash tag form a group. From database 8 on, all keys do.
 func TestSeveralKeys(t *testing.T) {
 	testBoth(t, []step{
 		{"SET KEY-a 1", "OK", ""},
@@ -78,7 +79,7 @@ func TestTransactionOnSeveralKeys(t *testing.T) {
 	})
 }
 
-// The messages of a script are sent once its changes are stored.
+// A script's messages are published after its writes are stored.
 func TestPublishInScript(t *testing.T) {
 	listener, c := open(t), open(t)
 	listener.ask("SUBSCRIBE news")
@@ -90,7 +91,8 @@ func TestPublishInScript(t *testing.T) {
 	}
 }
 
-// A script whose changes are dropped sends no message: it fails, or its transaction finds a watched key changed.
+// A script publishes no message if its writes are discarded, either because the script fails or because a
+// watched key aborts its transaction.
 func TestNoMessageWithoutChanges(t *testing.T) {
 	c, other, listener := open(t), open(t), open(t)
 	listener.ask("SUBSCRIBE dropped")
@@ -106,7 +108,7 @@ func TestNoMessageWithoutChanges(t *testing.T) {
 	}
 }
 
-// Each refusal of keys that do not change in one step names the address that works.
+// Every error about keys in different atomic groups points the user to database 8, where the command works.
 func TestRefusalsNameDatabase8(t *testing.T) {
 	c := open(t)
 	for _, ask := range []string{
@@ -117,7 +119,7 @@ func TestRefusalsNameDatabase8(t *testing.T) {
 	}
 }
 
-// Pipelined scripts are stored together, and yet each is answered as if it had come alone.
+// Pipelined scripts are stored as a batch, but each gets the same reply as if it had been sent separately.
 func TestPipelinedScripts(t *testing.T) {
 	const count = "return redis.call('incr', KEYS[1])"
 	fill := func(items int) string {
@@ -131,7 +133,7 @@ func TestPipelinedScripts(t *testing.T) {
 		{count, "", ""},
 		{"redis.call('incr', KEYS[1]) redis.call('publish', 'series', 'failed') error('no')", "ERR ", ""},
 		{fill(200), "", ""},
-		{fill(200), "", ""}, // does not fit into the same step
+		{fill(200), "", ""}, // does not fit into the same batch as the previous script
 		{"local v = string.rep('x', 1000000) for i = 1, 18 do redis.call('hset', KEYS[1] .. 'h', i, v) end " + count, "ERR ", ""},
 		{"not Lua", "ERR Error compiling", ""},
 		{"redis.call('publish', 'series', 'stored') " + count, "", ""},
@@ -159,7 +161,7 @@ func TestPipelinedScripts(t *testing.T) {
 	}
 }
 
-// A worker that finds the id of a job in the list finds the job, which the same pipeline has written before.
+// A pipeline writes a job and then pushes its ID onto a list. A worker that pops the ID must find the job.
 func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
 	producer, worker := open(t), open(t)
 	producer.ask("SELECT 8")
@@ -187,7 +189,8 @@ func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
 	}
 }
 
-// Commands that are too large for one step, or fail, are answered in a pipeline as they are alone.
+// Commands that fail, or are too large for a batch, get the same replies in a pipeline as when they are sent
+// separately.
 func TestSeriesWithCommandsThatGoAlone(t *testing.T) {
 	bulky(t)
 	many := append(make([]string, 0, 1202), "SADD", "set")

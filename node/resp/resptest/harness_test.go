@@ -23,10 +23,10 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
-// address is where the node of the tests takes clients of Redis, and operators the URL where it takes operators.
+// redisAddress and adminURL are the Redis address and the admin URL of the node that the tests share.
 var address, operators string
 
-// TestMain runs the tests on one real node.
+// TestMain starts one real node for all tests, and checks for leaked goroutines after stopping it.
 func TestMain(m *testing.M) {
 	code, err := testOnNode(m)
 	if err != nil {
@@ -34,7 +34,8 @@ func TestMain(m *testing.M) {
 		code = 1
 	}
 	if code == 0 {
-		err = goleak.Find(goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode")) // it ends by itself
+		// this goroutine exits on its own
+		err = goleak.Find(goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 		if err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			code = 1
@@ -43,8 +44,8 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// bulky skips a test with steps of 1000 items in short runs. These are made under the race detector, where such a
-// step takes so long that the node refuses commands as overloaded.
+// skipIfShort skips a test that writes 1,000 items at a time if -short is set. Short runs use the race
+// detector, under which such a write is so slow that the node rejects commands as overloaded.
 func bulky(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
@@ -80,7 +81,7 @@ func configIn(dir string) node.Config {
 	}
 }
 
-// awaitReady asks until the node takes writes.
+// awaitReady polls until the node accepts writes.
 func awaitReady(address string) error {
 	for begun := time.Now(); ; <-time.After(20 * time.Millisecond) {
 		c, err := dial(address)
@@ -98,12 +99,12 @@ func awaitReady(address string) error {
 	}
 }
 
-// conn is a client that shows answers as text: see read.
+// conn is a Redis client that returns replies as text, in the notation of [conn.read].
 type conn struct {
 	net.Conn
 
 	in    *bufio.Reader
-	waits bool // commands wait for EXEC
+	waits bool // whether a MULTI is open, so that commands are queued until EXEC
 }
 
 func dial(address string) (*conn, error) {
@@ -129,8 +130,8 @@ func openAt(t *testing.T, address string) *conn {
 	return c
 }
 
-// ask sends words, parted by spaces, and returns the answer. Words in quotes are read as
-// those of Go.
+// doLine sends a command whose arguments are separated by spaces, and returns the reply. Quoted arguments are
+// parsed as Go string literals.
 func (c *conn) ask(line string) string { return c.do(words(line)...) }
 
 func (c *conn) do(args ...string) string {
@@ -165,8 +166,8 @@ func words(line string) (all []string) {
 	return all
 }
 
-// read returns an answer as text: OK, "a value", 7, 1.5, nil, an error as it is, [an array],
-// {a map} and ~[a set], both sorted.
+// read returns the next reply as text: OK, "a value", 7, 1.5, nil, an error message, [an array], {a map} or
+// ~[a set]. Maps and sets are sorted.
 func (c *conn) read() string {
 	line, err := c.in.ReadString('\n')
 	if err != nil {
@@ -216,11 +217,12 @@ func (c *conn) readAll(n int) []string {
 	return all
 }
 
-// step is a command and its answer: that in RESP3, too, unless it has one of its own there.
+// step is a command and its expected reply. resp3 is the expected reply in RESP3, or empty if that equals
+// want.
 type step struct{ ask, want, resp3 string }
 
-// fits reports whether an answer is as it should be. One that begins with ~ is a number that
-// falls by 1 each second, since the test began.
+// replyMatches reports whether a reply is the expected one. An expected reply "~N" stands for a TTL that
+// started at N seconds and is counting down.
 func fits(got, want string) bool {
 	most, err := strconv.Atoi(strings.TrimPrefix(want, "~"))
 	if !strings.HasPrefix(want, "~") || err != nil {
@@ -230,8 +232,8 @@ func fits(got, want string) bool {
 	return err == nil && left <= most && left > most-600
 }
 
-// testBoth asks the node one command after the other, in both protocols. The word KEY in a
-// command stands for the beginning of names that no other test uses.
+// testBothProtocols sends the steps in order, once in RESP2 and once in RESP3. The word KEY in a step stands
+// for a key prefix that no other test uses.
 func testBoth(t *testing.T, steps []step) {
 	t.Helper()
 	for _, protocol := range []string{"2", "3"} {
@@ -252,8 +254,8 @@ func testBoth(t *testing.T, steps []step) {
 	}
 }
 
-// testFamily is testBoth for commands that scripts can call, and that may come together with
-// others: neither must make a difference.
+// testAllModes is like testBothProtocols, but also sends each command from a script and inside a pipeline.
+// The replies must be the same in every mode.
 func testFamily(t *testing.T, steps []step) {
 	t.Helper()
 	testBoth(t, steps)
@@ -270,7 +272,7 @@ func testFamily(t *testing.T, steps []step) {
 	}
 }
 
-// askBeside is ask for a command that comes together with others, on other keys.
+// doPipelined is like doLine, but pipelines the command between two reads of other keys.
 func (c *conn) askBeside(line string) string {
 	if _, err := c.Write(slices.Concat(encode("GET", "beside-1"), encode(words(line)...), encode("GET", "beside-2"))); err != nil {
 		return err.Error()
@@ -282,7 +284,7 @@ func (c *conn) askBeside(line string) string {
 	return answer
 }
 
-// testWrongType asks commands of a key that holds text alone.
+// testWrongType checks that each command fails with WRONGTYPE on a key that holds a string.
 func testWrongType(t *testing.T, commands ...string) {
 	t.Helper()
 	steps := append(make([]step, 0, 1+len(commands)), step{"SET KEY milk", "OK", ""})

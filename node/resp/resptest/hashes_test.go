@@ -84,7 +84,8 @@ func TestHashesWrongType(t *testing.T) {
 		"HLEN KEY", "HDEL KEY a", "HSCAN KEY 0", "HRANDFIELD KEY", "HINCRBY KEY a 1", "HINCRBYFLOAT KEY a 1", "HSTRLEN KEY a", "HEXISTS KEY a")
 }
 
-// What is more than one step writes or reads comes whole, and a scan shows each field.
+// A hash that is too large for one internal write or read is still returned in full, and HSCAN finds every
+// matching field.
 func TestLargeHash(t *testing.T) {
 	bulky(t)
 	const fields = 2500

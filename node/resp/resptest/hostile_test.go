@@ -20,14 +20,14 @@ import (
 
 var hostileRounds = flag.Int("hostile.rounds", 2, "how often each command of the other tests is sent with hostile arguments")
 
-// hostileWords are the ends of ranges, and options in the wrong place.
+// hostileWords holds boundary values, and option names that will appear in the wrong place.
 var hostileWords = strings.Split(` 0 -0 1 -1 2 -2 65 1001 2147483647 -2147483648 4294967296 9223372036854775807 -9223372036854775807 `+
 	`-9223372036854775808 18446744073709551615 18446744073709551615-18446744073709551615 0-0 1-* 1e308 -1e308 1e-400 nan inf -inf `+
 	`( [ (1 [a (inf + - * $ ~ = # #9223372036854775807 #-1 i64 u63 i0 \ LIMIT COUNT WITHSCORES WITHVALUES REV BYLEX BYSCORE `+
 	"MAXLEN MINID RANK LEFT BIT GET NX EX PXAT WEIGHTS \x00 \xff\r\n", " ")
 
-// pinnedCommands returns the commands on keys that the other tests of this package send, in
-// their order, so that each meets a key of its type. Commands that wait are left out.
+// commandsFromTests extracts the commands on keys from the other tests of this package. It keeps their order,
+// so that each command finds a key of its type. It omits blocking commands.
 func pinnedCommands(t *testing.T) (all []string) {
 	t.Helper()
 	files, err := filepath.Glob("*_test.go")
@@ -52,7 +52,7 @@ func pinnedCommands(t *testing.T) (all []string) {
 	return all
 }
 
-// spoil replaces, adds or removes arguments.
+// corruptArgs returns a copy of args in which random arguments are replaced, added or removed.
 func spoil(args []string, random *rand.Rand) []string {
 	args = slices.Clone(args)
 	for range 1 + random.IntN(2) {
@@ -69,7 +69,8 @@ func spoil(args []string, random *rand.Rand) []string {
 	return args
 }
 
-// TestHostileArguments: a command may be refused, but the node must answer, and must not panic.
+// TestHostileArguments sends commands with corrupted arguments. The node may reject a command, but it must
+// reply and must not panic.
 func TestHostileArguments(t *testing.T) {
 	core, logged := observer.New(zap.ErrorLevel)
 	n, err := node.Start(t.Context(), configIn(t.TempDir()), zap.New(core))

@@ -50,7 +50,7 @@ func TestExpiry(t *testing.T) {
 		{"SET KEY tea PX 9000000000000000000", "OK", ""},
 		{"GET KEY", `"tea"`, ""},
 		{"EXPIREAT KEY 200000000000", "1", ""},
-		{"EXPIRETIME KEY", "140737488355", ""}, // the year 6429
+		{"EXPIRETIME KEY", "140737488355", ""}, // the latest possible expiry, in the year 6429
 		{"EXPIREAT KEY 9999999999", "1", ""},
 		{"EXPIRETIME KEY", "9999999999", ""},
 		{"EXPIREAT KEY 2000000000", "1", ""},
@@ -79,7 +79,7 @@ func TestExpiry(t *testing.T) {
 	})
 }
 
-// A key ends within milliseconds, with its hash.
+// A string or a hash with a TTL of a few milliseconds expires, and a later write does not inherit the expiry.
 func TestShortLife(t *testing.T) {
 	c := open(t)
 	for _, set := range []string{"SET %s milk PX 30", "HSET %s name Ann"} {
@@ -113,7 +113,7 @@ func TestScan(t *testing.T) {
 		var found []string
 		steps := 0
 		for cursor := "0"; steps == 0 || cursor != "0"; steps++ {
-			other := open(t) // any connection can go on
+			other := open(t) // any connection can continue a scan
 			other.ask("SELECT 3")
 			answer := other.ask("SCAN " + cursor + tt.options)
 			list := strings.Fields(strings.Trim(answer, "[]"))

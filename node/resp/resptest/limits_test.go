@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// longNames returns names in Redis' order. Many begin with the same 2 KiB, and some tails are stored outside the record.
+// longNames returns member names in Redis sort order. Many share their first 2 KiB, and some have a suffix
+// that is long enough to be stored outside the record.
 func longNames() []string {
 	names := append(make([]string, 0, 17), "a", "pz", "z")
 	for _, prefix := range []string{strings.Repeat("p", kv.MaxItemBytes), strings.Repeat("\x00", kv.MaxItemBytes)} {
@@ -93,7 +94,7 @@ func TestLongMembersKeepRedisOrder(t *testing.T) {
 	})
 }
 
-// A script sees the long members that it has written among those that were there.
+// A script sees the long members that it has added in the right order among the existing members.
 func TestScriptSeesItsLongMembers(t *testing.T) {
 	c, names := checker{conn: open(t), t: t}, longNames()
 	var added []string
@@ -125,7 +126,7 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 		c.want(quotedList(a, b, b, "7"), "HGETALL", key)
 		c.want("2", "HDEL", key, a, b)
 
-		members := make([]string, 6) // more than one page holds
+		members := make([]string, 6) // more data than one page holds
 		for i := range members {
 			members[i] = strconv.Itoa(i) + large
 			c.want("1", "ZADD", key, strconv.Itoa(i), members[i])
@@ -135,7 +136,8 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 	})
 }
 
-// numbered returns a command with n items, each of which is its number written so many times.
+// numberedCommand returns a command with n items. Each item consists of its index, repeated as times
+// arguments.
 func numbered(command, key string, n, times int) []string {
 	args := append(make([]string, 0, 2+n*times), command, key)
 	for i := range n {

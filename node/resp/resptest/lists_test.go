@@ -105,7 +105,8 @@ func TestMovesInLists(t *testing.T) {
 	})
 }
 
-// Elements that are too many for one step are added and removed in several.
+// Large elements and very long lists can be added, trimmed and deleted, even if that takes several internal
+// writes.
 func TestLongLists(t *testing.T) {
 	bulky(t)
 	c := open(t)
@@ -142,7 +143,7 @@ func TestLongLists(t *testing.T) {
 	check("string", "TYPE", "long")
 }
 
-// An element of a list or stream, and the value of a field, may be as large as a string.
+// A list element, a stream entry and a hash value may each be as large as a string value.
 func TestLargeElements(t *testing.T) {
 	bulky(t)
 	c, large := open(t), strings.Repeat("j", 1<<20)

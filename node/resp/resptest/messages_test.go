@@ -43,7 +43,7 @@ func TestMessages(t *testing.T) {
 	}
 }
 
-// A client that takes no messages is cut off, and nobody waits for it.
+// A subscriber that does not read its messages is disconnected, and does not block publishers.
 func TestDeafClient(t *testing.T) {
 	c, other := open(t), open(t)
 	c.ask("SUBSCRIBE " + t.Name())

@@ -9,13 +9,14 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// notInScripts begins the refusals of what scripts may not do.
+// notInScripts lists the prefixes of the errors for commands that a script may not run.
 var notInScripts = []string{
 	"ERR a script uses one key", "ERR a script can list keys only", "ERR This Redis command is not allowed from script",
 	"ERR Unknown Redis command called from script", "ERR Wrong number of args calling Redis command from script",
 }
 
-// asScript asks for a command by a script, if one may do that.
+// doInScript sends a command from a script. It falls back to sending the command directly if a script cannot
+// run it.
 func (c *conn) asScript(line string) string {
 	waits := c.waits
 	switch strings.ToUpper(words(line)[0]) {
@@ -40,7 +41,7 @@ func TestScripts(t *testing.T) {
 	for _, protocol := range []string{"2", "3"} {
 		c := open(t)
 		c.ask("HELLO " + protocol)
-		for _, s := range []struct{ ask, want string }{ // of errors, the beginning
+		for _, s := range []struct{ ask, want string }{ // for an error, want is a prefix of the reply
 			{"DEL s:a s:h s:u", ""},
 			{`EVAL "return 1" 0`, "1"},
 			{`EVAL "return {KEYS[1], ARGV[1], ARGV[2]}" 1 s:a b c`, `["s:a" "b" "c"]`},
@@ -51,13 +52,13 @@ func TestScripts(t *testing.T) {
 			{"GET s:a", `"7"`},
 			{
 				`EVAL "redis.call('set', KEYS[1], 'x') while true do end" 1 s:a`,
-				"ERR the script was ended, it may not take more than ", // instructions or time
+				"ERR the script was ended, it may not take more than ", // either the instruction limit or the time limit
 			},
 			{"GET s:a", `"7"`},
 			{`EVAL "return redis.call('hget', KEYS[1], 'f')" 1 s:a`, "WRONGTYPE Operation against a key"},
 			{`EVAL "redis.call('hset', KEYS[1], 'a', 1, 'b', 2) return redis.call('hget', KEYS[1], 'b')" 1 s:h`, `"2"`},
 			{"HGET s:h a", `"1"`},
-			{`EVAL "return redis.call('set', 's:u', 5)" 0`, "OK"}, // which it should have declared
+			{`EVAL "return redis.call('set', 's:u', 5)" 0`, "OK"}, // the script uses a key that it did not declare
 			{"GET s:u", `"5"`},
 			{`EVAL "redis.call('get', 's:u') return redis.call('get', 's:a')" 0`, "ERR redis-0~slot/s:a is in another group"},
 			{`EVAL "return redis.call('get', 's:u')" 1 s:a`, "ERR redis-0~slot/s:u is in another group"},
@@ -85,7 +86,7 @@ func TestScripts(t *testing.T) {
 	}
 }
 
-// The scripts of redis-py's lock.
+// TestLockScripts runs the commands and the release script of redis-py's lock.
 func TestLockScripts(t *testing.T) {
 	c := open(t)
 	release := `local token = redis.call('get', KEYS[1])
@@ -107,7 +108,8 @@ func TestLockScripts(t *testing.T) {
 	}
 }
 
-// A draft is for one goroutine, whatever a command names.
+// A script's write buffer is not safe for concurrent use, so a command that names one key many times must not
+// read it in parallel.
 func TestScriptNamesItsKeyOften(t *testing.T) {
 	c := open(t)
 	for _, command := range []string{"EXISTS", "MGET"} {
@@ -147,7 +149,7 @@ func TestScriptCatchesWrongType(t *testing.T) {
 	}
 }
 
-// Who sends a script and its name together need not wait for the first answer.
+// A client may pipeline EVALSHA right after the EVAL that loads the script.
 func TestScriptIsKnownToWhatFollows(t *testing.T) {
 	c := open(t)
 	for i := range 50 {

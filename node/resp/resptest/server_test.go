@@ -21,7 +21,7 @@ func TestServer(t *testing.T) {
 		{"MODULE LIST", "[]", ""},
 		{"ACL WHOAMI", `"default"`, ""},
 		{"SET KEY-wait x", "OK", ""},
-		{"WAIT 1 100", "0", ""}, // the node of the tests is alone
+		{"WAIT 1 100", "0", ""}, // the test node has no other replicas
 		{"OBJECT ENCODING KEY", "nil", ""},
 		{"ACL CAT transaction", `["discard" "exec" "multi" "unwatch" "watch"]`, ""},
 		{"ACL CAT blocking", `["blmove" "blmpop" "blpop" "brpop" "brpoplpush" "bzmpop" "bzpopmax" "bzpopmin" "xread" "xreadgroup"]`, ""},

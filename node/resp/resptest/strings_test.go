@@ -91,7 +91,7 @@ func TestParts(t *testing.T) {
 	})
 }
 
-// Texts that are no numbers of the cluster, but of a Redis, or the other way round.
+// INCR rejects numbers that are not in canonical integer form, while INCRBYFLOAT accepts them, as in Redis.
 func TestNumbersInOtherForms(t *testing.T) {
 	var steps []step //nolint:prealloc // as many as there are forms
 	for text, want := range map[string]string{
@@ -121,7 +121,7 @@ func TestNumbersInOtherForms(t *testing.T) {
 	}...))
 }
 
-// Large values are taken up to the bound.
+// Values up to the size limit are accepted, and larger values are rejected.
 func TestLarge(t *testing.T) {
 	c := open(t)
 	large := strings.Repeat("x", 1<<20)

@@ -39,7 +39,7 @@ func TestTransactions(t *testing.T) {
 		{"MULTI", "OK", ""},
 		{"WATCH KEY", "ERR WATCH inside MULTI is not allowed", ""},
 		{"INCR KEY", "QUEUED", ""},
-		{"PING", "QUEUED", ""}, // concerns no key, and is answered in its place
+		{"PING", "QUEUED", ""}, // uses no key, but its reply keeps its position
 		{"HGET KEY x", "QUEUED", ""},
 		{"PFCOUNT KEY", "QUEUED", ""},
 		{`EVAL "return redis.call('incr', ARGV[1])" 1 KEY "KEY"`, "QUEUED", ""},
@@ -51,7 +51,7 @@ func TestTransactions(t *testing.T) {
 	})
 }
 
-// A command of a transaction on one key finds what those before it have left, ends too.
+// Each command in a single-key transaction sees the effects of the earlier commands, including the expiry.
 func TestTransactionOnOneKey(t *testing.T) {
 	testBoth(t, []step{
 		{"MULTI", "OK", ""},
@@ -123,7 +123,7 @@ func TestWatch(t *testing.T) {
 	})
 }
 
-// Whatever changes under a watched key is noticed, and what changes nothing is not.
+// Any change to a watched key aborts the transaction, and a command that changes nothing does not.
 func TestWatchNoticesChanges(t *testing.T) {
 	c, other := open(t), open(t)
 	for _, s := range []struct{ before, then, want string }{
@@ -157,8 +157,8 @@ func TestWatchNoticesChanges(t *testing.T) {
 	}
 }
 
-// A transaction that is too much for one step is done command by command, unless it rests on what
-// was watched.
+// A transaction that is too large for one atomic write runs command by command. After WATCH, it is rejected
+// instead.
 func TestLongTransaction(t *testing.T) {
 	bulky(t)
 	c := open(t)
@@ -190,7 +190,7 @@ func TestLongTransaction(t *testing.T) {
 	}
 }
 
-// What is refused before it is looked at must not be missing from a transaction.
+// If the parser rejects one command of a transaction, EXEC must fail and not run the other commands.
 func TestTransactionLacksNothing(t *testing.T) {
 	c := open(t)
 	c.do("MULTI")

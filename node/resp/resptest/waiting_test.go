@@ -89,7 +89,7 @@ func TestReadsStreamsAtOnce(t *testing.T) {
 	})
 }
 
-// begin sends a command that waits, and returns once it does.
+// startBlocking sends a blocking command, and returns once the node lists the client as blocked.
 func (c *conn) begin(t *testing.T, line string) {
 	t.Helper()
 	other := open(t)
@@ -101,7 +101,7 @@ func (c *conn) begin(t *testing.T, line string) {
 	await(t, func() bool { return strings.Contains(other.ask("CLIENT LIST ID "+id), "flags=b") })
 }
 
-// await asks until something is so.
+// waitUntil polls until cond returns true, and fails the test after a minute.
 func await(t *testing.T, is func() bool) {
 	t.Helper()
 	for begun := time.Now(); !is(); <-time.After(time.Millisecond) {
@@ -142,7 +142,7 @@ func TestWait(t *testing.T) {
 	}
 }
 
-// As many clients get something as there is, though it comes at once.
+// One command that adds five items serves five blocked clients, each with a different item.
 func TestManyWait(t *testing.T) {
 	for _, s := range []struct{ ask, then string }{
 		{"BZPOPMIN many-z 0", "ZADD many-z 1 a 2 b 3 c 4 d 5 e"},
@@ -164,7 +164,7 @@ func TestManyWait(t *testing.T) {
 	}
 }
 
-// All who wait at a stream are shown what comes.
+// Every client that is blocked on a stream receives a new entry.
 func TestManyRead(t *testing.T) {
 	all := make([]*conn, 40)
 	for i := range all {
@@ -179,7 +179,8 @@ func TestManyRead(t *testing.T) {
 	}
 }
 
-// A client whose time was up keeps its place for a moment, but takes nothing from who waits.
+// A client whose command timed out briefly keeps its place in the queue, but that place must not keep items
+// from clients that are blocked.
 func TestWaitAgain(t *testing.T) {
 	c, other := open(t), open(t)
 	again := func(want string) {
@@ -206,7 +207,7 @@ func TestWaitAgain(t *testing.T) {
 	again(`["again-1" "c"]`)
 }
 
-// CLIENT UNBLOCK ends the waiting, with an answer or with an error.
+// CLIENT UNBLOCK ends a blocking command, with either a nil reply or an error.
 func TestUnblock(t *testing.T) {
 	c, other := open(t), open(t)
 	id := c.ask("CLIENT ID")
@@ -227,7 +228,7 @@ func TestUnblock(t *testing.T) {
 	}
 }
 
-// CLIENT KILL ends a connection that waits.
+// CLIENT KILL closes a blocked connection, which then consumes no item.
 func TestKillWaiting(t *testing.T) {
 	c, other := open(t), open(t)
 	id := c.ask("CLIENT ID")
@@ -244,7 +245,7 @@ func TestKillWaiting(t *testing.T) {
 	}
 }
 
-// A client that waits takes little more than one that is idle.
+// A blocked client uses little more memory than an idle client.
 func TestMemoryOfWaiting(t *testing.T) {
 	if testing.Short() {
 		t.Skip("short runs use the race detector, which doubles the size of stacks")
@@ -253,7 +254,7 @@ func TestMemoryOfWaiting(t *testing.T) {
 	used := func() int64 {
 		var m runtime.MemStats
 		runtime.GC()
-		runtime.GC() // stacks are halved once at a time
+		runtime.GC() // each collection halves a goroutine's stack at most once
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc + m.StackInuse)
 	}
@@ -275,7 +276,8 @@ func TestMemoryOfWaiting(t *testing.T) {
 	}
 }
 
-// Commands behind a waiting command are done after it, and the commands before it are answered at once.
+// In a pipeline, the commands before a blocking command get their replies immediately, and the commands after
+// it wait for it.
 func TestCommandsBesideWaiting(t *testing.T) {
 	c, other := open(t), open(t)
 	id := c.ask("CLIENT ID")
@@ -298,7 +300,7 @@ func TestCommandsBesideWaiting(t *testing.T) {
 	}
 }
 
-// A key of another kind does not end the waiting.
+// A client stays blocked when its key is written with a different data type.
 func TestWaitThroughOtherKinds(t *testing.T) {
 	c, other := open(t), open(t)
 	c.begin(t, "BZPOPMIN through 0")

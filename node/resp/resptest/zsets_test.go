@@ -155,7 +155,7 @@ func TestSeveralSortedSets(t *testing.T) {
 	})
 }
 
-// Ranks, and members at random, of what is more than one page.
+// Ranks, ranges and random members work for collections that are larger than one page.
 func TestLargeCollections(t *testing.T) {
 	bulky(t)
 	const members = 1500
@@ -204,7 +204,7 @@ func TestSortedSetsWrongType(t *testing.T) {
 		"ZREMRANGEBYSCORE KEY 0 1", "ZREMRANGEBYLEX KEY - +", "ZSCAN KEY 0", "ZRANDMEMBER KEY")
 }
 
-// A home removes a range in one step; one that is too large for a step is removed all the same.
+// ZREMRANGEBYSCORE removes a range even if it is too large for one atomic write.
 func TestLargeRangesAreRemoved(t *testing.T) {
 	bulky(t)
 	c := open(t)

@@ -1,5 +1,11 @@
-// Package waitqueue says who is next among clients that wait for something to be stored under a
-// key.
+// Package waitqueue decides which blocked client to wake when data arrives at a key, for commands such as
+// BLPOP.
+//
+// Each key has a queue of tickets, one for each blocked client, in order of arrival. A ticket stays in its
+// queue while its client attempts the command, so data that arrives during the attempt is never missed. If a
+// woken client leaves without taking anything, the next client is woken in its place.
+//
+// The package is a pure state machine: it does no I/O, and the caller delivers the wakeups.
 package waitqueue
 
 import (
@@ -9,34 +15,34 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Ticket is a place in the line at one key. The node of the client has given it the number.
+// Ticket identifies a blocked client's place in the queue of one key. The node to which the client is
+// connected assigns the number.
 type Ticket struct {
 	Node   kv.NodeID
 	Number uint64
 }
 
-// Wakeup tells a ticket's node that the client should look again.
+// Wakeup tells a ticket's node that the blocked client should retry its command.
 type Wakeup struct {
 	Ticket
 
-	Turn uint32 // which call of the ticket this is
+	Turn uint32 // counts the wakeups of this ticket, starting at 1
 }
 
-// Queues are the clients that wait at one node for what it stores, in lines by the keys of which they wait for
-// items, each in the order in which they came. A client that looks for itself stays in its line meanwhile, so that
-// nothing is stored unseen. The zero Lines is ready. It is not safe for concurrent use.
+// Queues holds the wait queues for the keys that one node serves. The zero value is ready to use. It is not
+// safe for concurrent use.
 type Queues struct {
 	lines  map[kv.Key]*line
-	under  map[kv.Key][]*line // the lines whose keys name an item, by the key without the item
+	under  map[kv.Key][]*line // the queues of consumer groups, by their stream's key without the item name
 	places map[Ticket]*place
 	visits map[kv.NodeID]*visit
 	calls  []Wakeup
 }
 
 const (
-	// MaxTickets bounds how many tickets there are.
+	// MaxTickets limits the total number of tickets in all queues.
 	MaxTickets = 1 << 17
-	// calledAtOnce bounds how many are called in one line at a time.
+	// maxWoken limits the number of tickets in one queue that are woken at the same time.
 	calledAtOnce = 16
 )
 
@@ -44,7 +50,7 @@ type line struct {
 	at     kv.Key
 	places []*place
 	called int
-	stored int // so many may have been stored for which nobody was called yet
+	stored int // upper estimate of the available items for which no ticket has been woken yet
 }
 
 type place struct {
@@ -59,12 +65,12 @@ type place struct {
 type state uint8
 
 const (
-	looking state = iota // for itself
+	looking state = iota // the client is trying its command without having been woken
 	resting
 	called
 )
 
-// visit is how long a node has had tickets without a break.
+// visit is an uninterrupted period during which a node has tickets in the queues.
 type visit struct {
 	number  kv.HLC
 	tickets int
@@ -74,9 +80,11 @@ func (p *place) compare(o *place) int {
 	return cmp.Or(cmp.Compare(p.since, o.since), cmp.Compare(p.Node, o.Node), cmp.Compare(p.Number, o.Number))
 }
 
-// BeginAttempt has a ticket begin to look for something. So many are before it who have a right to what is
-// there; none, if it was called. A new ticket gets the place of one that came at since. ok is false if
-// there are too many tickets. now is later than at each call before.
+// BeginAttempt records that a ticket's client is about to try its command. It returns the number of tickets
+// ahead in the queue, which have priority for the available items, or 0 if the ticket was woken.
+//
+// A new ticket is queued by its arrival time, since. ok is false if there are too many tickets to add it. now
+// must increase with every call.
 func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok bool) {
 	p := l.places[t]
 	if p == nil {
@@ -122,8 +130,8 @@ func (l *line) find(p *place) (int, bool) {
 	return slices.BinarySearchFunc(l.places, p, (*place).compare)
 }
 
-// Wait has a ticket wait that has found nothing for itself. left says that something is there for
-// those ahead of it.
+// Wait puts a ticket to sleep after an attempt that got nothing. itemsLeft reports that items are available
+// for the tickets ahead of it.
 func (l *Queues) Wait(t Ticket, left bool) {
 	p := l.places[t]
 	if p == nil {
@@ -137,7 +145,7 @@ func (l *Queues) Wait(t Ticket, left bool) {
 	l.callNext(p.line)
 }
 
-// Complete takes a ticket out of its line that has got something. left says that more is there.
+// Complete removes a ticket whose client got an item. itemsLeft reports that more items are available.
 func (l *Queues) Complete(t Ticket, left bool) {
 	if p := l.places[t]; p != nil {
 		l.remove(p)
@@ -146,8 +154,8 @@ func (l *Queues) Complete(t Ticket, left bool) {
 	}
 }
 
-// Leave takes a ticket out of its line that has got nothing. The item that it was called for goes to the next
-// ticket.
+// Leave removes a ticket whose client got nothing. If the ticket was woken for an item, the next ticket is
+// woken instead.
 func (l *Queues) Leave(t Ticket) {
 	if p := l.places[t]; p != nil {
 		l.drop(p)
@@ -162,15 +170,15 @@ func (l *Queues) drop(p *place) {
 	}
 }
 
-// AckWakeup is called when the node of a ticket has answered a call. If the ticket has not looked here
-// since, it waits somewhere else or not at all.
+// AckWakeup records that a ticket's node has replied to a wakeup. If the ticket is still in the woken state,
+// its client is waiting elsewhere or not at all, so the ticket is removed.
 func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.places[c.Ticket]; p != nil && p.state == called && p.turn == c.Turn {
 		l.Leave(c.Ticket)
 	}
 }
 
-// RemoveNode takes all tickets of a node out of their lines.
+// RemoveNode removes all tickets of a node from their queues.
 func (l *Queues) RemoveNode(node kv.NodeID) {
 	left := map[*line]bool{}
 	for t, p := range l.places {
@@ -213,8 +221,8 @@ func (l *Queues) close(empty *line) {
 	}
 }
 
-// Visit returns a number of the present visit of a node: that of a later one is higher. It is 0 if
-// the node has no tickets.
+// Visit identifies the current uninterrupted period in which a node has had tickets here. Later periods have
+// higher numbers. Visit returns 0 if the node has no tickets.
 func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	if v := l.visits[node]; v != nil {
 		return v.number
@@ -222,10 +230,10 @@ func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	return 0
 }
 
-// Len returns how many tickets there are.
+// Len returns the number of tickets in all queues.
 func (l *Queues) Len() int { return len(l.places) }
 
-// ItemStored is called when an item was stored under a key.
+// ItemStored records that one item was stored under a key, and wakes a waiting ticket.
 func (l *Queues) ItemStored(at kv.Key) {
 	if to := l.lines[at]; to != nil {
 		to.stored++
@@ -233,7 +241,7 @@ func (l *Queues) ItemStored(at kv.Key) {
 	}
 }
 
-// LengthChanged is called when something has changed under a key that has n items now.
+// LengthChanged records that the collection at a key now has n items, and wakes up to that many tickets.
 func (l *Queues) LengthChanged(at kv.Key, n int) {
 	if to := l.lines[at]; to != nil {
 		to.stored = max(0, n-to.called)
@@ -241,11 +249,12 @@ func (l *Queues) LengthChanged(at kv.Key, n int) {
 	}
 }
 
-// StreamChanged calls every ticket that waits at a stream, and one ticket in the line of each item of its key. Such a line is a
-// consumer group: its members share the entries, so calling all would cost a request each for one entry.
+// StreamChanged wakes every plain reader of a stream, and one ticket in the queue of each consumer group. The
+// members of a group share the entries, so waking all of them would cost one request per member for a single
+// entry.
 func (l *Queues) StreamChanged(at kv.Key) {
 	for _, to := range l.under[at] {
-		if to.stored = 1; to.called == 0 { // two calls at a time could be served out of order
+		if to.stored = 1; to.called == 0 { // two consumers that are woken together could be served out of order
 			l.callNext(to)
 		}
 	}
@@ -255,14 +264,14 @@ func (l *Queues) StreamChanged(at kv.Key) {
 	}
 }
 
-// note sees to it that somebody is called while something is there.
+// noteItemsLeft makes sure that a ticket will be woken if items are left and no ticket is awake.
 func (l *line) note(left bool) {
 	if left && l.called == 0 {
 		l.stored = max(l.stored, 1)
 	}
 }
 
-// callNext calls as many as there may be something for.
+// wakeNext wakes waiting tickets in queue order, one for each item that may be available.
 func (l *Queues) callNext(at *line) {
 	for _, p := range at.places {
 		if at.stored == 0 || at.called == calledAtOnce {
@@ -280,7 +289,7 @@ func (l *Queues) callNext(at *line) {
 	at.stored = min(at.stored, len(at.places))
 }
 
-// TakeWakeups returns the calls that are to be made since it was last asked.
+// TakeWakeups returns and clears the wakeups that the caller has yet to deliver.
 func (l *Queues) TakeWakeups() []Wakeup {
 	calls := l.calls
 	l.calls = nil

@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestLines has clients wait for what is stored under one key. A step is a verb and a ticket; behind a
-// colon stands who is called then. The node of a ticket is its tens.
+// TestQueues runs scripts of clients that wait at one key. Each step is a verb and a number, usually a
+// ticket's. The tickets that the step must wake follow a colon. A ticket's node is its number divided by 10.
 func TestLines(t *testing.T) {
 	for name, steps := range map[string][]string{
 		"who came first is called first":                    {"look 2", "rest 2", "look 1", "rest 1", "store: 2", "store: 1"},
@@ -48,13 +48,13 @@ func TestLines(t *testing.T) {
 type lineUnderTest struct {
 	Queues
 
-	turns map[uint64]uint32 // the last call of each ticket
+	turns map[uint64]uint32 // sequence number of each ticket's latest wakeup
 	now   kv.HLC
 }
 
 var jobs = kv.Key{Bucket: "b", Name: "jobs", Kind: kv.ItemZSet}
 
-// do takes a step, and returns who is called.
+// runStep executes one step, and returns the numbers of the tickets that it woke.
 func (l *lineUnderTest) do(t *testing.T, step string) string {
 	t.Helper()
 	verb, number := step, uint64(0)
@@ -97,7 +97,7 @@ func (l *lineUnderTest) do(t *testing.T, step string) string {
 	return strings.Trim(fmt.Sprint(called), "[]")
 }
 
-// An entry of a stream calls one consumer of each group, and all plain readers.
+// A new stream entry wakes one consumer of each group, and all plain readers.
 func TestConcernsGroups(t *testing.T) {
 	var l Queues
 	for number, group := range []string{"a", "a", "", "b", "", "b"} {
@@ -107,7 +107,7 @@ func TestConcernsGroups(t *testing.T) {
 		l.Wait(who, false)
 	}
 	l.StreamChanged(jobs)
-	l.StreamChanged(jobs) // the next consumer waits until the first has looked
+	l.StreamChanged(jobs) // the next consumer sleeps until the first has made its attempt
 	called := make([]uint64, 0, 4)
 	for _, c := range l.TakeWakeups() {
 		called = append(called, c.Number)
@@ -120,7 +120,7 @@ func TestConcernsGroups(t *testing.T) {
 	}
 }
 
-// A new ticket learns how many earlier tickets have a right to the items.
+// BeginAttempt returns the number of earlier tickets, which have priority for the items.
 func TestLook(t *testing.T) {
 	var l Queues
 	look := func(number uint64) int {
@@ -137,12 +137,12 @@ func TestLook(t *testing.T) {
 	l.Wait(Ticket{1, 6}, false)
 	l.ItemStored(jobs)
 	l.ItemStored(jobs)
-	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) { // 6 was called
+	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) { // ticket 6 was woken, so no ticket has priority over it
 		t.Error(got)
 	}
 }
 
-// A visit lasts while a node has tickets.
+// A node's visit number stays the same for as long as the node has tickets.
 func TestVisit(t *testing.T) {
 	var l Queues
 	one, two := Ticket{1, 1}, Ticket{1, 2}
@@ -161,7 +161,7 @@ func TestVisit(t *testing.T) {
 	}
 }
 
-// As many are called as there may be items, up to a bound.
+// One ticket is woken for each stored item, but at most maxWoken at a time.
 func TestManyAreCalled(t *testing.T) {
 	var l Queues
 	for i := range uint64(3 * calledAtOnce) {
