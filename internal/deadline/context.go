@@ -22,25 +22,25 @@ type Context struct {
 	// At is the deadline. It must not be later than the deadline of Parent.
 	At time.Time
 
-	mu     sync.Mutex
-	ended  bool
-	real   context.Context // the standard context; nil until it is needed
-	cancel context.CancelFunc
+	mu       sync.Mutex
+	canceled bool
+	inner    context.Context // the standard context; nil until it is needed
+	cancel   context.CancelFunc
 }
 
 var _ context.Context = (*Context)(nil)
 
 // standardContext returns the underlying standard context, and creates it on the first call. Value delegates
 // to it, so child contexts attach to it directly and need no goroutine.
-func (c *Context) std() context.Context {
+func (c *Context) standardContext() context.Context {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.real != nil {
-		return c.real
+	if c.inner != nil {
+		return c.inner
 	}
-	c.real, c.cancel = context.WithDeadline(c.Parent, c.At)
+	c.inner, c.cancel = context.WithDeadline(c.Parent, c.At)
 	switch {
-	case c.ended || c.Also != nil && c.Also.Err() != nil:
+	case c.canceled || c.Also != nil && c.Also.Err() != nil:
 		c.cancel()
 	case c.Also != nil:
 		cancel, unhook := c.cancel, context.AfterFunc(c.Also, c.cancel)
@@ -49,14 +49,14 @@ func (c *Context) std() context.Context {
 			cancel()
 		}
 	}
-	return c.real
+	return c.inner
 }
 
 // Cancel cancels the context and releases its resources. It is idempotent.
 func (c *Context) Cancel() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ended = true
+	c.canceled = true
 	if c.cancel != nil {
 		c.cancel()
 	}
@@ -67,18 +67,18 @@ func (c *Context) Deadline() (time.Time, bool) { return c.At, true }
 
 // Done implements [context.Context]. It creates the standard context, so a caller that already has its own
 // timer should avoid it.
-func (c *Context) Done() <-chan struct{} { return c.std().Done() }
+func (c *Context) Done() <-chan struct{} { return c.standardContext().Done() }
 
 // Value implements [context.Context].
-func (c *Context) Value(key any) any { return c.std().Value(key) }
+func (c *Context) Value(key any) any { return c.standardContext().Value(key) }
 
 // Err implements [context.Context]. It does not create the standard context while the context is still live.
 func (c *Context) Err() error {
 	c.mu.Lock()
-	live := c.real == nil && !c.ended
+	live := c.inner == nil && !c.canceled
 	c.mu.Unlock()
 	if live && c.Parent.Err() == nil && (c.Also == nil || c.Also.Err() == nil) && time.Until(c.At) > 0 {
 		return nil
 	}
-	return c.std().Err()
+	return c.standardContext().Err()
 }

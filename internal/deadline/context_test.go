@@ -24,7 +24,7 @@ func TestContextEnds(t *testing.T) {
 	} {
 		for _, made := range []string{"early", "late", "only asked"} {
 			synctest.Test(t, func(t *testing.T) {
-				c, parent, also := living(t)
+				c, parent, also := newTestContext(t)
 				if made == "early" {
 					_ = c.Done()
 				}
@@ -46,7 +46,7 @@ func TestContextEnds(t *testing.T) {
 
 // newTestContext returns a context with a one-minute deadline, and the cancel functions of its two parents.
 // The test's cleanup cancels all three.
-func living(t *testing.T) (c *Context, endParent, endAlso context.CancelFunc) {
+func newTestContext(t *testing.T) (c *Context, endParent, endAlso context.CancelFunc) {
 	t.Helper()
 	parent, endParent := context.WithCancel(t.Context())
 	also, endAlso := context.WithCancel(t.Context())
@@ -60,9 +60,9 @@ func living(t *testing.T) (c *Context, endParent, endAlso context.CancelFunc) {
 	return c, endParent, endAlso
 }
 
-func TestChildrenEndWithIt(t *testing.T) {
+func TestCancelReachesChildren(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, _, _ := living(t)
+		c, _, _ := newTestContext(t)
 		child, cancel := context.WithTimeout(c, time.Hour)
 		defer cancel()
 		if at, _ := child.Deadline(); !at.Equal(c.At) {
@@ -74,9 +74,9 @@ func TestChildrenEndWithIt(t *testing.T) {
 }
 
 // The error of a canceled context does not change when its deadline passes.
-func TestEndIsForGood(t *testing.T) {
+func TestErrDoesNotChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, _, _ := living(t)
+		c, _, _ := newTestContext(t)
 		c.Cancel()
 		before := c.Err()
 		time.Sleep(time.Hour)
@@ -86,10 +86,10 @@ func TestEndIsForGood(t *testing.T) {
 	})
 }
 
-func TestToAskMakesNoTimer(t *testing.T) {
-	c, _, _ := living(t)
-	if err := c.Err(); err != nil || c.real != nil {
-		t.Errorf("error %v, real context %v", err, c.real)
+func TestErrCreatesNoTimer(t *testing.T) {
+	c, _, _ := newTestContext(t)
+	if err := c.Err(); err != nil || c.inner != nil {
+		t.Errorf("error %v, real context %v", err, c.inner)
 	}
 }
 

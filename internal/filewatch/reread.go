@@ -11,9 +11,9 @@ import (
 
 // Files holds the value that was most recently read from a set of files. It is safe for concurrent use.
 type Files[T any] struct {
-	read  func(last T) T
-	last  atomic.Pointer[T]
-	since atomic.Pointer[time.Time] // start of the read in progress, or nil if there is none
+	read      func(last T) T
+	last      atomic.Pointer[T]
+	readStart atomic.Pointer[time.Time] // start of the read in progress, or nil if there is none
 }
 
 // New returns a Files with the initial value first. The function read reads the files, and receives the
@@ -29,7 +29,7 @@ func (f *Files[T]) Last() T { return *f.last.Load() }
 
 // PendingFor returns how long the current read has been running, or 0 if no read is in progress.
 func (f *Files[T]) PendingFor() time.Duration {
-	if since := f.since.Load(); since != nil {
+	if since := f.readStart.Load(); since != nil {
 		return time.Since(*since)
 	}
 	return 0
@@ -38,9 +38,9 @@ func (f *Files[T]) PendingFor() time.Duration {
 // Read reads the files and updates the value. If ctx ends first, Read returns its cause; the read then
 // continues in the background, and its result is discarded. Only one goroutine at a time may call Read.
 func (f *Files[T]) Read(ctx context.Context) error {
-	begun, read := time.Now(), make(chan T, 1)
-	f.since.Store(&begun)
-	defer f.since.Store(nil)
+	start, read := time.Now(), make(chan T, 1)
+	f.readStart.Store(&start)
+	defer f.readStart.Store(nil)
 	go func() { read <- f.read(f.Last()) }()
 	select {
 	case now := <-read:

@@ -13,8 +13,8 @@ import (
 // While a read hangs, the previous value stays available, and cancellation does not wait for the read.
 func TestHungMount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		answers := make(chan int)
-		f := filewatch.New(1, func(int) int { return <-answers })
+		results := make(chan int)
+		f := filewatch.New(1, func(int) int { return <-results })
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
 		go func() {
@@ -25,7 +25,7 @@ func TestHungMount(t *testing.T) {
 		if f.Last() != 1 || f.PendingFor() != time.Minute {
 			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
 		}
-		answers <- 2
+		results <- 2
 		synctest.Wait()
 		if f.Last() != 2 || f.PendingFor() != 0 {
 			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
@@ -33,7 +33,7 @@ func TestHungMount(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		cancel()
 		<-ended
-		answers <- 3 // completes the read after the cancellation
+		results <- 3 // completes the read after the cancellation
 		synctest.Wait()
 		if f.Last() != 2 {
 			t.Errorf("what came after the end counts: %d", f.Last())
@@ -41,6 +41,6 @@ func TestHungMount(t *testing.T) {
 		if err := f.Read(ctx); !errors.Is(err, context.Canceled) {
 			t.Error(err)
 		}
-		answers <- 4
+		results <- 4
 	})
 }

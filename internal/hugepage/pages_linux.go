@@ -3,13 +3,13 @@ package hugepage
 import "golang.org/x/sys/unix"
 
 // Advise asks the kernel to use huge pages for region as its pages are first touched.
-func Await(part []byte) { _ = unix.Madvise(part, unix.MADV_HUGEPAGE) } // on failure, the region keeps small pages
+func Advise(region []byte) { _ = unix.Madvise(region, unix.MADV_HUGEPAGE) } // on failure, the region keeps small pages
 
 // Collapse converts a region that is already fully in use to huge pages. It skips huge pages that would
 // extend beyond the region. Each page takes 0.7 ms, or 5 ms in a virtual machine whose host must first
 // allocate the memory. Kernels before 6.1 convert the region later, if at all.
-func Make(part []byte) {
-	if unix.Madvise(part, unix.MADV_COLLAPSE) != nil {
-		Await(part)
+func Collapse(region []byte) {
+	if unix.Madvise(region, unix.MADV_COLLAPSE) != nil {
+		Advise(region)
 	}
 }

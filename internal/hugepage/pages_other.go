@@ -3,7 +3,7 @@
 package hugepage
 
 // Advise does nothing, because systems other than Linux choose page sizes themselves.
-func Await([]byte) {}
+func Advise([]byte) {}
 
 // Collapse does nothing, because systems other than Linux choose page sizes themselves.
-func Make([]byte) {}
+func Collapse([]byte) {}

@@ -120,27 +120,27 @@ func (t *Text) UnmarshalJSON(b []byte) error {
 // encoding.
 type Name string
 
-const binaryMark = "base64:"
+const base64Prefix = "base64:"
 
 // JSON returns the encoded name. Callers must apply it to map keys themselves, because package json writes
 // string keys unchanged.
 func (n Name) JSON() string {
-	if utf8.ValidString(string(n)) && !strings.HasPrefix(string(n), binaryMark) {
+	if utf8.ValidString(string(n)) && !strings.HasPrefix(string(n), base64Prefix) {
 		return string(n)
 	}
-	return binaryMark + base64.StdEncoding.EncodeToString([]byte(n))
+	return base64Prefix + base64.StdEncoding.EncodeToString([]byte(n))
 }
 
 // UnmarshalText implements [encoding.TextUnmarshaler], which package json uses to decode map keys.
 func (n *Name) UnmarshalText(b []byte) error {
-	encoded, binary := bytes.CutPrefix(b, []byte(binaryMark))
+	encoded, binary := bytes.CutPrefix(b, []byte(base64Prefix))
 	if !binary {
 		*n = Name(b)
 		return nil
 	}
 	decoded, err := base64.StdEncoding.AppendDecode(nil, encoded)
 	if err != nil {
-		return fmt.Errorf("the name %.100q is not in base64, which %q announces: write a name that begins so in base64, too", b, binaryMark)
+		return fmt.Errorf("the name %.100q is not in base64, which %q announces: write a name that begins so in base64, too", b, base64Prefix)
 	}
 	*n = Name(decoded)
 	return nil

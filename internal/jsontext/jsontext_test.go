@@ -49,7 +49,7 @@ func TestNames(t *testing.T) {
 	})
 }
 
-func TestWhatIsNoTextIsRefused(t *testing.T) {
+func TestInvalidTextIsRejected(t *testing.T) {
 	for body, want := range map[string]string{
 		`{"items": [5]}`:               "put it in quotes",
 		`{"items": [{"base64": "?"}]}`: "is no text",

@@ -24,7 +24,7 @@ type Table[T any] interface {
 const (
 	// messageVersion is the first byte of an encoded message. Later releases may append fields without
 	// changing it.
-	wordVersion = 1
+	messageVersion = 1
 	// maxTableBytes limits the size of a received table. The limit is generous, because many nodes may each
 	// have filled their own table during a network partition.
 	maxTableBytes = 64 << 20
@@ -38,37 +38,37 @@ type Message[T Table[T]] struct {
 
 // Reply returns the reply to the message m, which includes the local table only if the digests differ. The
 // caller must already have merged m.Table into local.
-func Reply[T Table[T]](held T, w Message[T]) Message[T] {
-	answer := Message[T]{Digest: held.Digest()}
-	if answer.Digest != w.Digest {
-		answer.Table = held
+func Reply[T Table[T]](local T, m Message[T]) Message[T] {
+	reply := Message[T]{Digest: local.Digest()}
+	if reply.Digest != m.Digest {
+		reply.Table = local
 	}
-	return answer
+	return reply
 }
 
 // Append appends the encoded message to dst.
-func (w Message[T]) Append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint64(append(dst, wordVersion), w.Digest)
-	if w.Table.Digest() == 0 {
+func (m Message[T]) Append(dst []byte) []byte {
+	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), m.Digest)
+	if m.Table.Digest() == 0 {
 		return wire.AppendBytes(dst, nil)
 	}
-	return wire.AppendBytes(dst, w.Table.Append(nil))
+	return wire.AppendBytes(dst, m.Table.Append(nil))
 }
 
 // Decoder returns a function that decodes messages, using decode for their tables. The function ignores
 // trailing fields that a later release may add.
 func Decoder[T Table[T]](decode func([]byte) (T, error)) func([]byte) (Message[T], error) {
-	return func(b []byte) (w Message[T], err error) {
+	return func(b []byte) (m Message[T], err error) {
 		rd := wire.NewReader(b)
-		if v := rd.Byte(); rd.Err() == nil && v != wordVersion {
+		if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
 			rd.Fail(fmt.Errorf("version %d is of a later release", v))
 		}
 		digest, table := rd.Uint64(), rd.Bytes(maxTableBytes)
 		if err := rd.Err(); err != nil {
-			return w, fmt.Errorf("decode what a node tells of a table: %w", err)
+			return m, fmt.Errorf("decode what a node tells of a table: %w", err)
 		}
-		w.Digest = digest
-		w.Table, err = decode(table)
-		return w, err
+		m.Digest = digest
+		m.Table, err = decode(table)
+		return m, err
 	}
 }

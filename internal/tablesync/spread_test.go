@@ -27,42 +27,42 @@ var decode = Decoder(func(b []byte) (letters, error) {
 	return letters(b), nil
 })
 
-func TestWords(t *testing.T) {
-	const held letters = "b"
+func TestMessages(t *testing.T) {
+	const local letters = "b"
 	for name, c := range map[string]struct {
 		word  Message[letters]
 		whole bool
 	}{
-		"who knows the same":  {Message[letters]{Digest: held.Digest()}, false},
+		"who knows the same":  {Message[letters]{Digest: local.Digest()}, false},
 		"who knows less":      {Message[letters]{}, true},
-		"who tells all of it": {Message[letters]{Digest: held.Digest(), Table: held}, false},
+		"who tells all of it": {Message[letters]{Digest: local.Digest(), Table: local}, false},
 	} {
-		asked, err := decode(append(c.word.Append(nil), "of a later release"...))
-		if err != nil || asked != c.word {
-			t.Errorf("%s: decoded %+v, %v", name, asked, err)
+		request, err := decode(append(c.word.Append(nil), "of a later release"...))
+		if err != nil || request != c.word {
+			t.Errorf("%s: decoded %+v, %v", name, request, err)
 		}
-		if got := Reply(held, asked); got.Digest != held.Digest() || (got.Table != "") != c.whole {
+		if got := Reply(local, request); got.Digest != local.Digest() || (got.Table != "") != c.whole {
 			t.Errorf("%s is told %+v", name, got)
 		}
 	}
 	for name, b := range map[string][]byte{
-		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Reply(held, Message[letters]{}).Append(nil)[:9],
+		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Reply(local, Message[letters]{}).Append(nil)[:9],
 		"a bad table": {1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 'a', 'b'},
 	} {
-		if w, err := decode(b); err == nil {
-			t.Errorf("%s: read as %+v", name, w)
+		if m, err := decode(b); err == nil {
+			t.Errorf("%s: read as %+v", name, m)
 		}
 	}
 }
 
 // The encoding must not change, because nodes of other releases decode it.
 func TestGolden(t *testing.T) {
-	for want, w := range map[string]Message[letters]{
+	for want, m := range map[string]Message[letters]{
 		"01000000000000006200":   {Digest: 'b'},
 		"0100000000000000620162": {Digest: 'b', Table: "b"},
 	} {
-		if got := hex.EncodeToString(w.Append(nil)); got != want {
-			t.Errorf("%+v: %s, want %s", w, got, want)
+		if got := hex.EncodeToString(m.Append(nil)); got != want {
+			t.Errorf("%+v: %s, want %s", m, got, want)
 		}
 	}
 }

@@ -17,9 +17,9 @@ import (
 )
 
 // divisor is the factor by which the number of runs is reduced if tests do not run at full size.
-var share = shareOf(os.Getenv("TRIALS"))
+var divisor = divisorFor(os.Getenv("TRIALS"))
 
-func shareOf(setting string) uint64 {
+func divisorFor(setting string) uint64 {
 	if setting == "few" {
 		return 20
 	}
@@ -27,24 +27,24 @@ func shareOf(setting string) uint64 {
 }
 
 // multiplier scales the full number of runs. It is 0 if tests run at a reduced size.
-var times, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
+var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // the checks of rapid are counted by a flag
-	if _, chosen := os.LookupEnv("RAPID_CHECKS"); times == 0 && !chosen {
+	if _, chosen := os.LookupEnv("RAPID_CHECKS"); multiplier == 0 && !chosen {
 		const checks = 100
-		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/share, 10)) // cannot fail, because package rapid has registered the flag
+		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/divisor, 10)) // cannot fail, because package rapid has registered the flag
 	}
 }
 
 // All reports whether tests run at their full size.
-func All() bool { return times > 0 }
+func All() bool { return multiplier > 0 }
 
 // Of returns the number of runs to make for a test whose full size is runs. The result is at least 1.
 func Of(runs uint64) uint64 {
 	if All() {
-		return runs * times
+		return runs * multiplier
 	}
-	return max(1, runs/share)
+	return max(1, runs/divisor)
 }
 
 // SetParallel sets the number of tests that run in parallel, unless -parallel is given. TestMain calls it in

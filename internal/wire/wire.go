@@ -64,7 +64,7 @@ func (r *Reader) Close() error {
 
 // Byte reads one byte.
 func (r *Reader) Byte() byte {
-	b := r.take(1)
+	b := r.readN(1)
 	if b == nil {
 		return 0
 	}
@@ -73,7 +73,7 @@ func (r *Reader) Byte() byte {
 
 // Uint16 reads a big-endian 16-bit integer.
 func (r *Reader) Uint16() uint16 {
-	b := r.take(2)
+	b := r.readN(2)
 	if b == nil {
 		return 0
 	}
@@ -82,7 +82,7 @@ func (r *Reader) Uint16() uint16 {
 
 // Uint32 reads a big-endian 32-bit integer.
 func (r *Reader) Uint32() uint32 {
-	b := r.take(4)
+	b := r.readN(4)
 	if b == nil {
 		return 0
 	}
@@ -91,7 +91,7 @@ func (r *Reader) Uint32() uint32 {
 
 // Uint64 reads a big-endian 64-bit integer.
 func (r *Reader) Uint64() uint64 {
-	b := r.take(8)
+	b := r.readN(8)
 	if b == nil {
 		return 0
 	}
@@ -117,13 +117,13 @@ func (r *Reader) Uvarint() uint64 {
 
 // Count reads a varint that gives the number of items that follow, each of which takes at least minSize
 // bytes. It fails if the number exceeds limit, or if the remaining input is too short for that many items.
-func (r *Reader) Count(least, most int) int {
+func (r *Reader) Count(minSize, limit int) int {
 	v := r.Uvarint()
-	if v > uint64(most) {
+	if v > uint64(limit) {
 		r.Fail(ErrTooLarge)
 		return 0
 	}
-	if v*uint64(least) > uint64(len(r.rest)) {
+	if v*uint64(minSize) > uint64(len(r.rest)) {
 		r.Fail(ErrShort)
 		return 0
 	}
@@ -132,10 +132,10 @@ func (r *Reader) Count(least, most int) int {
 
 // Bytes reads a varint length, which must not exceed limit, and then that many bytes. The result aliases the
 // input.
-func (r *Reader) Bytes(most int) []byte { return r.take(r.Count(1, most)) }
+func (r *Reader) Bytes(limit int) []byte { return r.readN(r.Count(1, limit)) }
 
 // String reads a string that [AppendString] wrote, of at most limit bytes. The result is a copy.
-func (r *Reader) String(most int) string { return string(r.Bytes(most)) }
+func (r *Reader) String(limit int) string { return string(r.Bytes(limit)) }
 
 // Bool reads one byte that must be 0 or 1.
 func (r *Reader) Bool() bool {
@@ -146,7 +146,7 @@ func (r *Reader) Bool() bool {
 	return b == 1
 }
 
-func (r *Reader) take(n int) []byte {
+func (r *Reader) readN(n int) []byte {
 	if n > len(r.rest) || r.err != nil {
 		r.Fail(ErrShort)
 		return nil

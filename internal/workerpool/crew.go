@@ -11,12 +11,12 @@ import (
 // costs up to a fifth of the time of a read request. Create a Pool with [New], and close it after use.
 type Pool struct {
 	work    chan func()
-	members sync.WaitGroup
+	workers sync.WaitGroup
 	closing sync.Once
 }
 
 // idleTimeout is how long an idle worker waits for more work before it exits.
-const stays = time.Second
+const idleTimeout = time.Second
 
 // New returns a pool that has no workers yet.
 func New() *Pool { return &Pool{work: make(chan func())} }
@@ -26,16 +26,16 @@ func (c *Pool) Do(f func()) {
 	select {
 	case c.work <- f:
 	default:
-		c.members.Go(func() { c.serve(f) })
+		c.workers.Go(func() { c.runWorker(f) })
 	}
 }
 
-func (c *Pool) serve(f func()) {
-	idle := time.NewTimer(stays)
+func (c *Pool) runWorker(f func()) {
+	idle := time.NewTimer(idleTimeout)
 	defer idle.Stop()
 	for f != nil {
 		f()
-		idle.Reset(stays)
+		idle.Reset(idleTimeout)
 		select {
 		case f = <-c.work: // f is nil once the pool is closed
 		case <-idle.C:
@@ -47,5 +47,5 @@ func (c *Pool) serve(f func()) {
 // Close waits until all workers have exited. Do must not be called during or after Close.
 func (c *Pool) Close() {
 	c.closing.Do(func() { close(c.work) })
-	c.members.Wait()
+	c.workers.Wait()
 }

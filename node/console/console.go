@@ -29,16 +29,16 @@ type File struct {
 	Body []byte // shared; callers must not modify it
 }
 
-var types = map[string]string{
+var contentTypes = map[string]string{
 	".html": "text/html; charset=utf-8",
 	".css":  "text/css; charset=utf-8",
 	".js":   "text/javascript; charset=utf-8",
 	".svg":  "image/svg+xml",
 }
 
-var files = load()
+var files = loadFiles()
 
-func load() map[string]File {
+func loadFiles() map[string]File {
 	all := make(map[string]File)
 	entries, err := page.ReadDir("page")
 	if err != nil {
@@ -49,7 +49,7 @@ func load() map[string]File {
 		if err != nil {
 			panic(err)
 		}
-		all[e.Name()] = File{types[path.Ext(e.Name())], strconv.FormatUint(xxhash.Sum64(body), 16), body}
+		all[e.Name()] = File{contentTypes[path.Ext(e.Name())], strconv.FormatUint(xxhash.Sum64(body), 16), body}
 	}
 	return all
 }

@@ -104,7 +104,7 @@ func (m memoryBudget) applyToRuntime(getenv func(string) string) {
 // marks it for huge pages and frees it. The Go runtime fills its address space from the bottom and never
 // unmaps it, so the mark applies to later allocations.
 func enableHugePages(heap byteSize) {
-	hugepage.Await(make([]byte, heap))
+	hugepage.Advise(make([]byte, heap))
 	debug.FreeOSMemory()
 }
 

@@ -34,7 +34,7 @@ type Port struct {
 	MaxConns int
 	PreAuth  *preauth.Pool // the unauthenticated connections, which are evicted when the port is full
 
-	taken int // number of open connections; guarded by Conns.mu
+	open int // number of open connections; guarded by Conns.mu
 }
 
 // Conns tracks the listeners and connections of one server. It is safe for concurrent use.
@@ -49,12 +49,12 @@ type Conns[C Conn] struct {
 	mu        sync.Mutex
 	listeners map[net.Listener]struct{}
 	conns     map[C]*Port
-	ended     chan struct{} // closed once the server is closing and has no listeners or connections left
+	drained   chan struct{} // closed once the server is closing and has no listeners or connections left
 }
 
 // New returns an empty set of connections.
 func New[C Conn](log *zap.Logger) *Conns[C] {
-	s := &Conns[C]{log: log, listeners: map[net.Listener]struct{}{}, conns: map[C]*Port{}, ended: make(chan struct{})}
+	s := &Conns[C]{log: log, listeners: map[net.Listener]struct{}{}, conns: map[C]*Port{}, drained: make(chan struct{})}
 	s.Base, s.stop = context.WithCancel(context.Background()) //nolint:gosec // Close calls it
 	return s
 }
@@ -76,10 +76,10 @@ func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.listeners, ln)
-		s.noteEnd()
+		s.signalIfDrained()
 	}()
 	for {
-		c, err := s.accept(ln)
+		c, err := s.acceptWithRetry(ln)
 		switch {
 		case err == nil:
 			open(rawconn.Conn(c))
@@ -93,11 +93,11 @@ func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 
 // acceptWithRetry waits for a connection. It retries with backoff after temporary errors, such as a shortage
 // of file descriptors or memory.
-func (s *Conns[C]) accept(ln net.Listener) (net.Conn, error) {
+func (s *Conns[C]) acceptWithRetry(ln net.Listener) (net.Conn, error) {
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		c, err := ln.Accept()
-		var passing interface{ Temporary() bool }
-		if err == nil || !errors.As(err, &passing) || !passing.Temporary() {
+		var temporary interface{ Temporary() bool }
+		if err == nil || !errors.As(err, &temporary) || !temporary.Temporary() {
 			return c, err
 		}
 		s.log.Warn("accept failed", zap.Error(err), zap.Duration("again_in", pause))
@@ -110,14 +110,14 @@ func (s *Conns[C]) accept(ln net.Listener) (net.Conn, error) {
 // Add registers a connection until [Conns.Remove], and returns its entry in the port's pre-auth pool. If the
 // port is full, or lowOnFiles is set because the process has too many open files, Add first evicts an
 // unauthenticated connection. It returns nil if there is none to evict, or if the server is closing.
-func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, crowded bool) *preauth.Entry {
+func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, lowOnFiles bool) *preauth.Entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing.Load() || (crowded || p.taken >= p.MaxConns) && !p.PreAuth.MakeRoom() {
+	if s.closing.Load() || (lowOnFiles || p.open >= p.MaxConns) && !p.PreAuth.EvictOne() {
 		return nil
 	}
 	s.conns[c] = p
-	p.taken++
+	p.open++
 	return p.PreAuth.Add(nc)
 }
 
@@ -125,16 +125,16 @@ func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, crowded bool) *preauth.Entry {
 func (s *Conns[C]) Remove(c C) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.conns[c].taken--
+	s.conns[c].open--
 	delete(s.conns, c)
-	s.noteEnd()
+	s.signalIfDrained()
 }
 
 // signalIfDrained closes s.drained if the server is closing and no listener or connection is left. The caller
 // must hold s.mu.
-func (s *Conns[C]) noteEnd() {
+func (s *Conns[C]) signalIfDrained() {
 	if s.closing.Load() && len(s.listeners) == 0 && len(s.conns) == 0 {
-		close(s.ended)
+		close(s.drained)
 	}
 }
 
@@ -149,12 +149,12 @@ func (s *Conns[C]) All() []C {
 }
 
 // abortTimeout is how long Close waits for requests to return after it has canceled them.
-const lastWord = 2 * time.Second
+const abortTimeout = 2 * time.Second
 
 // Close stops listening, waits for the requests in progress, and closes their connections. If ctx ends first,
 // Close cancels the requests, aborts their connections, and returns the cause of ctx. drained is false if
 // requests are still running even after that. Close may be called again, and then waits in the same way.
-func (s *Conns[C]) Close(ctx context.Context) (ended bool, err error) {
+func (s *Conns[C]) Close(ctx context.Context) (drained bool, err error) {
 	defer s.stop()
 	s.mu.Lock()
 	first := s.closing.CompareAndSwap(false, true)
@@ -162,14 +162,14 @@ func (s *Conns[C]) Close(ctx context.Context) (ended bool, err error) {
 		_ = ln.Close()
 	}
 	if first {
-		s.noteEnd()
+		s.signalIfDrained()
 	}
 	s.mu.Unlock()
 	for _, c := range s.All() {
 		c.Finish()
 	}
 	select {
-	case <-s.ended:
+	case <-s.drained:
 		return true, nil
 	case <-ctx.Done():
 	}
@@ -178,9 +178,9 @@ func (s *Conns[C]) Close(ctx context.Context) (ended bool, err error) {
 		c.Abort()
 	}
 	select {
-	case <-s.ended:
+	case <-s.drained:
 		return true, context.Cause(ctx)
-	case <-time.After(lastWord):
+	case <-time.After(abortTimeout):
 		return false, context.Cause(ctx)
 	}
 }

@@ -16,19 +16,19 @@ import (
 )
 
 // busyConn is a connection with a request in progress.
-type request struct {
+type busyConn struct {
 	net.Conn
 
-	cut chan struct{}
+	aborted chan struct{}
 }
 
-func (*request) Finish()  {}
-func (r *request) Abort() { close(r.cut) }
+func (*busyConn) Finish()  {}
+func (r *busyConn) Abort() { close(r.aborted) }
 
 // TestClose closes a server during a request that finishes in time, finishes when it is aborted, or never
 // finishes.
 func TestClose(t *testing.T) {
-	for says, c := range map[string]struct {
+	for name, c := range map[string]struct {
 		takes       time.Duration // duration of the request; 0 means until it is aborted
 		ended, late bool
 	}{
@@ -37,21 +37,21 @@ func TestClose(t *testing.T) {
 		"a request that never ends":    {takes: time.Hour, late: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			conns := listener.New[*request](zap.NewNop())
+			conns := listener.New[*busyConn](zap.NewNop())
 			port := &listener.Port{MaxConns: 1, PreAuth: preauth.New(1, new(preauth.KnownSources))}
 			near, far := net.Pipe()
 			defer far.Close()
-			r := &request{near, make(chan struct{})}
-			guest := conns.Add(r, near, port, false)
-			guest.MarkAuthenticated()
+			r := &busyConn{near, make(chan struct{})}
+			entry := conns.Add(r, near, port, false)
+			entry.MarkAuthenticated()
 			if conns.Add(r, near, port, false) != nil {
-				t.Errorf("%s: a full port took another one", says)
+				t.Errorf("%s: a full port took another one", name)
 			}
 			var running sync.WaitGroup
 			defer running.Wait()
 			running.Go(func() {
 				if c.takes == 0 {
-					<-r.cut
+					<-r.aborted
 				}
 				time.Sleep(c.takes)
 				conns.Remove(r)
@@ -60,10 +60,10 @@ func TestClose(t *testing.T) {
 			defer cancel()
 			ended, err := conns.Close(ctx)
 			if ended != c.ended || errors.Is(err, context.DeadlineExceeded) != c.late || conns.Base.Err() == nil {
-				t.Errorf("%s: ended: %t, %v", says, ended, err)
+				t.Errorf("%s: ended: %t, %v", name, ended, err)
 			}
 			if conns.Add(r, near, port, false) != nil {
-				t.Errorf("%s: a closed server took a connection", says)
+				t.Errorf("%s: a closed server took a connection", name)
 			}
 		})
 	}

@@ -18,144 +18,144 @@ import (
 
 // Pool holds the connections of one port that have not authenticated yet. It is safe for concurrent use.
 type Pool struct {
-	most  int
-	known *KnownSources
+	capacity int
+	known    *KnownSources
 
-	mu     sync.Mutex
-	guests []*Entry
-	from   map[source]*crowd
-	number uint64
-	putOut uint64
+	mu        sync.Mutex
+	entries   []*Entry
+	groups    map[source]*sourceGroup
+	lastSeq   uint64
+	evictions uint64
 }
 
 // sourceGroup counts the pooled connections from one source address.
-type crowd struct {
+type sourceGroup struct {
 	from  source
 	size  int
 	known bool // whether a client from this source had authenticated before the group was created
 }
 
 // New returns a pool for up to capacity connections.
-func New(most int, known *KnownSources) *Pool {
-	return &Pool{most: most, known: known, from: make(map[source]*crowd)}
+func New(capacity int, known *KnownSources) *Pool {
+	return &Pool{capacity: capacity, known: known, groups: make(map[source]*sourceGroup)}
 }
 
 // Entry represents one connection in a [Pool].
 type Entry struct {
-	in     *Pool
-	conn   net.Conn
-	of     *crowd
-	number uint64
-	at     int // index in Pool.entries, or -1 after removal
+	pool  *Pool
+	conn  net.Conn
+	group *sourceGroup
+	seq   uint64
+	index int // index in Pool.entries, or -1 after removal
 }
 
 // Add puts a connection into the pool. If the pool is full, Add closes another connection.
 func (l *Pool) Add(c net.Conn) *Entry {
 	l.mu.Lock()
-	var out *Entry
-	if len(l.guests) >= l.most {
-		out = l.takeOut()
+	var victim *Entry
+	if len(l.entries) >= l.capacity {
+		victim = l.removeVictim()
 	}
-	l.number++
-	g := &Entry{in: l, conn: c, of: l.crowd(sourceOf(c.RemoteAddr())), number: l.number, at: len(l.guests)}
-	l.guests = append(l.guests, g)
-	g.of.size++
+	l.lastSeq++
+	g := &Entry{pool: l, conn: c, group: l.groupFor(sourceOf(c.RemoteAddr())), seq: l.lastSeq, index: len(l.entries)}
+	l.entries = append(l.entries, g)
+	g.group.size++
 	l.mu.Unlock()
-	if out != nil {
-		_ = out.conn.Close()
+	if victim != nil {
+		_ = victim.conn.Close()
 	}
 	return g
 }
 
-func (l *Pool) crowd(from source) *crowd {
-	of := l.from[from]
-	if of == nil {
-		of = &crowd{from: from, known: l.known.has(from)}
-		l.from[from] = of
+func (l *Pool) groupFor(from source) *sourceGroup {
+	group := l.groups[from]
+	if group == nil {
+		group = &sourceGroup{from: from, known: l.known.hasSource(from)}
+		l.groups[from] = group
 	}
-	return of
+	return group
 }
 
 // EvictOne closes one connection in the pool, and reports whether there was one.
-func (l *Pool) MakeRoom() bool {
+func (l *Pool) EvictOne() bool {
 	l.mu.Lock()
-	out := l.takeOut()
+	victim := l.removeVictim()
 	l.mu.Unlock()
-	if out != nil {
-		_ = out.conn.Close()
+	if victim != nil {
+		_ = victim.conn.Close()
 	}
-	return out != nil
+	return victim != nil
 }
 
 // Evictions returns the number of connections that were closed to make room for new ones.
 func (l *Pool) Evictions() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.putOut
+	return l.evictions
 }
 
 // removeVictim removes and returns the next entry to evict, or nil if the pool is empty. The caller must
 // close its connection.
-func (l *Pool) takeOut() *Entry {
-	out := l.leastWelcome()
-	if out != nil {
-		l.putOut++
-		l.remove(out)
+func (l *Pool) removeVictim() *Entry {
+	victim := l.chooseVictim()
+	if victim != nil {
+		l.evictions++
+		l.removeEntry(victim)
 	}
-	return out
+	return victim
 }
 
 // Leave removes the connection from the pool without closing it. Call it when the connection has ended or is
 // handed to other code. It is idempotent.
 func (g *Entry) Leave() {
-	g.in.mu.Lock()
-	defer g.in.mu.Unlock()
-	g.in.remove(g)
+	g.pool.mu.Lock()
+	defer g.pool.mu.Unlock()
+	g.pool.removeEntry(g)
 }
 
 // MarkAuthenticated removes the connection from the pool, and remembers its source address as known.
 func (g *Entry) MarkAuthenticated() {
 	g.Leave()
-	g.in.known.add(g.of.from)
+	g.pool.known.addSource(g.group.from)
 }
 
-func (l *Pool) remove(g *Entry) {
-	if g.at < 0 {
+func (l *Pool) removeEntry(g *Entry) {
+	if g.index < 0 {
 		return
 	}
-	last := l.guests[len(l.guests)-1]
-	l.guests[g.at], last.at = last, g.at
-	l.guests[len(l.guests)-1] = nil
-	l.guests = l.guests[:len(l.guests)-1]
-	if g.of.size--; g.of.size == 0 {
-		delete(l.from, g.of.from)
+	last := l.entries[len(l.entries)-1]
+	l.entries[g.index], last.index = last, g.index
+	l.entries[len(l.entries)-1] = nil
+	l.entries = l.entries[:len(l.entries)-1]
+	if g.group.size--; g.group.size == 0 {
+		delete(l.groups, g.group.from)
 	}
-	g.at = -1
+	g.index = -1
 }
 
 // victimSamples limits the number of entries that are examined for one eviction. A larger pool is sampled at
 // random, and a source that fills most of the pool is almost certain to be in the sample.
-const examined = 256
+const victimSamples = 256
 
 // chooseVictim returns the next entry to evict, or nil if the pool is empty.
-func (l *Pool) leastWelcome() (out *Entry) {
-	all := len(l.guests)
-	for i := range min(all, examined) {
-		if all > examined {
+func (l *Pool) chooseVictim() (victim *Entry) {
+	all := len(l.entries)
+	for i := range min(all, victimSamples) {
+		if all > victimSamples {
 			i = rand.IntN(all)
 		}
-		if g := l.guests[i]; out == nil || g.goesBefore(out) {
-			out = g
+		if g := l.entries[i]; victim == nil || g.evictsBefore(victim) {
+			victim = g
 		}
 	}
-	return out
+	return victim
 }
 
-func (g *Entry) goesBefore(o *Entry) bool {
-	if g.of.known != o.of.known {
-		return o.of.known
+func (g *Entry) evictsBefore(o *Entry) bool {
+	if g.group.known != o.group.known {
+		return o.group.known
 	}
-	return cmp.Or(cmp.Compare(o.of.size, g.of.size), cmp.Compare(g.number, o.number)) < 0
+	return cmp.Or(cmp.Compare(o.group.size, g.group.size), cmp.Compare(g.seq, o.seq)) < 0
 }
 
 // source identifies where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address,
@@ -182,37 +182,37 @@ func sourceOf(a net.Addr) source {
 // KnownSources remembers the source addresses from which clients have authenticated. It is safe for
 // concurrent use.
 type KnownSources struct {
-	mu   sync.Mutex
-	from map[source]struct{}
+	mu      sync.Mutex
+	sources map[source]struct{}
 }
 
 // maxKnownSources limits the number of addresses in a [KnownSources].
-const mostKnown = 4096
+const maxKnownSources = 4096
 
 // Add remembers the address of a legitimate client or peer.
-func (k *KnownSources) Add(a net.Addr) { k.add(sourceOf(a)) }
+func (k *KnownSources) Add(a net.Addr) { k.addSource(sourceOf(a)) }
 
-func (k *KnownSources) add(from source) {
+func (k *KnownSources) addSource(from source) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if _, known := k.from[from]; known {
+	if _, known := k.sources[from]; known {
 		return
 	}
-	for other := range k.from { // if the set is full, forget an arbitrary address
-		if len(k.from) < mostKnown {
+	for other := range k.sources { // if the set is full, forget an arbitrary address
+		if len(k.sources) < maxKnownSources {
 			break
 		}
-		delete(k.from, other)
+		delete(k.sources, other)
 	}
-	if k.from == nil {
-		k.from = make(map[source]struct{})
+	if k.sources == nil {
+		k.sources = make(map[source]struct{})
 	}
-	k.from[from] = struct{}{}
+	k.sources[from] = struct{}{}
 }
 
-func (k *KnownSources) has(from source) bool {
+func (k *KnownSources) hasSource(from source) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	_, known := k.from[from]
+	_, known := k.sources[from]
 	return known
 }

@@ -8,21 +8,21 @@ import (
 )
 
 // fakeConn is a connection with a given remote IP address.
-type from struct {
+type fakeConn struct {
 	net.Conn
 
 	ip     string
 	closed bool
 }
 
-func (c *from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.ip), Port: 7} }
-func (c *from) Close() error         { c.closed = true; return nil }
+func (c *fakeConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.ip), Port: 7} }
+func (c *fakeConn) Close() error         { c.closed = true; return nil }
 
-func TestWhoIsPutOut(t *testing.T) {
-	for says, c := range map[string]struct {
-		known string
-		come  []string
-		out   int // index of the connection that must be evicted
+func TestEvictionOrder(t *testing.T) {
+	for name, c := range map[string]struct {
+		known  string
+		come   []string
+		victim int // index of the connection that must be evicted
 	}{
 		"the oldest of the address with most":       {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
 		"the oldest, where all have one":            {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 0},
@@ -35,48 +35,48 @@ func TestWhoIsPutOut(t *testing.T) {
 		known := new(preauth.KnownSources)
 		l := preauth.New(3, known)
 		if c.known != "" {
-			known.Add((&from{ip: c.known}).RemoteAddr())
+			known.Add((&fakeConn{ip: c.known}).RemoteAddr())
 		}
-		all := make([]*from, len(c.come))
+		all := make([]*fakeConn, len(c.come))
 		for i, ip := range c.come {
-			all[i] = &from{ip: ip}
+			all[i] = &fakeConn{ip: ip}
 			l.Add(all[i])
 		}
 		for i, one := range all {
-			if one.closed != (i == c.out) {
-				t.Errorf("%s: connection %d is closed: %t", says, i, one.closed)
+			if one.closed != (i == c.victim) {
+				t.Errorf("%s: connection %d is closed: %t", name, i, one.closed)
 			}
 		}
 	}
 }
 
 // A connection that has authenticated or left the pool is never evicted.
-func TestBelongs(t *testing.T) {
+func TestAuthenticatedIsNotEvicted(t *testing.T) {
 	l := preauth.New(1, new(preauth.KnownSources))
-	first, second, third := &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.2"}
+	first, second, third := &fakeConn{ip: "192.0.2.1"}, &fakeConn{ip: "192.0.2.1"}, &fakeConn{ip: "192.0.2.2"}
 	l.Add(first).MarkAuthenticated()
 	waits := l.Add(second)
 	waits.Leave()
 	waits.Leave()
-	if l.MakeRoom() {
+	if l.EvictOne() {
 		t.Error("somebody is put out, and nobody waits")
 	}
 	l.Add(third)
-	if !l.MakeRoom() || !third.closed || first.closed || second.closed {
+	if !l.EvictOne() || !third.closed || first.closed || second.closed {
 		t.Errorf("put out: %t, %t, %t", first.closed, second.closed, third.closed)
 	}
 }
 
 // In a pool that is large enough to be sampled, only the address that floods the pool loses connections.
-func TestCrowd(t *testing.T) {
+func TestFloodFromOneAddress(t *testing.T) {
 	l := preauth.New(2000, new(preauth.KnownSources))
-	quiet := make([]*from, 0, 100)
+	quiet := make([]*fakeConn, 0, 100)
 	for i := range 5000 {
 		if i%50 == 0 {
-			quiet = append(quiet, &from{ip: net.IPv4(198, 51, 100, byte(i/50)).String()})
+			quiet = append(quiet, &fakeConn{ip: net.IPv4(198, 51, 100, byte(i/50)).String()})
 			l.Add(quiet[len(quiet)-1])
 		}
-		l.Add(&from{ip: "192.0.2.1"})
+		l.Add(&fakeConn{ip: "192.0.2.1"})
 	}
 	for _, c := range quiet {
 		if c.closed {
@@ -88,9 +88,9 @@ func TestCrowd(t *testing.T) {
 func BenchmarkEnter(b *testing.B) {
 	l := preauth.New(10_000, new(preauth.KnownSources))
 	for i := range 10_000 {
-		l.Add(&from{ip: net.IPv4(10, 0, byte(i>>8), byte(i)).String()})
+		l.Add(&fakeConn{ip: net.IPv4(10, 0, byte(i>>8), byte(i)).String()})
 	}
-	c := &from{ip: "192.0.2.1"}
+	c := &fakeConn{ip: "192.0.2.1"}
 	for b.Loop() {
 		l.Add(c)
 	}

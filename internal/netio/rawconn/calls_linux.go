@@ -7,11 +7,11 @@ import (
 	"unsafe"
 )
 
-func read(fd int, b []byte) (int, error) { return call(syscall.SYS_READ, fd, b) }
+func read(fd int, b []byte) (int, error) { return rawSyscall(syscall.SYS_READ, fd, b) }
 
-func write(fd int, b []byte) (int, error) { return call(syscall.SYS_WRITE, fd, b) }
+func write(fd int, b []byte) (int, error) { return rawSyscall(syscall.SYS_WRITE, fd, b) }
 
-func call(number uintptr, fd int, b []byte) (int, error) {
+func rawSyscall(number uintptr, fd int, b []byte) (int, error) {
 	//nolint:gosec // package syscall passes the buffer likewise
 	n, _, errno := syscall.RawSyscall(number, uintptr(fd), uintptr(unsafe.Pointer(&b[0])), uintptr(len(b)))
 	if errno != 0 {

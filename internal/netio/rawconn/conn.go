@@ -13,7 +13,7 @@ import (
 
 // maxSyscallBytes limits the size of one system call, because the garbage collector cannot stop a thread
 // during a raw system call.
-const mostBytes = 256 << 10
+const maxSyscallBytes = 256 << 10
 
 // conn wraps a TCP connection, and has the same deadlines, Close behavior and errors.
 type conn struct {
@@ -40,8 +40,8 @@ func (c *conn) Read(b []byte) (int, error) {
 	if len(b) == 0 {
 		return c.TCPConn.Read(b)
 	}
-	t := begin(b)
-	n, err := t.end(c, "read", c.raw.Read(t.reads))
+	t := newTransfer(b)
+	n, err := t.finish(c, "read", c.raw.Read(t.readFunc))
 	if n == 0 && err == nil {
 		return 0, io.EOF
 	}
@@ -50,8 +50,8 @@ func (c *conn) Read(b []byte) (int, error) {
 
 // Write implements [io.Writer].
 func (c *conn) Write(b []byte) (int, error) {
-	t := begin(b)
-	return t.end(c, "write", c.raw.Write(t.writes))
+	t := newTransfer(b)
+	return t.finish(c, "write", c.raw.Write(t.writeFunc))
 }
 
 // transfer holds the state of one Read or Write. Transfers are pooled together with their callbacks, which
@@ -61,39 +61,39 @@ type transfer struct {
 	done  int
 	err   error
 
-	reads, writes func(fd uintptr) (ended bool)
+	readFunc, writeFunc func(fd uintptr) (done bool)
 }
 
 var transfers = sync.Pool{New: func() any {
 	t := new(transfer)
-	t.reads, t.writes = t.read, t.write
+	t.readFunc, t.writeFunc = t.read, t.write
 	return t
 }}
 
-func begin(b []byte) *transfer {
+func newTransfer(b []byte) *transfer {
 	t, _ := transfers.Get().(*transfer) // the pool holds only transfers
 	t.bytes = b
 	return t
 }
 
-func (t *transfer) read(fd uintptr) (ended bool) {
-	t.step(read, fd)
+func (t *transfer) read(fd uintptr) (done bool) {
+	t.callOnce(read, fd)
 	return !errors.Is(t.err, syscall.EAGAIN)
 }
 
-func (t *transfer) write(fd uintptr) (ended bool) {
+func (t *transfer) write(fd uintptr) (done bool) {
 	for t.err = nil; t.done < len(t.bytes) && t.err == nil; {
-		t.step(write, fd)
+		t.callOnce(write, fd)
 	}
 	return !errors.Is(t.err, syscall.EAGAIN)
 }
 
 // callOnce makes one system call, and retries it if a signal interrupts it.
-func (t *transfer) step(call func(fd int, b []byte) (int, error), fd uintptr) {
+func (t *transfer) callOnce(call func(fd int, b []byte) (int, error), fd uintptr) {
 	rest := t.bytes[t.done:]
 	for {
 		var n int
-		if n, t.err = call(int(fd), rest[:min(len(rest), mostBytes)]); t.err == nil {
+		if n, t.err = call(int(fd), rest[:min(len(rest), maxSyscallBytes)]); t.err == nil {
 			t.done += n
 		}
 		if !errors.Is(t.err, syscall.EINTR) {
@@ -104,13 +104,13 @@ func (t *transfer) step(call func(fd int, b []byte) (int, error), fd uintptr) {
 
 // finish releases the transfer, and returns its result with the error types of package net. waitErr is the
 // error from waiting for the socket to become ready.
-func (t *transfer) end(c *conn, op string, waited error) (int, error) {
+func (t *transfer) finish(c *conn, op string, waitErr error) (int, error) {
 	n, err := t.done, t.err
 	t.bytes, t.done, t.err = nil, 0, nil
 	transfers.Put(t)
 	switch {
-	case waited != nil:
-		err = errors.Unwrap(waited)
+	case waitErr != nil:
+		err = errors.Unwrap(waitErr)
 	case err != nil:
 		err = os.NewSyscallError(op, err)
 	default:

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/netio/rawconn"
 )
 
-func pair() (near, far net.Conn, stop func(), err error) {
+func makePair() (near, far net.Conn, stop func(), err error) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, nil, nil, err
@@ -29,9 +29,9 @@ func pair() (near, far net.Conn, stop func(), err error) {
 	return rawconn.Conn(near), rawconn.Conn(far), func() { _, _ = near.Close(), far.Close() }, nil
 }
 
-func open(t *testing.T) (near, far net.Conn) {
+func mustPair(t *testing.T) (near, far net.Conn) {
 	t.Helper()
-	near, far, stop, err := pair()
+	near, far, stop, err := makePair()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,12 +39,12 @@ func open(t *testing.T) (near, far net.Conn) {
 	return near, far
 }
 
-func TestContractOfConn(t *testing.T) { nettest.TestConn(t, pair) }
+func TestContractOfConn(t *testing.T) { nettest.TestConn(t, makePair) }
 
 // A write that times out must report exactly how many bytes it sent. The transport uses that count to decide
 // whether a request can have reached the peer.
 func TestStalledWriteCountsItsBytes(t *testing.T) {
-	near, far := open(t)
+	near, far := mustPair(t)
 	if err := near.SetWriteDeadline(time.Now().Add(200 * time.Millisecond)); err != nil {
 		t.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func TestStalledWriteCountsItsBytes(t *testing.T) {
 }
 
 func TestResetAndClose(t *testing.T) {
-	near, far := open(t)
+	near, far := mustPair(t)
 	if tcp, ok := far.(interface{ SetLinger(seconds int) error }); !ok || tcp.SetLinger(0) != nil {
 		t.Fatal("the options of TCP cannot be set")
 	}

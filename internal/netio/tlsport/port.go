@@ -23,17 +23,17 @@ type Port struct {
 	// Known holds the addresses from which clients have authenticated.
 	Known preauth.KnownSources
 
-	config *tls.Config
-	lobby  *preauth.Pool
+	config     *tls.Config
+	handshakes *preauth.Pool
 }
 
 // NewPool returns a pre-auth pool for up to capacity connections, which shares the known addresses of p. p
 // may be nil for a server without TLS.
-func (p *Port) NewPool(most int) *preauth.Pool {
+func (p *Port) NewPool(capacity int) *preauth.Pool {
 	if p == nil {
-		return preauth.New(most, new(preauth.KnownSources))
+		return preauth.New(capacity, new(preauth.KnownSources))
 	}
-	return preauth.New(most, &p.Known)
+	return preauth.New(capacity, &p.Known)
 }
 
 // maxHandshakes limits the concurrent handshakes of a port. Beyond that number, handshakes are evicted,
@@ -42,16 +42,16 @@ const maxHandshakes = 256
 
 // cpuSlots is a semaphore for the computation in handshakes. It limits all handshakes in the process to half
 // of the processors.
-var slots = make(chan struct{}, half(runtime.GOMAXPROCS(0), runtime.NumCPU()))
+var cpuSlots = make(chan struct{}, slotCount(runtime.GOMAXPROCS(0), runtime.NumCPU()))
 
 // slotCount returns the number of handshakes that may compute concurrently. It takes the smaller argument,
 // because GOMAXPROCS may exceed the number of processors, or be lower under a CPU quota.
-func half(threads, processors int) int { return max(1, min(threads, processors)/2) }
+func slotCount(threads, processors int) int { return max(1, min(threads, processors)/2) }
 
 // New returns a port that uses config for its handshakes.
 func New(config *tls.Config) *Port {
 	p := &Port{config: config}
-	p.lobby = p.NewPool(maxHandshakes)
+	p.handshakes = p.NewPool(maxHandshakes)
 	return p
 }
 
@@ -60,12 +60,12 @@ func New(config *tls.Config) *Port {
 // switches to the TLS connection.
 //
 // Open waits for the first byte until the current deadline of c. A handshake changes that deadline.
-func (p *Port) Open(c net.Conn, in *bufio.Reader, within time.Duration) (net.Conn, error) {
+func (p *Port) Open(c net.Conn, in *bufio.Reader, timeout time.Duration) (net.Conn, error) {
 	if first, err := in.Peek(1); err != nil || !IsHandshake(first) {
 		return c, err
 	}
 	early, _ := in.Peek(in.Buffered())
-	secured, err := p.Handshake(c, bytes.Clone(early), within)
+	secured, err := p.Handshake(c, bytes.Clone(early), timeout)
 	if err != nil {
 		return c, err
 	}
@@ -78,21 +78,21 @@ func IsHandshake(early []byte) bool { return len(early) > 0 && early[0] == clien
 
 // Handshake performs the server's TLS handshake on c, for callers that do not read through a [bufio.Reader].
 // early holds the bytes that the caller has already read from c.
-func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.Conn, error) {
-	defer p.lobby.Add(c).Leave()
-	end := time.Now().Add(within)
-	if err := c.SetDeadline(end); err != nil {
+func (p *Port) Handshake(c net.Conn, early []byte, timeout time.Duration) (*tls.Conn, error) {
+	defer p.handshakes.Add(c).Leave()
+	deadline := time.Now().Add(timeout)
+	if err := c.SetDeadline(deadline); err != nil {
 		return nil, err
 	}
-	beneath := &handshakeConn{Conn: c, early: early, computes: true}
-	secured := tls.Server(beneath, p.config)
-	slots <- struct{}{}
-	err := c.SetDeadline(end) // fails if c was evicted while it waited for a slot, which saves the computation
+	inner := &handshakeConn{Conn: c, early: early, handshaking: true}
+	secured := tls.Server(inner, p.config)
+	cpuSlots <- struct{}{}
+	err := c.SetDeadline(deadline) // fails if c was evicted while it waited for a slot, which saves the computation
 	if err == nil {
 		err = secured.Handshake() //nolint:noctx // the deadline ends it, or who closes c
 	}
-	<-slots
-	beneath.computes = false
+	<-cpuSlots
+	inner.handshaking = false
 	if err != nil {
 		return nil, fmt.Errorf("TLS handshake: %w", err)
 	}
@@ -105,8 +105,8 @@ func (p *Port) Handshake(c net.Conn, early []byte, within time.Duration) (*tls.C
 type handshakeConn struct {
 	net.Conn
 
-	early    []byte // bytes that were read before TLS was detected
-	computes bool   // whether the handshake is still in progress
+	early       []byte // bytes that were read before TLS was detected
+	handshaking bool   // whether the handshake is still in progress
 }
 
 // Read implements [io.Reader].
@@ -117,21 +117,21 @@ func (h *handshakeConn) Read(b []byte) (int, error) {
 		return n, nil
 	}
 	h.early = nil
-	defer h.wait()()
+	defer h.yieldSlot()()
 	return h.Conn.Read(b)
 }
 
 // Write implements [io.Writer].
 func (h *handshakeConn) Write(b []byte) (int, error) {
-	defer h.wait()()
+	defer h.yieldSlot()()
 	return h.Conn.Write(b)
 }
 
 // yieldSlot releases the handshake's CPU slot, and returns a function that reacquires it.
-func (h *handshakeConn) wait() (over func()) {
-	if !h.computes {
+func (h *handshakeConn) yieldSlot() (reacquire func()) {
+	if !h.handshaking {
 		return func() {}
 	}
-	<-slots
-	return func() { slots <- struct{}{} }
+	<-cpuSlots
+	return func() { cpuSlots <- struct{}{} }
 }

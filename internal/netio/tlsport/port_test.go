@@ -15,25 +15,25 @@ import (
 )
 
 // Handshakes may use only half of the processors, regardless of GOMAXPROCS.
-func TestHalf(t *testing.T) {
+func TestSlotCount(t *testing.T) {
 	for _, c := range []struct{ threads, processors, want int }{{1, 1, 1}, {2, 8, 1}, {8, 8, 4}, {64, 4, 2}} {
-		if got := half(c.threads, c.processors); got != c.want {
+		if got := slotCount(c.threads, c.processors); got != c.want {
 			t.Errorf("%d of %d processors for %d threads", got, c.processors, c.threads)
 		}
 	}
 }
 
 // fakeConn is a connection with a given remote IP address.
-type from struct {
+type fakeConn struct {
 	net.Conn
 
 	ip net.IP
 }
 
-func (c from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.ip, Port: 7} }
+func (c fakeConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.ip, Port: 7} }
 
 // If one address floods the port with stalled handshakes, only that address's connections are evicted.
-func TestCrowd(t *testing.T) {
+func TestFloodFromOneAddress(t *testing.T) {
 	p := New(nil)
 	var open sync.WaitGroup
 	defer open.Wait()
@@ -41,21 +41,21 @@ func TestCrowd(t *testing.T) {
 	begin := func(ip net.IP) (client net.Conn) {
 		here, there := net.Pipe()
 		open.Go(func() {
-			if _, err := p.Handshake(from{there, ip}, []byte{clientHello}, time.Minute); err == nil {
+			if _, err := p.Handshake(fakeConn{there, ip}, []byte{clientHello}, time.Minute); err == nil {
 				t.Errorf("%v got through", ip)
 			}
 			ended <- ip
 		})
 		return here
 	}
-	crowd, other := net.IPv4(192, 0, 2, 1), net.IPv4(192, 0, 2, 2)
+	flooder, other := net.IPv4(192, 0, 2, 1), net.IPv4(192, 0, 2, 2)
 	quiet := begin(other)
 	clients := make([]net.Conn, 0, maxHandshakes+10)
 	for range cap(clients) {
-		clients = append(clients, begin(crowd))
+		clients = append(clients, begin(flooder))
 	}
 	for range 11 {
-		if ip := <-ended; !ip.Equal(crowd) {
+		if ip := <-ended; !ip.Equal(flooder) {
 			t.Errorf("%v is put out", ip)
 		}
 	}
@@ -66,15 +66,15 @@ func TestCrowd(t *testing.T) {
 
 // Clients that never read the server's reply do not block other handshakes.
 func TestStuckClient(t *testing.T) {
-	config := &tls.Config{Certificates: []tls.Certificate{certificate(t)}}
+	config := &tls.Config{Certificates: []tls.Certificate{selfSignedCertificate(t)}}
 	p := New(config)
 	var open sync.WaitGroup
 	defer open.Wait()
-	for range cap(slots) {
+	for range cap(cpuSlots) {
 		here, there := net.Pipe()
 		defer here.Close()
 		open.Go(func() { _, _ = p.Handshake(there, nil, time.Minute) })
-		hello := &first{Conn: here}
+		hello := &writeOnlyConn{Conn: here}
 		_ = tls.Client(hello, &tls.Config{InsecureSkipVerify: true}).Handshake() // sends its hello, but never reads the reply
 	}
 	here, there := net.Pipe()
@@ -91,12 +91,12 @@ func TestStuckClient(t *testing.T) {
 }
 
 // writeOnlyConn is a connection that never reads what its peer sends.
-type first struct{ net.Conn }
+type writeOnlyConn struct{ net.Conn }
 
-func (first) Read([]byte) (int, error) { return 0, io.EOF }
-func (first) Close() error             { return nil }
+func (writeOnlyConn) Read([]byte) (int, error) { return 0, io.EOF }
+func (writeOnlyConn) Close() error             { return nil }
 
-func certificate(t *testing.T) tls.Certificate {
+func selfSignedCertificate(t *testing.T) tls.Certificate {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

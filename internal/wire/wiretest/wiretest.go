@@ -55,15 +55,15 @@ func Decoder[M any](decode func([]byte) (M, error), seeds ...[]byte) Codec {
 // when codecs are added.
 func Fuzz(f *testing.F, codecs ...Codec) {
 	f.Helper()
-	owners := make(map[string][]Codec)
+	bySeed := make(map[string][]Codec)
 	for _, c := range codecs {
 		for _, seed := range c.seeds {
 			f.Add(seed)
-			owners[string(seed)] = append(owners[string(seed)], c)
+			bySeed[string(seed)] = append(bySeed[string(seed)], c)
 		}
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		for _, c := range owners[string(b)] {
+		for _, c := range bySeed[string(b)] {
 			if err := c.check(t, b); err != nil {
 				t.Fatalf("the seed %x is refused, and so leads the fuzzer nowhere: %v", b, err)
 			}

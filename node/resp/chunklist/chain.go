@@ -19,18 +19,18 @@ const (
 type List struct {
 	head
 
-	read    func(numbers []uint64) ([][]byte, error)
-	chunks  map[uint64][][]byte // the chunks that were read or created, by number
-	changed map[uint64]bool
-	ahead   int // number of chunks in the latest read-ahead
+	read      func(numbers []uint64) ([][]byte, error)
+	chunks    map[uint64][][]byte // the chunks that were read or created, by number
+	changed   map[uint64]bool
+	readAhead int // number of chunks in the latest read-ahead
 }
 
 // A list consists of parts, each identified by a number: the front elements in the head, then the chunks,
 // then the back elements in the head.
 const (
-	frontPart  = 0
-	firstChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides
-	backPart   = math.MaxUint64
+	frontPart    = 0
+	initialChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides
+	backPart     = math.MaxUint64
 )
 
 // Open returns the list with the given head record. A nil head opens an empty list. The function read must
@@ -47,10 +47,10 @@ func (c *List) Len() int { return c.length }
 func (c *List) HasDeadChunks() bool { return len(c.dead) > 0 }
 
 // Chunks returns the number of chunks.
-func (c *List) Chunks() int { return c.runs.count() }
+func (c *List) Chunks() int { return c.runs.chunkCount() }
 
 // outermostPart returns the number of the part at the given end of the list.
-func outermost(end End) uint64 {
+func outermostPart(end End) uint64 {
 	if end == Back {
 		return backPart
 	}
@@ -59,9 +59,9 @@ func outermost(end End) uint64 {
 
 // nextPart returns the number of the part that follows the part at in the direction to. ok is false if no
 // part follows.
-func (c *List) next(at uint64, to End) (next uint64, ok bool) {
+func (c *List) nextPart(at uint64, to End) (next uint64, ok bool) {
 	if to == Front {
-		return c.before(at)
+		return c.previousPart(at)
 	}
 	if at == backPart {
 		return 0, false
@@ -74,7 +74,7 @@ func (c *List) next(at uint64, to End) (next uint64, ok bool) {
 	return backPart, true
 }
 
-func (c *List) before(at uint64) (uint64, bool) {
+func (c *List) previousPart(at uint64) (uint64, bool) {
 	if at == frontPart {
 		return 0, false
 	}
@@ -88,7 +88,7 @@ func (c *List) before(at uint64) (uint64, bool) {
 
 // readPart returns the elements of a part, without those that were popped. If it has to load a chunk, it also
 // reads ahead in the direction to, and each further load reads more chunks.
-func (c *List) part(at uint64, to End) ([][]byte, error) {
+func (c *List) readPart(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
 		return c.front, nil
@@ -97,27 +97,27 @@ func (c *List) part(at uint64, to End) ([][]byte, error) {
 	}
 	all, known := c.chunks[at]
 	if !known {
-		if err := c.load(at, to); err != nil {
+		if err := c.loadChunks(at, to); err != nil {
 			return nil, err
 		}
 		all = c.chunks[at]
 	}
-	if at == c.first() {
-		all = all[min(c.skip, len(all)):]
+	if at == c.firstChunk() {
+		all = all[min(c.poppedFront, len(all)):]
 	}
-	if at == c.last() {
-		all = all[:max(0, len(all)-c.cut)]
+	if at == c.lastChunk() {
+		all = all[:max(0, len(all)-c.poppedBack)]
 	}
 	return all, nil
 }
 
 // maxReadAhead limits the number of chunks in one read.
-const mostAhead = 256
+const maxReadAhead = 256
 
-func (c *List) load(at uint64, to End) error {
-	c.ahead = max(1, min(4*c.ahead, mostAhead))
-	numbers := make([]uint64, 0, c.ahead)
-	for more := true; more && at != frontPart && at != backPart && len(numbers) < c.ahead; at, more = c.next(at, to) {
+func (c *List) loadChunks(at uint64, to End) error {
+	c.readAhead = max(1, min(4*c.readAhead, maxReadAhead))
+	numbers := make([]uint64, 0, c.readAhead)
+	for more := true; more && at != frontPart && at != backPart && len(numbers) < c.readAhead; at, more = c.nextPart(at, to) {
 		if _, known := c.chunks[at]; !known {
 			numbers = append(numbers, at)
 		}
@@ -127,7 +127,7 @@ func (c *List) load(at uint64, to End) error {
 		return err
 	}
 	for i, b := range got {
-		if c.dead.find(numbers[i]) >= 0 { // a merged run may include a dead chunk whose record still exists
+		if c.dead.indexOf(numbers[i]) >= 0 { // a merged run may include a dead chunk whose record still exists
 			b = nil
 		}
 		if c.chunks[numbers[i]], err = decodeChunk(b); err != nil {
@@ -138,7 +138,7 @@ func (c *List) load(at uint64, to End) error {
 }
 
 // setPart replaces the elements of a part. A chunk that becomes empty is removed.
-func (c *List) set(at uint64, elements [][]byte) {
+func (c *List) setPart(at uint64, elements [][]byte) {
 	switch at {
 	case frontPart:
 		c.front = elements
@@ -147,23 +147,23 @@ func (c *List) set(at uint64, elements [][]byte) {
 		c.back = elements
 		return
 	}
-	c.untrim(at)
+	c.resetPopped(at)
 	c.chunks[at], c.changed[at] = elements, true
 	if len(elements) > 0 {
-		c.runs = c.runs.with(at)
+		c.runs = c.runs.withChunk(at)
 	} else {
-		c.runs = c.runs.without(at).atMost(mostRuns)
+		c.runs = c.runs.withoutChunk(at).mergeDownTo(maxRuns)
 	}
 }
 
 // resetPopped clears the count of elements popped from a chunk, because the chunk is being replaced or
 // removed.
-func (c *List) untrim(at uint64) {
-	if at == c.first() {
-		c.skip = 0
+func (c *List) resetPopped(at uint64) {
+	if at == c.firstChunk() {
+		c.poppedFront = 0
 	}
-	if at == c.last() {
-		c.cut = 0
+	if at == c.lastChunk() {
+		c.poppedBack = 0
 	}
 }
 
@@ -177,69 +177,69 @@ func (c *List) Push(end End, elements ...[]byte) error {
 		slices.Reverse(elements)
 		c.front = append(elements, c.front...)
 	}
-	return c.settle()
+	return c.shrinkHead()
 }
 
 // Pop removes up to n elements from the given end, and returns them with the outermost first.
-func (c *List) Pop(end End, n int) (gone [][]byte, err error) {
-	from := outermost(end)
+func (c *List) Pop(end End, n int) (popped [][]byte, err error) {
+	from := outermostPart(end)
 	for n = min(n, c.length); n > 0; {
-		all, err := c.part(from, !end)
+		all, err := c.readPart(from, !end)
 		if err != nil {
 			return nil, err
 		}
 		k := min(n, len(all))
 		if end == Back {
 			for _, e := range slices.Backward(all[len(all)-k:]) {
-				gone = append(gone, e)
+				popped = append(popped, e)
 			}
 			all = all[:len(all)-k]
 		} else {
-			gone, all = append(gone, all[:k]...), all[k:]
+			popped, all = append(popped, all[:k]...), all[k:]
 		}
 		at := from
 		var more bool
-		from, more = c.next(from, !end)
-		c.shorten(at, end, k, all)
+		from, more = c.nextPart(from, !end)
+		c.shortenPart(at, end, k, all)
 		if n, c.length = n-k, c.length-k; !more { // the list is shorter than its head says, so a disk has lost chunks
 			n, c.length = 0, len(c.front)+len(c.back)
 		}
 	}
-	return gone, nil
+	return popped, nil
 }
 
 // shortenPart removes n elements at the given end from the outermost non-empty part, which leaves the
 // elements in rest. A chunk's record is not rewritten: the head counts the removed elements until the chunk
 // is empty.
-func (c *List) shorten(at uint64, end End, n int, rest [][]byte) {
+func (c *List) shortenPart(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
-		c.set(at, rest)
+		c.setPart(at, rest)
 	case end == Back:
-		c.cut += n
+		c.poppedBack += n
 	default:
-		c.skip += n
+		c.poppedFront += n
 	}
 }
 
 // shrinkHead moves elements from the head into chunks if the head holds too many elements or bytes.
-func (c *List) settle() error {
-	if len(c.front) >= most {
-		if err := c.spill(Front); err != nil {
+func (c *List) shrinkHead() error {
+	if len(c.front) >= chunkElements {
+		if err := c.spillHead(Front); err != nil {
 			return err
 		}
 	}
-	if len(c.back) >= most {
-		if err := c.spill(Back); err != nil {
+	if len(c.back) >= chunkElements {
+		if err := c.spillHead(Back); err != nil {
 			return err
 		}
 	}
 	for {
 		front, back := sizeOf(c.front), sizeOf(c.back)
-		if front+back <= mostBytes {
+		if front+back <= chunkBytes {
 			return nil
 		}
-		if err := c.spill(back >= front); err != nil {
+		if err := c.spillHead(back >= front); err != nil {
 			return err
 		}
 	}
@@ -247,18 +247,18 @@ func (c *List) settle() error {
 
 // spillHead moves the head's elements at the given end into new chunks. If the outermost chunk is partly
 // popped, it is rewritten together with these elements.
-func (c *List) spill(end End) error {
-	at, elements, gone := c.last(), c.back, c.cut
+func (c *List) spillHead(end End) error {
+	at, elements, popped := c.lastChunk(), c.back, c.poppedBack
 	if end == Front {
-		at, elements, gone = c.first(), c.front, c.skip
+		at, elements, popped = c.firstChunk(), c.front, c.poppedFront
 	}
 	switch {
 	case len(c.runs) == 0:
-		at = firstChunk
-	case gone == 0:
-		at = step(at, end)
+		at = initialChunk
+	case popped == 0:
+		at = adjacentChunk(at, end)
 	default:
-		left, err := c.part(at, end)
+		left, err := c.readPart(at, end)
 		if err != nil {
 			return err
 		}
@@ -268,20 +268,20 @@ func (c *List) spill(end End) error {
 			elements = slices.Concat(elements, left)
 		}
 	}
-	pieces := split(elements, end)
-	var stay [][]byte // the last piece stays in the head, where later pushes can fill it
-	if last := len(pieces) - 1; last > 0 && sizeOf(pieces[last]) <= mostBytes {
-		stay, pieces = pieces[last], pieces[:last]
+	pieces := splitIntoChunks(elements, end)
+	var keep [][]byte // the last piece stays in the head, where later pushes can fill it
+	if last := len(pieces) - 1; last > 0 && sizeOf(pieces[last]) <= chunkBytes {
+		keep, pieces = pieces[last], pieces[:last]
 	}
 	for _, p := range pieces {
-		c.set(at, p)
-		at = step(at, end)
+		c.setPart(at, p)
+		at = adjacentChunk(at, end)
 	}
-	c.set(outermost(end), stay)
+	c.setPart(outermostPart(end), keep)
 	return nil
 }
 
-func step(at uint64, to End) uint64 {
+func adjacentChunk(at uint64, to End) uint64 {
 	if to == Back {
 		return at + 1
 	}

@@ -10,15 +10,15 @@ import (
 )
 
 // fakeStore holds the records of one list in place of a cluster.
-type shelf struct {
-	records map[uint64][]byte // by chunk number; 0 is the head
-	reads   int               // number of chunks read
-	edits   int               // number of changes that wrote more than the head
+type fakeStore struct {
+	records           map[uint64][]byte // by chunk number; 0 is the head
+	reads             int               // number of chunks read
+	multiRecordWrites int               // number of changes that wrote more than the head
 }
 
-func newShelf() *shelf { return &shelf{records: map[uint64][]byte{}} }
+func newFakeStore() *fakeStore { return &fakeStore{records: map[uint64][]byte{}} }
 
-func (s *shelf) open(t interface{ Fatal(args ...any) }) *List {
+func (s *fakeStore) openList(t interface{ Fatal(args ...any) }) *List {
 	c, err := Open(s.records[0], func(numbers []uint64) (all [][]byte, err error) {
 		s.reads += len(numbers)
 		for _, n := range numbers {
@@ -32,10 +32,10 @@ func (s *shelf) open(t interface{ Fatal(args ...any) }) *List {
 	return c
 }
 
-func (s *shelf) store(c *List) {
+func (s *fakeStore) saveList(c *List) {
 	changes := c.Changes()
 	if len(changes) > 1 {
-		s.edits++
+		s.multiRecordWrites++
 	}
 	for _, r := range changes {
 		if r.Data == nil {
@@ -48,35 +48,35 @@ func (s *shelf) store(c *List) {
 
 // After any sequence of operations, a list has the same elements as a plain slice, and its head stays within
 // 4 KiB.
-func TestChainIsASlice(t *testing.T) {
+func TestListMatchesSlice(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s, want := newShelf(), [][]byte(nil)
+		s, want := newFakeStore(), [][]byte(nil)
 		element := rapid.Custom(func(t *rapid.T) []byte {
 			size := rapid.SampledFrom([]int{0, 1, 2, 40, 300, 3000, 5000}).Draw(t, "size")
 			return bytes.Repeat([]byte{byte(rapid.IntRange('a', 'c').Draw(t, "letter"))}, size)
 		})
 		end := rapid.Custom(func(t *rapid.T) End { return End(rapid.Bool().Draw(t, "back")) })
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
-			c := s.open(t)
+			c := s.openList(t)
 			if rapid.IntRange(0, 3).Draw(t, "way") > 0 {
-				want = change(t, c, want, element, end)
+				want = changeAtEnd(t, c, want, element, end)
 			} else {
-				want = changeWithin(t, c, want, element, end)
+				want = changeInMiddle(t, c, want, element, end)
 			}
-			s.store(c)
-			check(t, s, want)
+			s.saveList(c)
+			checkContents(t, s, want)
 		}
-		c := s.open(t)
+		c := s.openList(t)
 		if err := c.Trim(0, 0); err != nil {
 			t.Fatal(err)
 		}
-		if s.store(c); len(s.records) > 0 {
+		if s.saveList(c); len(s.records) > 0 {
 			t.Fatalf("an empty chain leaves %d records", len(s.records))
 		}
 	})
 }
 
-func change(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+func changeAtEnd(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
 	end := ends.Draw(t, "end")
 	if rapid.Bool().Draw(t, "push") {
 		some := rapid.SliceOfN(element, 0, 150).Draw(t, "some")
@@ -107,7 +107,7 @@ func change(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte]
 	return rest
 }
 
-func changeWithin(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+func changeInMiddle(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
 	if len(want) == 0 {
 		return want
 	}
@@ -124,8 +124,8 @@ func changeWithin(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[
 		want, err = slices.Insert(want, i, e), c.Insert(i, e)
 	case 2:
 		from, n := ends.Draw(t, "from"), rapid.IntRange(0, 60).Draw(t, "n")
-		e, before := c.at(t, i), len(want)
-		want = without(want, from, want[i], n)
+		e, before := c.mustGet(t, i), len(want)
+		want = removeEqual(want, from, want[i], n)
 		var removed int
 		if removed, err = c.Remove(from, e, n); removed != before-len(want) {
 			t.Fatalf("%d were removed, want %d", removed, before-len(want))
@@ -137,7 +137,7 @@ func changeWithin(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[
 	return want
 }
 
-func (c *List) at(t *rapid.T, i int) []byte {
+func (c *List) mustGet(t *rapid.T, i int) []byte {
 	got, err := c.Range(i, i+1)
 	if err != nil || len(got) != 1 {
 		t.Fatalf("element %d: %d elements, %v", i, len(got), err)
@@ -145,8 +145,8 @@ func (c *List) at(t *rapid.T, i int) []byte {
 	return got[0]
 }
 
-func check(t *rapid.T, s *shelf, want [][]byte) {
-	c := s.open(t)
+func checkContents(t *rapid.T, s *fakeStore, want [][]byte) {
+	c := s.openList(t)
 	if c.Len() != len(want) {
 		t.Fatalf("%d elements, want %d", c.Len(), len(want))
 	}
@@ -175,13 +175,13 @@ func check(t *rapid.T, s *shelf, want [][]byte) {
 // expensive.
 func TestQueueStaysSmall(t *testing.T) {
 	for _, stuck := range []int{0, 1} { // number of elements that stay at the front forever
-		s := newShelf()
+		s := newFakeStore()
 		do := func(do func(*List) error) {
-			c := s.open(t)
+			c := s.openList(t)
 			if err := do(c); err != nil {
 				t.Fatal(err)
 			}
-			s.store(c)
+			s.saveList(c)
 		}
 		for i := range stuck {
 			do(func(c *List) error { return c.Push(Front, fmt.Append(nil, "stuck", i)) })
@@ -201,11 +201,11 @@ func TestQueueStaysSmall(t *testing.T) {
 				return err
 			})
 		}
-		if c := s.open(t); c.Len() != waiting+stuck || len(s.records) > 10 || len(s.records[0]) > 4096 {
+		if c := s.openList(t); c.Len() != waiting+stuck || len(s.records) > 10 || len(s.records[0]) > 4096 {
 			t.Errorf("%d elements in %d records, the head has %d bytes", c.Len(), len(s.records), len(s.records[0]))
 		}
-		if most := all / 16; stuck == 0 && s.edits > most {
-			t.Errorf("%d changes of several records, want %d at most", s.edits, most)
+		if most := all / 16; stuck == 0 && s.multiRecordWrites > most {
+			t.Errorf("%d changes of several records, want %d at most", s.multiRecordWrites, most)
 		}
 		if s.reads > 8*all {
 			t.Errorf("%d chunks were read", s.reads)
@@ -214,34 +214,34 @@ func TestQueueStaysSmall(t *testing.T) {
 }
 
 // Trimmed elements disappear for readers immediately, even if later changes must remove their records.
-func TestManyGoInSteps(t *testing.T) {
-	s := newShelf()
-	c := s.open(t)
-	const many = 3 * MaxRemovedChunks * most
+func TestLargeTrimRemovesRecordsGradually(t *testing.T) {
+	s := newFakeStore()
+	c := s.openList(t)
+	const many = 3 * MaxRemovedChunks * chunkElements
 	for i := range many {
 		if err := c.Push(Back, fmt.Append(nil, i)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	s.store(c)
+	s.saveList(c)
 	s.reads = 0
-	c = s.open(t)
+	c = s.openList(t)
 	if err := c.Trim(10, 20); err != nil {
 		t.Fatal(err)
 	}
-	if s.store(c); s.reads > 2 {
+	if s.saveList(c); s.reads > 2 {
 		t.Errorf("%d chunks were read", s.reads)
 	}
 	for range 3 {
-		c = s.open(t)
-		if err := c.Push(Back, bytes.Repeat([]byte("x"), mostBytes)); err != nil {
+		c = s.openList(t)
+		if err := c.Push(Back, bytes.Repeat([]byte("x"), chunkBytes)); err != nil {
 			t.Fatal(err)
 		}
-		s.store(c)
+		s.saveList(c)
 	}
-	c = s.open(t)
+	c = s.openList(t)
 	got, err := c.Range(0, c.Len())
-	if err != nil || len(got) != 13 || string(got[0]) != "10" || string(got[9]) != "19" || len(got[12]) != mostBytes {
+	if err != nil || len(got) != 13 || string(got[0]) != "10" || string(got[9]) != "19" || len(got[12]) != chunkBytes {
 		t.Errorf("%d elements, %v", len(got), err)
 	}
 	if len(s.records) > 5 {

@@ -9,20 +9,20 @@ import (
 // hold such records. An operation may then fail, but it must return.
 func FuzzRecords(f *testing.F) {
 	for _, n := range []int{3, 200} {
-		s := newShelf()
-		c := s.open(f)
+		s := newFakeStore()
+		c := s.openList(f)
 		if err := c.Push(Back, bytes.Split(bytes.Repeat([]byte("e"), n), nil)...); err != nil {
 			f.Fatal(err)
 		}
-		s.store(c)
-		f.Add(s.records[0], s.records[c.first()])
+		s.saveList(c)
+		f.Add(s.records[0], s.records[c.firstChunk()])
 	}
 	f.Fuzz(func(_ *testing.T, head, chunk []byte) {
 		for _, use := range []func(c *List){
 			func(c *List) { _, _ = c.Range(0, min(c.Len(), 300)) },
 			func(c *List) { _, _ = c.Pop(Front, 70) },
 			func(c *List) { _, _ = c.Pop(Back, 70) },
-			func(c *List) { _ = c.Push(Front, make([]byte, mostBytes)) },
+			func(c *List) { _ = c.Push(Front, make([]byte, chunkBytes)) },
 			func(c *List) { _, _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
 		} {
 			reads := 0

@@ -12,12 +12,12 @@ import (
 // These constants define the record format and its limits. Chunks and heads normally stay below 4 KiB, the
 // size up to which a value is stored inline in its record.
 const (
-	most      = 64      // elements per new chunk, and at each end of the head
-	mostBytes = 3 << 10 // bytes per new chunk, and in the head; a larger element gets its own chunk
-	mostRuns  = 32
-	maxChunk  = 1 << 20 // limit on the number of elements when decoding a record
-	maxBytes  = 1 << 28
-	version   = 1
+	chunkElements      = 64      // elements per new chunk, and at each end of the head
+	chunkBytes         = 3 << 10 // bytes per new chunk, and in the head; a larger element gets its own chunk
+	maxRuns            = 32
+	maxDecodedElements = 1 << 20 // limit on the number of elements when decoding a record
+	maxDecodedBytes    = 1 << 28
+	version            = 1
 )
 
 // HeadName is the name of the item that stores the head of a list.
@@ -29,15 +29,15 @@ type head struct {
 	// long as it has a note.
 	Note []byte
 
-	length      int
-	runs        runs // numbers of the list's chunks
-	dead        runs // numbers of emptied chunks whose records must still be removed; see [List.Changes]
-	skip, cut   int  // elements popped from the front of the first chunk, and from the back of the last
-	front, back [][]byte
+	length                  int
+	runs                    runs // numbers of the list's chunks
+	dead                    runs // numbers of emptied chunks whose records must still be removed; see [List.Changes]
+	poppedFront, poppedBack int  // elements popped from the front of the first chunk, and from the back of the last
+	front, back             [][]byte
 }
 
 // firstChunk returns the number of the first chunk, or 0 if there are no chunks.
-func (h *head) first() uint64 {
+func (h *head) firstChunk() uint64 {
 	if len(h.runs) == 0 {
 		return 0
 	}
@@ -45,7 +45,7 @@ func (h *head) first() uint64 {
 }
 
 // lastChunk returns the number of the last chunk, or 0 if there are no chunks.
-func (h *head) last() uint64 {
+func (h *head) lastChunk() uint64 {
 	if len(h.runs) == 0 {
 		return 0
 	}
@@ -54,15 +54,15 @@ func (h *head) last() uint64 {
 
 // splitIntoChunks splits elements into pieces that each fit into a chunk. The pieces are ordered in the
 // direction to, and the last piece may not be full.
-func split(elements [][]byte, to End) (parts [][][]byte) {
+func splitIntoChunks(elements [][]byte, to End) (parts [][][]byte) {
 	for len(elements) > 0 {
 		n, size := 0, 0
-		for n < min(len(elements), most) {
+		for n < min(len(elements), chunkElements) {
 			next := elements[n]
 			if to == Front {
 				next = elements[len(elements)-1-n]
 			}
-			if size += sizeOf([][]byte{next}); n > 0 && size > mostBytes {
+			if size += sizeOf([][]byte{next}); n > 0 && size > chunkBytes {
 				break
 			}
 			n++
@@ -85,7 +85,7 @@ func sizeOf(elements [][]byte) (n int) {
 	return n
 }
 
-func appendAll(dst []byte, elements [][]byte) []byte {
+func appendElements(dst []byte, elements [][]byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(elements)))
 	for _, e := range elements {
 		dst = wire.AppendBytes(dst, e)
@@ -93,10 +93,10 @@ func appendAll(dst []byte, elements [][]byte) []byte {
 	return dst
 }
 
-func readAll(rd *wire.Reader) [][]byte {
-	all := make([][]byte, rd.Count(1, maxChunk))
+func readElements(rd *wire.Reader) [][]byte {
+	all := make([][]byte, rd.Count(1, maxDecodedElements))
 	for i := range all {
-		all[i] = rd.Bytes(maxBytes)
+		all[i] = rd.Bytes(maxDecodedBytes)
 	}
 	return all
 }
@@ -104,9 +104,9 @@ func readAll(rd *wire.Reader) [][]byte {
 func (h *head) encode() []byte {
 	b := make([]byte, 0, 64+len(h.Note)+16*len(h.runs)+sizeOf(h.front)+sizeOf(h.back))
 	b = binary.AppendUvarint(append(b, version), uint64(h.length))
-	b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(h.skip)), uint64(h.cut))
-	b = h.dead.append(h.runs.append(b))
-	return wire.AppendBytes(appendAll(appendAll(b, h.front), h.back), h.Note)
+	b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(h.poppedFront)), uint64(h.poppedBack))
+	b = h.dead.appendTo(h.runs.appendTo(b))
+	return wire.AppendBytes(appendElements(appendElements(b, h.front), h.back), h.Note)
 }
 
 var (
@@ -122,9 +122,9 @@ func decodeHead(b []byte) (h head, err error) {
 	if rd.Byte() != version {
 		return h, errVersion
 	}
-	h.length, h.skip, h.cut = int(rd.Uvarint()), int(rd.Uvarint()), int(rd.Uvarint())
+	h.length, h.poppedFront, h.poppedBack = int(rd.Uvarint()), int(rd.Uvarint()), int(rd.Uvarint())
 	h.runs, h.dead = readRuns(rd), readRuns(rd)
-	h.front, h.back, h.Note = readAll(rd), readAll(rd), rd.Bytes(maxBytes)
+	h.front, h.back, h.Note = readElements(rd), readElements(rd), rd.Bytes(maxDecodedBytes)
 	if err = rd.Close(); err != nil {
 		return head{}, fmt.Errorf("the head cannot be read: %w", err)
 	}
@@ -145,7 +145,7 @@ func decodeChunk(b []byte) ([][]byte, error) {
 		return nil, nil
 	}
 	rd := wire.NewReader(b)
-	all := readAll(rd)
+	all := readElements(rd)
 	if err := rd.Close(); err != nil {
 		return nil, fmt.Errorf("a chunk cannot be read: %w", err)
 	}
@@ -169,10 +169,10 @@ func (c *List) Changes() []Record {
 	all := make([]Record, 1, 1+len(c.changed))
 	for at := range c.changed {
 		if elements := c.chunks[at]; len(elements) > 0 {
-			all = append(all, Record{Number: at, Data: appendAll(nil, elements)})
-			c.dead = c.dead.without(at)
+			all = append(all, Record{Number: at, Data: appendElements(nil, elements)})
+			c.dead = c.dead.withoutChunk(at)
 		} else {
-			c.dead = c.dead.with(at)
+			c.dead = c.dead.withChunk(at)
 		}
 	}
 	for range MaxRemovedChunks {
@@ -180,7 +180,7 @@ func (c *List) Changes() []Record {
 			break
 		}
 		at := c.dead[0].first
-		all, c.dead = append(all, Record{Number: at}), c.dead.without(at)
+		all, c.dead = append(all, Record{Number: at}), c.dead.withoutChunk(at)
 	}
 	if c.length > 0 || len(c.dead) > 0 || len(c.Note) > 0 {
 		all[0].Data = c.encode()
@@ -205,8 +205,8 @@ func (c *List) reopenGaps() {
 	}
 	slices.Sort(empty)
 	for _, at := range empty {
-		c.untrim(at)
-		c.runs = c.runs.without(at)
+		c.resetPopped(at)
+		c.runs = c.runs.withoutChunk(at)
 	}
-	c.runs = c.runs.atMost(mostRuns)
+	c.runs = c.runs.mergeDownTo(maxRuns)
 }

@@ -17,8 +17,8 @@ func (c *List) PastEnd() Position { return Position{backPart, len(c.back)} }
 // EachFrom calls visit for each element until visit returns false. Towards the back, it starts with the
 // element at p. Towards the front, it starts with the element before p.
 func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) error {
-	for more := true; more; p.part, more = c.next(p.part, to) {
-		all, err := c.part(p.part, to)
+	for more := true; more; p.part, more = c.nextPart(p.part, to) {
+		all, err := c.readPart(p.part, to)
 		if err != nil {
 			return err
 		}
@@ -46,30 +46,30 @@ func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) e
 // Splice replaces n elements at position p with the given elements. n must be 0 or 1, because the next
 // element may be in another chunk.
 func (c *List) Splice(p Position, n int, elements ...[]byte) error {
-	all, err := c.part(p.part, Back)
+	all, err := c.readPart(p.part, Back)
 	if err != nil {
 		return err
 	}
-	c.set(p.part, slices.Concat(all[:p.offset], elements, all[p.offset+n:]))
+	c.setPart(p.part, slices.Concat(all[:p.offset], elements, all[p.offset+n:]))
 	c.length += len(elements) - n
 	if len(elements) < n {
-		return c.compact(p.part)
+		return c.compactChunks(p.part)
 	}
-	return c.relieve(p.part)
+	return c.spillOverflow(p.part)
 }
 
 // compactChunks moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front.
 // Otherwise each element that outlives its neighbors would occupy a chunk and a run, and readers would have
 // to read the empty chunks in merged runs.
-func (c *List) compact(at uint64) error {
-	for n := 0; n < mostCompacted && at != frontPart && at != backPart; n++ {
-		c.ahead = 0
-		few, err := c.part(at, Back)
-		if err != nil || len(few) > most/4 {
+func (c *List) compactChunks(at uint64) error {
+	for n := 0; n < maxCompacted && at != frontPart && at != backPart; n++ {
+		c.readAhead = 0
+		few, err := c.readPart(at, Back)
+		if err != nil || len(few) > chunkElements/4 {
 			return err
 		}
-		next, _ := c.next(at, Back)
-		if to, _ := c.before(at); to != frontPart && len(few) > 0 {
+		next, _ := c.nextPart(at, Back)
+		if to, _ := c.previousPart(at); to != frontPart && len(few) > 0 {
 			if err := c.moveDown(at, to, few); err != nil {
 				return err
 			}
@@ -79,22 +79,22 @@ func (c *List) compact(at uint64) error {
 	return nil
 }
 
-const mostCompacted = 8
+const maxCompacted = 8
 
 // moveDown appends the elements of the chunk at to the preceding chunk, to. If they do not fit, it renumbers
 // the chunk to close the gap between the two.
 func (c *List) moveDown(at, to uint64, few [][]byte) error {
-	c.ahead = 0
-	all, err := c.part(to, Front)
+	c.readAhead = 0
+	all, err := c.readPart(to, Front)
 	if err != nil {
 		return err
 	}
-	if all = slices.Concat(all, few); len(all) > most || sizeOf(all) > mostBytes {
+	if all = slices.Concat(all, few); len(all) > chunkElements || sizeOf(all) > chunkBytes {
 		to, all = to+1, few
 	}
 	if to != at {
-		c.set(to, all)
-		c.set(at, nil)
+		c.setPart(to, all)
+		c.setPart(at, nil)
 	}
 	return nil
 }
@@ -126,17 +126,17 @@ func (c *List) Search(before func(element []byte) bool) (at Position, found []by
 // searchChunks returns the number of the first part after the chunks in which before is true for all
 // elements.
 func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err error) {
-	low, high := 0, c.runs.count()
+	low, high := 0, c.runs.chunkCount()
 	for step := 1; low < high; step *= 2 {
 		at := high - step
 		if step > high-low {
 			at, step = (low+high)/2, high-low
 		}
-		c.ahead = 0 // a binary search gains nothing from reading ahead
+		c.readAhead = 0 // a binary search gains nothing from reading ahead
 		var all [][]byte
 		next := at
 		for ; len(all) == 0 && next < high; next++ { // skip the empty chunks in merged runs
-			if all, err = c.part(c.runs.at(next), Back); err != nil {
+			if all, err = c.readPart(c.runs.nthChunk(next), Back); err != nil {
 				return 0, err
 			}
 		}
@@ -146,23 +146,23 @@ func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err 
 			high = at
 		}
 	}
-	return c.runs.at(low), nil
+	return c.runs.nthChunk(low), nil
 }
 
 // DropFrontChunks removes whole chunks from the front while canDrop returns true. canDrop receives the
 // chunk's number of elements and its last element. DropFrontChunks returns the number of elements removed.
-func (c *List) DropFrontChunks(may func(elements int, last []byte) bool) (gone int, err error) {
+func (c *List) DropFrontChunks(canDrop func(elements int, last []byte) bool) (removed int, err error) {
 	for len(c.runs) > 0 && len(c.front) == 0 {
-		at := c.first()
-		all, err := c.part(at, Back)
+		at := c.firstChunk()
+		all, err := c.readPart(at, Back)
 		if err != nil {
-			return gone, err
+			return removed, err
 		}
-		if len(all) > 0 && !may(len(all), all[len(all)-1]) {
+		if len(all) > 0 && !canDrop(len(all), all[len(all)-1]) {
 			break
 		}
-		c.set(at, nil)
-		gone, c.length = gone+len(all), c.length-len(all)
+		c.setPart(at, nil)
+		removed, c.length = removed+len(all), c.length-len(all)
 	}
-	return gone, nil
+	return removed, nil
 }

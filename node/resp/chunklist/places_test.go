@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func numbered(n int) []byte {
+func numberedElement(n int) []byte {
 	return append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, n%7*50)...)
 }
 
@@ -18,14 +18,14 @@ func numberOf(e []byte) int { return int(binary.BigEndian.Uint64(e)) }
 // Search finds elements in a sorted list after any sequence of pushes and deletions.
 func TestSearch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s, want, last := newShelf(), []int(nil), 0
+		s, want, last := newFakeStore(), []int(nil), 0
 		for range rapid.IntRange(1, 30).Draw(t, "steps") {
-			c := s.open(t)
+			c := s.openList(t)
 			switch rapid.IntRange(0, 3).Draw(t, "change") {
 			case 0, 1:
 				for range rapid.IntRange(1, 300).Draw(t, "more") {
 					last += 2
-					if err := c.Push(Back, numbered(last)); err != nil {
+					if err := c.Push(Back, numberedElement(last)); err != nil {
 						t.Fatal(err)
 					}
 					want = append(want, last)
@@ -40,8 +40,8 @@ func TestSearch(t *testing.T) {
 				}
 				want = want[gone:]
 			}
-			s.store(c)
-			c = s.open(t)
+			s.saveList(c)
+			c = s.openList(t)
 			from := rapid.IntRange(0, last+2).Draw(t, "from")
 			at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < from })
 			if err != nil {
@@ -53,17 +53,17 @@ func TestSearch(t *testing.T) {
 			}
 			before := slices.Clone(want[:i])
 			slices.Reverse(before)
-			if got := c.numbers(t, at, Back); !slices.Equal(got, want[i:]) {
+			if got := c.numbersFrom(t, at, Back); !slices.Equal(got, want[i:]) {
 				t.Fatalf("from %d on are %d, want %d", from, len(got), len(want[i:]))
 			}
-			if got := c.numbers(t, at, Front); !slices.Equal(got, before) {
+			if got := c.numbersFrom(t, at, Front); !slices.Equal(got, before) {
 				t.Fatalf("before %d are %d, want %d", from, len(got), len(before))
 			}
 		}
 	})
 }
 
-func (c *List) numbers(t *rapid.T, from Position, to End) (all []int) {
+func (c *List) numbersFrom(t *rapid.T, from Position, to End) (all []int) {
 	err := c.EachFrom(from, to, func(_ Position, e []byte) bool {
 		all = append(all, numberOf(e))
 		return true
@@ -95,19 +95,19 @@ func deleteSome(t *rapid.T, c *List, want []int, last int) []int {
 }
 
 // A search reads only a few chunks of a long list, and even fewer near the back.
-func TestSearchReadsLittle(t *testing.T) {
-	s := newShelf()
-	c := s.open(t)
+func TestSearchReadsFewChunks(t *testing.T) {
+	s := newFakeStore()
+	c := s.openList(t)
 	const all = 100_000
 	for i := range all {
 		if err := c.Push(Back, binary.BigEndian.AppendUint64(nil, uint64(i))); err != nil {
 			t.Fatal(err)
 		}
 	}
-	s.store(c)
+	s.saveList(c)
 	for _, tt := range []struct{ at, most int }{{all - 1, 0}, {all - 100, 3}, {all / 2, 22}, {0, 22}} {
 		s.reads = 0
-		c = s.open(t)
+		c = s.openList(t)
 		found, _, err := c.Search(func(e []byte) bool { return numberOf(e) < tt.at })
 		if err != nil {
 			t.Fatal(err)
@@ -131,11 +131,11 @@ func TestSearchReadsLittle(t *testing.T) {
 // survivors must not make later deletions more expensive.
 func TestSurvivorsAreCompacted(t *testing.T) {
 	const all, window, every = 20_000, 300, 211
-	s := newShelf()
+	s := newFakeStore()
 	element := func(n int) []byte { return binary.BigEndian.AppendUint64(nil, uint64(n)) }
 	survivors, mostReads := 0, 0
 	for n := range all {
-		c := s.open(t)
+		c := s.openList(t)
 		s.reads = 0
 		err := c.Push(Back, element(n))
 		if old := (n - window) ^ 0b1010101; n < window || old%every == 0 {
@@ -147,9 +147,9 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 			t.Fatal(err)
 		}
 		mostReads = max(mostReads, s.reads)
-		s.store(c)
+		s.saveList(c)
 	}
-	c := s.open(t)
+	c := s.openList(t)
 	if c.Len() != survivors || c.Chunks() > 20 || mostReads > 30 {
 		t.Errorf("%d elements of %d take %d chunks, and one delete read %d chunks", c.Len(), survivors, c.Chunks(), mostReads)
 	}
@@ -158,22 +158,22 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 // If more chunks are emptied than one change can remove, and their runs are merged, the elements in the
 // remaining records must not reappear.
 func TestDeadChunksStayEmpty(t *testing.T) {
-	s := newShelf()
-	c := s.open(t)
+	s := newFakeStore()
+	c := s.openList(t)
 	const chunks = 2*MaxRemovedChunks + 400
-	for i := range chunks * most {
-		if err := c.Push(Back, []byte{byte(i / most % 2)}); err != nil {
+	for i := range chunks * chunkElements {
+		if err := c.Push(Back, []byte{byte(i / chunkElements % 2)}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	s.store(c)
-	c = s.open(t)
-	if _, err := c.Remove(Front, []byte{1}, chunks*most); err != nil {
+	s.saveList(c)
+	c = s.openList(t)
+	if _, err := c.Remove(Front, []byte{1}, chunks*chunkElements); err != nil {
 		t.Fatal(err)
 	}
-	s.store(c)
-	c = s.open(t)
-	if again, err := c.Remove(Front, []byte{1}, chunks*most); err != nil || again != 0 {
+	s.saveList(c)
+	c = s.openList(t)
+	if again, err := c.Remove(Front, []byte{1}, chunks*chunkElements); err != nil || again != 0 {
 		t.Errorf("%d removed elements show again, %v", again, err)
 	}
 }
@@ -181,17 +181,17 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 // Deletions in random order cause runs to be merged. The empty chunks in those runs are read once, not by
 // every later search.
 func TestEmptyChunksAreReadOnce(t *testing.T) {
-	const all = 150 * most
-	s := newShelf()
-	c := s.open(t)
+	const all = 150 * chunkElements
+	s := newFakeStore()
+	c := s.openList(t)
 	for n := range all {
 		if err := c.Push(Back, binary.BigEndian.AppendUint64(nil, uint64(n))); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(all) {
-		s.store(c)
-		c = s.open(t)
+		s.saveList(c)
+		c = s.openList(t)
 		at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < n })
 		if err != nil || found == nil || numberOf(found) != n {
 			t.Fatal(n, found, err)
@@ -202,8 +202,8 @@ func TestEmptyChunksAreReadOnce(t *testing.T) {
 	}
 	c.Note = []byte("stays")
 	for range 2 {
-		s.store(c)
-		c, s.reads = s.open(t), 0
+		s.saveList(c)
+		c, s.reads = s.openList(t), 0
 		if _, found, err := c.Search(func([]byte) bool { return true }); found != nil || err != nil {
 			t.Fatal(found, err)
 		}

@@ -14,8 +14,8 @@ type run struct{ first, end uint64 }
 type runs []run
 
 // withChunk returns rs with the chunk number at added. It may modify rs.
-func (rs runs) with(at uint64) runs {
-	i, beside := slices.BinarySearchFunc(rs, at, func(r run, at uint64) int {
+func (rs runs) withChunk(at uint64) runs {
+	i, adjacent := slices.BinarySearchFunc(rs, at, func(r run, at uint64) int {
 		switch {
 		case r.end < at:
 			return -1
@@ -24,7 +24,7 @@ func (rs runs) with(at uint64) runs {
 		}
 		return 0
 	})
-	if !beside {
+	if !adjacent {
 		return slices.Insert(rs, i, run{at, at + 1})
 	}
 	r := &rs[i]
@@ -37,13 +37,13 @@ func (rs runs) with(at uint64) runs {
 }
 
 // indexOf returns the index of the run that contains the chunk number at, or -1.
-func (rs runs) find(at uint64) int {
+func (rs runs) indexOf(at uint64) int {
 	return slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
 }
 
 // withoutChunk returns rs with the chunk number at removed. It may modify rs.
-func (rs runs) without(at uint64) runs {
-	i := rs.find(at)
+func (rs runs) withoutChunk(at uint64) runs {
+	i := rs.indexOf(at)
 	if i < 0 {
 		return rs
 	}
@@ -54,11 +54,11 @@ func (rs runs) without(at uint64) runs {
 
 // mergeDownTo merges the two closest runs until at most limit runs remain. The numbers in the gap between two
 // merged runs then count as empty chunks.
-func (rs runs) atMost(most int) runs {
-	for len(rs) > most {
+func (rs runs) mergeDownTo(limit int) runs {
+	for len(rs) > limit {
 		nearest := 1
 		for i := range rs[1:] {
-			if rs.gap(i+1) < rs.gap(nearest) {
+			if rs.gapBefore(i+1) < rs.gapBefore(nearest) {
 				nearest = i + 1
 			}
 		}
@@ -69,9 +69,9 @@ func (rs runs) atMost(most int) runs {
 }
 
 // gapBefore returns the number of unused chunk numbers between the i-th run and the previous run.
-func (rs runs) gap(i int) uint64 { return rs[i].first - rs[i-1].end }
+func (rs runs) gapBefore(i int) uint64 { return rs[i].first - rs[i-1].end }
 
-func (rs runs) append(dst []byte) []byte {
+func (rs runs) appendTo(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(rs)))
 	for _, r := range rs {
 		dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, r.first), r.end-r.first)
@@ -80,7 +80,7 @@ func (rs runs) append(dst []byte) []byte {
 }
 
 func readRuns(rd *wire.Reader) (rs runs) {
-	for range rd.Count(9, maxChunk) {
+	for range rd.Count(9, maxDecodedElements) {
 		r := run{first: rd.Uint64()}
 		r.end = r.first + rd.Uvarint()
 		rs = append(rs, r)
@@ -89,7 +89,7 @@ func readRuns(rd *wire.Reader) (rs runs) {
 }
 
 // chunkCount returns the total number of chunks in all runs.
-func (rs runs) count() (n int) {
+func (rs runs) chunkCount() (n int) {
 	for _, r := range rs {
 		n += int(r.end - r.first)
 	}
@@ -97,7 +97,7 @@ func (rs runs) count() (n int) {
 }
 
 // nthChunk returns the number of the i-th chunk, or backPart if there are not that many chunks.
-func (rs runs) at(i int) uint64 {
+func (rs runs) nthChunk(i int) uint64 {
 	for _, r := range rs {
 		if n := int(r.end - r.first); i >= n {
 			i -= n

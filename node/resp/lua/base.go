@@ -5,19 +5,19 @@ import (
 )
 
 // baseFunctions holds the global functions, which belong to no library table.
-var baseFunctions map[string]function
+var baseFunctions map[string]libFunction
 
 func init() { //nolint:gochecknoinits // the functions refer to one another
-	baseFunctions = map[string]function{
-		"assert": luaAssert, "error": luaError, "ipairs": ipairs, "next": next, "pairs": pairs, "pcall": pcall, "xpcall": xpcall,
-		"select": selectArgs, "tonumber": toNumber, "tostring": toString, "type": typeOf, nameUnpack: unpack,
+	baseFunctions = map[string]libFunction{
+		"assert": luaAssert, "error": luaError, "ipairs": luaIpairs, "next": luaNext, "pairs": luaPairs, "pcall": luaPcall, "xpcall": luaXpcall,
+		"select": selectArgs, "tonumber": toNumber, "tostring": toString, "type": typeOf, nameUnpack: luaUnpack,
 		"rawget": rawGet, "rawset": rawSet, "rawequal": rawEqual, "getmetatable": getMetatable, "setmetatable": setMetatable,
-		"collectgarbage": func(_ *run, ls *glua.LState) int { ls.Push(glua.LNumber(0)); return 1 },
+		"collectgarbage": func(_ *execution, ls *glua.LState) int { ls.Push(glua.LNumber(0)); return 1 },
 	}
 }
 
 // stringOf converts a value to a string as Lua does, with 14 significant digits for numbers.
-func text(v glua.LValue) string {
+func stringOf(v glua.LValue) string {
 	switch v := v.(type) {
 	case glua.LString:
 		return string(v)
@@ -28,15 +28,15 @@ func text(v glua.LValue) string {
 }
 
 // checkString returns the i-th argument, which must be a string or a number.
-func (r *run) str(ls *glua.LState, i int) string {
+func (r *execution) checkString(ls *glua.LState, i int) string {
 	v := ls.Get(i)
-	if !joins(v) {
+	if !isStringOrNumber(v) {
 		ls.TypeError(i, glua.LTString)
 	}
-	return text(v)
+	return stringOf(v)
 }
 
-func luaAssert(_ *run, ls *glua.LState) int {
+func luaAssert(_ *execution, ls *glua.LState) int {
 	if ls.GetTop() == 0 {
 		ls.ArgError(1, "value expected")
 	}
@@ -50,18 +50,18 @@ func luaAssert(_ *run, ls *glua.LState) int {
 	return 0
 }
 
-func luaError(_ *run, ls *glua.LState) int {
+func luaError(_ *execution, ls *glua.LState) int {
 	v := ls.Get(1)
-	if joins(v) {
-		v = glua.LString(text(v))
+	if isStringOrNumber(v) {
+		v = glua.LString(stringOf(v))
 	}
 	ls.Error(v, optInt(ls, 2, 1))
 	return 0
 }
 
-func ipairs(r *run, ls *glua.LState) int {
+func luaIpairs(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
-	ls.Push(r.bind(func(_ *run, ls *glua.LState) int {
+	ls.Push(r.bindFunction(func(_ *execution, ls *glua.LState) int {
 		i := checkInt(ls, 2) + 1
 		v := ls.CheckTable(1).RawGetInt(i)
 		if v == glua.LNil {
@@ -77,7 +77,7 @@ func ipairs(r *run, ls *glua.LState) int {
 	return 3
 }
 
-func next(_ *run, ls *glua.LState) int {
+func luaNext(_ *execution, ls *glua.LState) int {
 	key, v := ls.CheckTable(1).Next(ls.Get(2))
 	if key == glua.LNil {
 		ls.Push(glua.LNil)
@@ -88,62 +88,62 @@ func next(_ *run, ls *glua.LState) int {
 	return 2
 }
 
-func pairs(r *run, ls *glua.LState) int {
+func luaPairs(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
-	ls.Push(r.bind(next))
+	ls.Push(r.bindFunction(luaNext))
 	ls.Push(t)
 	ls.Push(glua.LNil)
 	return 3
 }
 
-func pcall(r *run, ls *glua.LState) int { return r.protected(ls, ls.GetTop()-1, nil) }
+func luaPcall(r *execution, ls *glua.LState) int { return r.callProtected(ls, ls.GetTop()-1, nil) }
 
-func xpcall(r *run, ls *glua.LState) int {
+func luaXpcall(r *execution, ls *glua.LState) int {
 	handler := ls.CheckFunction(2)
 	ls.SetTop(1)
-	return r.protected(ls, 0, handler)
+	return r.callProtected(ls, 0, handler)
 }
 
 // The instructions and bytes that a script is charged for each error that it catches. Errors are expensive
 // because the interpreter builds a stack trace for each.
 const (
-	stepsOfError = 1000
-	bytesOfError = 8 << 10
+	errorSteps = 1000
+	errorBytes = 8 << 10
 )
 
 // callProtected implements pcall and xpcall. The stack holds the function to call, followed by args
 // arguments.
-func (r *run) protected(ls *glua.LState, args int, handler *glua.LFunction) int {
+func (r *execution) callProtected(ls *glua.LState, args int, handler *glua.LFunction) int {
 	ls.CheckAny(1)
 	err := ls.PCall(args, glua.MultRet, handler)
-	r.check(ls) // a script cannot catch an exceeded limit
+	r.raiseIfAborted(ls) // a script cannot catch an exceeded limit
 	if err == nil {
 		ls.Insert(glua.LTrue, 1)
 		return ls.GetTop()
 	}
-	r.take(ls, bytesOfError)
-	r.spend(ls, stepsOfError)
+	r.chargeBytes(ls, errorBytes)
+	r.chargeSteps(ls, errorSteps)
 	ls.Push(glua.LFalse)
 	if api, ok := err.(*glua.ApiError); ok { //nolint:errorlint // the interpreter returns no other
-		ls.Push(caught(api.Object))
+		ls.Push(caughtValue(api.Object))
 	} else {
 		ls.Push(glua.LString(err.Error()))
 	}
-	r.takeMessage(ls)
+	r.chargeMessage(ls)
 	return 2
 }
 
 // chargeMessage charges the script for the error message on top of the stack. The message is a new string,
 // and may quote a long string from the script.
-func (r *run) takeMessage(ls *glua.LState) {
+func (r *execution) chargeMessage(ls *glua.LState) {
 	if message, is := ls.Get(-1).(glua.LString); is {
-		r.take(ls, len(message))
+		r.chargeBytes(ls, len(message))
 	}
 }
 
 // caughtValue returns the error value that pcall passes to the script. The error of a Redis command is a
 // table, of which the script receives only the message.
-func caught(v glua.LValue) glua.LValue {
+func caughtValue(v glua.LValue) glua.LValue {
 	if t, ok := v.(*glua.LTable); ok {
 		if s, ok := t.RawGetString("err").(glua.LString); ok {
 			return s
@@ -152,7 +152,7 @@ func caught(v glua.LValue) glua.LValue {
 	return v
 }
 
-func selectArgs(_ *run, ls *glua.LState) int {
+func selectArgs(_ *execution, ls *glua.LState) int {
 	if s, ok := ls.Get(1).(glua.LString); ok && s == "#" {
 		ls.Push(glua.LNumber(ls.GetTop() - 1))
 		return 1
@@ -167,7 +167,7 @@ func selectArgs(_ *run, ls *glua.LState) int {
 	return max(0, ls.GetTop()-n)
 }
 
-func toString(r *run, ls *glua.LState) int {
+func toString(r *execution, ls *glua.LState) int {
 	ls.CheckAny(1)
 	v := ls.Get(1)
 	if op := ls.GetMetaField(v, "__tostring"); op != glua.LNil {
@@ -176,15 +176,15 @@ func toString(r *run, ls *glua.LState) int {
 		ls.Call(1, 1)
 		return 1
 	}
-	s := text(v)
+	s := stringOf(v)
 	if v.Type() != glua.LTString {
-		r.take(ls, len(s))
+		r.chargeBytes(ls, len(s))
 	}
 	ls.Push(glua.LString(s))
 	return 1
 }
 
-func typeOf(_ *run, ls *glua.LState) int {
+func typeOf(_ *execution, ls *glua.LState) int {
 	ls.CheckAny(1)
 	ls.Push(glua.LString(ls.Get(1).Type().String()))
 	return 1
@@ -196,7 +196,7 @@ const maxUnpacked = 8000
 // nameUnpack is a function name that several libraries use.
 const nameUnpack = "unpack"
 
-func unpack(r *run, ls *glua.LState) int {
+func luaUnpack(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	from := optInt(ls, 2, 1)
 	to := t.Len()
@@ -209,19 +209,19 @@ func unpack(r *run, ls *glua.LState) int {
 	if to-from >= maxUnpacked || to-from < 0 {
 		ls.RaiseError("too many results to unpack")
 	}
-	r.spend(ls, to-from)
+	r.chargeSteps(ls, to-from)
 	for i := from; i <= to; i++ {
 		ls.Push(t.RawGetInt(i))
 	}
 	return to - from + 1
 }
 
-func rawGet(_ *run, ls *glua.LState) int {
+func rawGet(_ *execution, ls *glua.LState) int {
 	ls.Push(ls.CheckTable(1).RawGet(ls.Get(2)))
 	return 1
 }
 
-func rawSet(r *run, ls *glua.LState) int {
+func rawSet(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	if t == ls.G.Global {
 		ls.RaiseError("Attempt to modify a readonly table")
@@ -231,26 +231,26 @@ func rawSet(r *run, ls *glua.LState) int {
 	return 1
 }
 
-func rawEqual(_ *run, ls *glua.LState) int {
+func rawEqual(_ *execution, ls *glua.LState) int {
 	ls.Push(glua.LBool(ls.RawEqual(ls.Get(1), ls.Get(2))))
 	return 1
 }
 
-func getMetatable(_ *run, ls *glua.LState) int {
+func getMetatable(_ *execution, ls *glua.LState) int {
 	v := ls.Get(1)
 	if _, is := v.(*glua.LTable); !is {
 		ls.Push(glua.LNil) // the metatables of other types are shared, so scripts must not reach them
 		return 1
 	}
-	if shown := ls.GetMetaField(v, "__metatable"); shown != glua.LNil {
-		ls.Push(shown)
+	if substitute := ls.GetMetaField(v, "__metatable"); substitute != glua.LNil {
+		ls.Push(substitute)
 		return 1
 	}
 	ls.Push(ls.GetMetatable(v))
 	return 1
 }
 
-func setMetatable(_ *run, ls *glua.LState) int {
+func setMetatable(_ *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	if ls.GetMetaField(t, "__metatable") != glua.LNil {
 		ls.RaiseError("cannot change a protected metatable")
@@ -262,12 +262,12 @@ func setMetatable(_ *run, ls *glua.LState) int {
 }
 
 // checkInt returns the i-th argument as an integer. The argument must be a number or a numeric string.
-func checkInt(ls *glua.LState, i int) int { return int(whole(float64(ls.CheckNumber(i)))) }
+func checkInt(ls *glua.LState, i int) int { return int(truncateToInt(float64(ls.CheckNumber(i)))) }
 
 // optInt is like checkInt, but returns fallback if the argument is missing or nil.
-func optInt(ls *glua.LState, i, otherwise int) int {
+func optInt(ls *glua.LState, i, fallback int) int {
 	if ls.Get(i) == glua.LNil {
-		return otherwise
+		return fallback
 	}
 	return checkInt(ls, i)
 }

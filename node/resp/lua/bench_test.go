@@ -8,7 +8,7 @@ func BenchmarkRun(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	in := Input{Commands: answers(":1\r\n"), Keys: []string{"a"}, Args: []string{"60000"}, Limits: DefaultLimits}
+	in := Input{Commands: fixedReply(":1\r\n"), Keys: []string{"a"}, Args: []string{"60000"}, Limits: DefaultLimits}
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := s.Run(b.Context(), in); err != nil {
@@ -17,8 +17,8 @@ func BenchmarkRun(b *testing.B) {
 	}
 }
 
-type answers string
+type fixedReply string
 
-func (a answers) Call([][]byte, bool) ([]byte, error) { return []byte(a), nil }
+func (a fixedReply) Call([][]byte, bool) ([]byte, error) { return []byte(a), nil }
 
-func (answers) Allows([][]byte) (known, allowed bool) { return true, true }
+func (fixedReply) Allows([][]byte) (known, allowed bool) { return true, true }

@@ -22,11 +22,11 @@ type Limits struct {
 var DefaultLimits = Limits{Instructions: 5_000_000, Bytes: 32 << 20, Depth: 200, Time: time.Second}
 
 // LimitError reports that a script has exceeded one of its [Limits].
-type BoundError struct{ Bound string }
+type LimitError struct{ Limit string }
 
 // Error returns a message that names the exceeded limit.
-func (e *BoundError) Error() string {
-	return "the script was ended, it may not take more than " + e.Bound + "; nothing was written"
+func (e *LimitError) Error() string {
+	return "the script was ended, it may not take more than " + e.Limit + "; nothing was written"
 }
 
 // Memory limits the total memory of all scripts that are running in a process. It is safe for concurrent use.
@@ -48,7 +48,7 @@ var ErrMemory = errors.New("the scripts of this node take too much memory togeth
 
 // budget tracks the resources that one script execution has left. It also serves as the interpreter's
 // context: the interpreter calls Done before each instruction, which lets Done count the instructions.
-type bounds struct {
+type budget struct {
 	context.Context //nolint:containedctx // it is one
 
 	limits Limits
@@ -56,106 +56,106 @@ type bounds struct {
 	bytes  int64 // number of bytes left
 	// timedOut is set when the timer fires. It is checked at every instruction, because one instruction on a
 	// long string can take milliseconds.
-	late  atomic.Bool
-	timer *time.Timer   // sets timedOut
-	ends  time.Time     // when the time limit expires; each Redis command extends it
-	over  chan struct{} // nil while the script may run, and a closed channel afterwards
-	err   error         // the reason why the script was stopped
+	timedOut atomic.Bool
+	timer    *time.Timer   // sets timedOut
+	deadline time.Time     // when the time limit expires; each Redis command extends it
+	done     chan struct{} // nil while the script may run, and a closed channel afterwards
+	err      error         // the reason why the script was stopped
 
 	memory   *Memory
 	reserved int64 // bytes reserved from the shared memory
 }
 
 // stepsPerCheck is the number of instructions between two checks of the request's context.
-const stepsBetweenLooks = 1 << 10
+const stepsPerCheck = 1 << 10
 
-var closed = func() chan struct{} {
+var closedChan = func() chan struct{} {
 	c := make(chan struct{})
 	close(c)
 	return c
 }()
 
-func newBounds(ctx context.Context, l Limits) *bounds {
-	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes, ends: time.Now().Add(l.Time)}
+func newBudget(ctx context.Context, l Limits) *budget {
+	return &budget{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes, deadline: time.Now().Add(l.Time)}
 }
 
 // Done implements [context.Context]. Each call counts as one instruction.
-func (b *bounds) Done() <-chan struct{} {
-	if b.steps--; b.steps%stepsBetweenLooks == 0 || b.steps < 0 || b.late.Load() {
-		b.look()
+func (b *budget) Done() <-chan struct{} {
+	if b.steps--; b.steps%stepsPerCheck == 0 || b.steps < 0 || b.timedOut.Load() {
+		b.checkLimits()
 	}
-	return b.over
+	return b.done
 }
 
 // Err implements [context.Context].
-func (b *bounds) Err() error { return b.err }
+func (b *budget) Err() error { return b.err }
 
 // checkLimits aborts the script if it is out of instructions or time, or if its request was canceled. If
 // commands have extended the deadline, checkLimits restarts the timer instead.
-func (b *bounds) look() {
+func (b *budget) checkLimits() {
 	switch {
 	case b.err != nil:
 	case b.steps < 0:
-		b.end(&BoundError{fmt.Sprintf("%d instructions", b.limits.Instructions)})
+		b.abort(&LimitError{fmt.Sprintf("%d instructions", b.limits.Instructions)})
 	case b.Context.Err() != nil:
-		b.end(b.Context.Err())
-	case b.late.Load() && time.Until(b.ends) > 0:
-		b.late.Store(false)
-		b.timer.Reset(time.Until(b.ends))
-	case b.late.Load():
-		b.end(&BoundError{b.limits.Time.String()})
+		b.abort(b.Context.Err())
+	case b.timedOut.Load() && time.Until(b.deadline) > 0:
+		b.timedOut.Store(false)
+		b.timer.Reset(time.Until(b.deadline))
+	case b.timedOut.Load():
+		b.abort(&LimitError{b.limits.Time.String()})
 	}
 }
 
 // abort stops the script with err. No further instruction runs, even if the script catches the error.
-func (b *bounds) end(err error) {
+func (b *budget) abort(err error) {
 	if b.err == nil {
-		b.err, b.over = err, closed
+		b.err, b.done = err, closedChan
 	}
 }
 
 // chargeSteps charges the work of a library function as a number of instructions. It raises a Lua error if
 // the script has exceeded a limit.
-func (b *bounds) spend(ls *glua.LState, steps int) {
-	before := b.steps / stepsBetweenLooks
-	if b.steps -= int64(steps); b.steps < 0 || b.steps/stepsBetweenLooks != before || b.late.Load() {
-		b.look()
+func (b *budget) chargeSteps(ls *glua.LState, steps int) {
+	before := b.steps / stepsPerCheck
+	if b.steps -= int64(steps); b.steps < 0 || b.steps/stepsPerCheck != before || b.timedOut.Load() {
+		b.checkLimits()
 	}
-	b.check(ls)
+	b.raiseIfAborted(ls)
 }
 
 // chargeBytes charges the script for memory, and must be called before the allocation. Freed memory is never
 // refunded, so the limit holds regardless of when the garbage collector runs.
-func (b *bounds) take(ls *glua.LState, bytes int) {
+func (b *budget) chargeBytes(ls *glua.LState, bytes int) {
 	if b.bytes -= int64(bytes); b.bytes < 0 {
-		b.passed()
+		b.abortOverMemory()
 	}
 	if more := b.limits.Bytes - b.bytes - b.reserved - memoryStep; more > 0 && b.err == nil && b.memory != nil {
-		b.reserve(more + memoryStep)
+		b.reserveMemory(more + memoryStep)
 	}
-	b.check(ls)
+	b.raiseIfAborted(ls)
 }
 
-func (b *bounds) reserve(bytes int64) {
+func (b *budget) reserveMemory(bytes int64) {
 	b.reserved += bytes
 	if b.memory.left.Add(-bytes) < 0 {
-		b.end(ErrMemory)
+		b.abort(ErrMemory)
 	}
 }
 
 // releaseMemory returns the script's reservation to the shared [Memory].
-func (b *bounds) release() {
+func (b *budget) releaseMemory() {
 	if b.memory != nil {
 		b.memory.left.Add(b.reserved)
 	}
 }
 
 // abortOverMemory stops the script because it has exceeded its own memory limit.
-func (b *bounds) passed() {
-	b.end(&BoundError{fmt.Sprintf("%d MiB of strings and tables", b.limits.Bytes>>20)})
+func (b *budget) abortOverMemory() {
+	b.abort(&LimitError{fmt.Sprintf("%d MiB of strings and tables", b.limits.Bytes>>20)})
 }
 
-func (b *bounds) check(ls *glua.LState) {
+func (b *budget) raiseIfAborted(ls *glua.LState) {
 	if b.err != nil {
 		ls.RaiseError("%v", b.err)
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // builtinCoroutines returns the interpreter's own coroutine functions, by name.
-var ofInterpreter = sync.OnceValue(func() map[string]glua.LGFunction {
+var builtinCoroutines = sync.OnceValue(func() map[string]glua.LGFunction {
 	ls := glua.NewState(glua.Options{SkipOpenLibs: true})
 	defer ls.Close()
 	glua.OpenCoroutine(ls)
@@ -21,24 +21,24 @@ var ofInterpreter = sync.OnceValue(func() map[string]glua.LGFunction {
 })
 
 // coroutineBytes is the approximate size of a coroutine that has not started yet.
-const bytesOfCoroutine = 16 << 10
+const coroutineBytes = 16 << 10
 
-func coroutineLibrary(r *run) *glua.LTable {
+func coroutineLibrary(r *execution) *glua.LTable {
 	t := r.ls.NewTable()
-	for name, fn := range ofInterpreter() {
+	for name, fn := range builtinCoroutines() {
 		switch name {
 		case "create", "wrap":
-			t.RawSetString(name, r.bind(func(r *run, ls *glua.LState) int { return r.begin(ls, fn) }))
+			t.RawSetString(name, r.bindFunction(func(r *execution, ls *glua.LState) int { return r.createCoroutine(ls, fn) }))
 		case "resume":
 			t.RawSetString(name, r.ls.NewFunction(func(ls *glua.LState) int {
 				results := fn(ls)
 				if results == 2 && ls.Get(-2) == glua.LFalse {
-					r.takeMessage(ls)
+					r.chargeMessage(ls)
 				}
 				return results
 			}))
 		case "yield":
-			t.RawSetString(name, r.ls.NewFunction(func(ls *glua.LState) int { return yield(ls, fn) }))
+			t.RawSetString(name, r.ls.NewFunction(func(ls *glua.LState) int { return yieldCoroutine(ls, fn) }))
 		default:
 			t.RawSetString(name, r.ls.NewFunction(fn))
 		}
@@ -48,11 +48,11 @@ func coroutineLibrary(r *run) *glua.LTable {
 
 // yieldCoroutine implements coroutine.yield. It raises an error if a Go function, such as pcall, is on the
 // call stack, because the interpreter could not resume that function.
-func yield(ls *glua.LState, leave glua.LGFunction) int {
+func yieldCoroutine(ls *glua.LState, builtin glua.LGFunction) int {
 	for level := 1; ; level++ {
 		caller, ok := ls.GetStack(level)
 		if !ok {
-			return leave(ls)
+			return builtin(ls)
 		}
 		fn, err := ls.GetInfo("f", caller, glua.LNil)
 		if f, is := fn.(*glua.LFunction); err == nil && is && f.IsG {
@@ -63,15 +63,15 @@ func yield(ls *glua.LState, leave glua.LGFunction) int {
 
 // createCoroutine calls create, and makes the new coroutine share the script's budget. By default, the
 // interpreter gives each coroutine a separate context.
-func (r *run) begin(ls *glua.LState, create glua.LGFunction) int {
-	r.take(ls, bytesOfCoroutine)
+func (r *execution) createCoroutine(ls *glua.LState, create glua.LGFunction) int {
+	r.chargeBytes(ls, coroutineBytes)
 	n := create(ls)
-	switch made := ls.Get(-1).(type) {
+	switch created := ls.Get(-1).(type) {
 	case *glua.LState:
-		made.SetContext(r.bounds)
+		created.SetContext(r.budget)
 	case *glua.LFunction: // coroutine.wrap returns a function that resumes the coroutine
-		if co, is := made.Upvalues[0].Value().(*glua.LState); is {
-			co.SetContext(r.bounds)
+		if co, is := created.Upvalues[0].Value().(*glua.LState); is {
+			co.SetContext(r.budget)
 		}
 	}
 	return n

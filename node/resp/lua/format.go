@@ -44,9 +44,9 @@ func readDirective(ls *glua.LState, s string) (d directive, n int) {
 	return d, n
 }
 
-func strFormat(r *run, ls *glua.LState) int {
-	format := r.str(ls, 1)
-	r.take(ls, len(format))
+func strFormat(r *execution, ls *glua.LState) int {
+	format := r.checkString(ls, 1)
+	r.chargeBytes(ls, len(format))
 	var out strings.Builder
 	arg := 1
 	for {
@@ -62,8 +62,8 @@ func strFormat(r *run, ls *glua.LState) int {
 		}
 		d, n := readDirective(ls, rest)
 		arg++
-		s := r.formatted(ls, d, arg)
-		r.take(ls, len(s))
+		s := r.formatArg(ls, d, arg)
+		r.chargeBytes(ls, len(s))
 		out.WriteString(s)
 		format = rest[n:]
 	}
@@ -72,40 +72,40 @@ func strFormat(r *run, ls *glua.LState) int {
 }
 
 // formatArg formats the i-th argument according to d.
-func (r *run) formatted(ls *glua.LState, d directive, i int) string {
+func (r *execution) formatArg(ls *glua.LState, d directive, i int) string {
 	if strings.IndexByte("uxXo", d.verb) >= 0 { // unsigned conversions ignore the sign flags
 		d.flags = strings.NewReplacer("+", "", " ", "").Replace(d.flags)
 	}
 	spec := "%" + d.flags + d.width + d.precision
 	switch d.verb {
 	case 'd', 'i':
-		return fmt.Sprintf(spec+"d", whole(float64(ls.CheckNumber(i))))
+		return fmt.Sprintf(spec+"d", truncateToInt(float64(ls.CheckNumber(i))))
 	case 'u':
-		return fmt.Sprintf(spec+"d", uint64(whole(float64(ls.CheckNumber(i)))))
+		return fmt.Sprintf(spec+"d", uint64(truncateToInt(float64(ls.CheckNumber(i)))))
 	case 'c':
-		return d.padded(string([]byte{byte(checkInt(ls, i))}))
+		return d.padString(string([]byte{byte(checkInt(ls, i))}))
 	case 'x', 'X', 'o':
-		return fmt.Sprintf(spec+string(d.verb), uint64(whole(float64(ls.CheckNumber(i)))))
+		return fmt.Sprintf(spec+string(d.verb), uint64(truncateToInt(float64(ls.CheckNumber(i)))))
 	case 'e', 'E', 'f', 'g', 'G':
-		return d.float(float64(ls.CheckNumber(i)))
+		return d.formatFloat(float64(ls.CheckNumber(i)))
 	case 'q':
-		return quoted(r.str(ls, i))
+		return quoteString(r.checkString(ls, i))
 	case 's':
 		ls.CheckAny(i)
-		return d.padded(text(ls.Get(i)))
+		return d.padString(stringOf(ls.Get(i)))
 	}
 	ls.RaiseError("invalid option '%%%c' to 'format'", d.verb)
 	return ""
 }
 
-func (d directive) float(f float64) string {
+func (d directive) formatFloat(f float64) string {
 	if math.IsInf(f, 0) || math.IsNaN(f) {
 		d.precision = ""
 		s := formatNumber(f, 14)
 		if strings.Contains(d.flags, "+") && !math.Signbit(f) {
 			s = "+" + s
 		}
-		return d.padded(s)
+		return d.padString(s)
 	}
 	if d.precision == "" {
 		d.precision = ".6"
@@ -115,21 +115,21 @@ func (d directive) float(f float64) string {
 
 // padString truncates s to the directive's precision and pads it to the directive's width. Both count bytes,
 // not characters.
-func (d directive) padded(s string) string {
+func (d directive) padString(s string) string {
 	if d.precision != "" {
-		most, _ := strconv.Atoi(d.precision[1:])
-		s = s[:min(len(s), most)]
+		limit, _ := strconv.Atoi(d.precision[1:])
+		s = s[:min(len(s), limit)]
 	}
 	width, _ := strconv.Atoi(d.width)
-	room := strings.Repeat(" ", max(0, width-len(s)))
+	padding := strings.Repeat(" ", max(0, width-len(s)))
 	if strings.Contains(d.flags, "-") {
-		return s + room
+		return s + padding
 	}
-	return room + s
+	return padding + s
 }
 
 // quoteString returns s as a Lua string literal, for the %q directive.
-func quoted(s string) string {
+func quoteString(s string) string {
 	out := []byte{'"'}
 	for i := range len(s) {
 		switch c := s[i]; c {

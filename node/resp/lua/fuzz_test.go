@@ -12,7 +12,7 @@ var smallLimits = Limits{Instructions: 20_000, Bytes: 1 << 20, Depth: DefaultLim
 // error.
 func runFuzzed(t *testing.T, s *Script, args ...string) {
 	t.Helper()
-	_, err := s.Run(t.Context(), Input{Commands: echoless{}, Keys: []string{"a"}, Args: args, Limits: smallLimits})
+	_, err := s.Run(t.Context(), Input{Commands: constantCommands{}, Keys: []string{"a"}, Args: args, Limits: smallLimits})
 	if err != nil && strings.Contains(err.Error(), "runtime error:") && !strings.Contains(s.Source+strings.Join(args, ""), "runtime error:") {
 		t.Fatalf("%s with %q: %v", s.Source, args, err)
 	}
@@ -20,10 +20,12 @@ func runFuzzed(t *testing.T, s *Script, args ...string) {
 
 // constantCommands gives the same reply to every command. The fuzz tests cannot use fakeStore, which does not
 // validate its arguments.
-type echoless struct{}
+type constantCommands struct{}
 
-func (echoless) Call([][]byte, bool) ([]byte, error)   { return []byte("*2\r\n:1\r\n$1\r\nx\r\n"), nil }
-func (echoless) Allows([][]byte) (known, allowed bool) { return true, true }
+func (constantCommands) Call([][]byte, bool) ([]byte, error) {
+	return []byte("*2\r\n:1\r\n$1\r\nx\r\n"), nil
+}
+func (constantCommands) Allows([][]byte) (known, allowed bool) { return true, true }
 
 // FuzzLibraries passes arbitrary strings to each library function that parses its input.
 func FuzzLibraries(f *testing.F) {

@@ -36,7 +36,7 @@ const (
 	// constants.
 	maxConstantSearch = 15_000 * 15_000 / 2
 	// pairsPerCall is the maximum number of computed keys that are passed to one call of the (table) guard.
-	pairsAtOnce = 32
+	pairsPerCall = 32
 )
 
 var (
@@ -47,7 +47,7 @@ var (
 
 // insertGuards rewrites a parsed script to call the guard functions. The rewritten chunk expects the guards
 // as its arguments, in the order of guardNames.
-func guard(chunk []ast.Stmt) (out []ast.Stmt, err error) {
+func insertGuards(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	defer func() {
 		if r := recover(); r != nil {
 			if r != errLevels && r != errFunctions && r != errConstants { //nolint:errorlint // they are thrown as they are
@@ -56,18 +56,18 @@ func guard(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 			err, _ = r.(error)
 		}
 	}()
-	g := &guarding{constants: map[any]int{}}
-	body := g.block(chunk)
+	g := &rewriter{constants: map[any]int{}}
+	body := g.rewriteBlock(chunk)
 	local := &ast.LocalAssignStmt{Names: guardNames, Exprs: []ast.Expr{&ast.Comma3Expr{}}}
 	return append([]ast.Stmt{local}, body...), nil
 }
 
 // rewriter walks a syntax tree, inserts calls to the guard functions, and enforces the compiler's limits. It
 // panics with an error when a limit is exceeded.
-type guarding struct {
-	level     int
-	functions int // number of functions that enclose the current node
-	all       int // number of functions seen so far
+type rewriter struct {
+	level         int
+	functionDepth int // number of functions that enclose the current node
+	functionCount int // number of functions seen so far
 
 	constants   map[any]int // the current function's constants, with their positions in the compiler's list
 	comparisons int         // estimated number of comparisons that the compiler needs to find constants
@@ -75,7 +75,7 @@ type guarding struct {
 
 // countConstant adds the comparisons that the compiler needs to look up the constant in e, if e may contain
 // one.
-func (g *guarding) countConstant(e ast.Expr) {
+func (g *rewriter) countConstant(e ast.Expr) {
 	var constant any
 	switch e := e.(type) {
 	case *ast.NumberExpr:
@@ -102,129 +102,129 @@ func (g *guarding) countConstant(e ast.Expr) {
 }
 
 // enterLevel increments the nesting level, and returns a function that decrements it.
-func (g *guarding) enter() func() {
+func (g *rewriter) enterLevel() func() {
 	if g.level++; g.level > maxLevels {
 		panic(errLevels)
 	}
 	return func() { g.level-- }
 }
 
-func (g *guarding) block(stmts []ast.Stmt) []ast.Stmt {
-	defer g.enter()()
+func (g *rewriter) rewriteBlock(stmts []ast.Stmt) []ast.Stmt {
+	defer g.enterLevel()()
 	for i, s := range stmts {
-		stmts[i] = g.stmt(s)
+		stmts[i] = g.rewriteStmt(s)
 	}
 	return stmts
 }
 
-func (g *guarding) stmt(s ast.Stmt) ast.Stmt {
+func (g *rewriter) rewriteStmt(s ast.Stmt) ast.Stmt {
 	switch s := s.(type) {
 	case *ast.AssignStmt:
-		return g.assign(s)
+		return g.rewriteAssign(s)
 	case *ast.LocalAssignStmt:
-		g.exprs(s.Exprs)
+		g.rewriteExprs(s.Exprs)
 	case *ast.FuncCallStmt:
-		s.Expr = g.expr(s.Expr)
+		s.Expr = g.rewriteExpr(s.Expr)
 	case *ast.DoBlockStmt:
-		s.Stmts = g.block(s.Stmts)
+		s.Stmts = g.rewriteBlock(s.Stmts)
 	case *ast.WhileStmt:
-		s.Condition, s.Stmts = g.expr(s.Condition), g.block(s.Stmts)
+		s.Condition, s.Stmts = g.rewriteExpr(s.Condition), g.rewriteBlock(s.Stmts)
 	case *ast.RepeatStmt:
-		s.Condition, s.Stmts = g.expr(s.Condition), g.block(s.Stmts)
+		s.Condition, s.Stmts = g.rewriteExpr(s.Condition), g.rewriteBlock(s.Stmts)
 	case *ast.IfStmt:
-		s.Condition, s.Then, s.Else = g.expr(s.Condition), g.block(s.Then), g.block(s.Else)
+		s.Condition, s.Then, s.Else = g.rewriteExpr(s.Condition), g.rewriteBlock(s.Then), g.rewriteBlock(s.Else)
 	case *ast.NumberForStmt:
-		s.Init, s.Limit = g.number(s.Init), g.number(s.Limit)
+		s.Init, s.Limit = g.rewriteLoopOperand(s.Init), g.rewriteLoopOperand(s.Limit)
 		if s.Step != nil {
-			s.Step = g.number(s.Step)
+			s.Step = g.rewriteLoopOperand(s.Step)
 		}
-		s.Stmts = g.block(s.Stmts)
+		s.Stmts = g.rewriteBlock(s.Stmts)
 	case *ast.GenericForStmt:
-		g.exprs(s.Exprs)
-		s.Stmts = g.block(s.Stmts)
+		g.rewriteExprs(s.Exprs)
+		s.Stmts = g.rewriteBlock(s.Stmts)
 	case *ast.FuncDefStmt:
-		g.function(s.Func)
+		g.rewriteFunction(s.Func)
 	case *ast.ReturnStmt:
-		g.exprs(s.Exprs)
+		g.rewriteExprs(s.Exprs)
 	}
 	return s
 }
 
-func (g *guarding) number(e ast.Expr) ast.Expr {
+func (g *rewriter) rewriteLoopOperand(e ast.Expr) ast.Expr {
 	if _, is := e.(*ast.NumberExpr); is {
 		return e
 	}
-	return call(nameNumber, e, single(g.expr(e)))
+	return newGuardCall(nameNumber, e, singleValued(g.rewriteExpr(e)))
 }
 
-func (g *guarding) exprs(all []ast.Expr) {
+func (g *rewriter) rewriteExprs(all []ast.Expr) {
 	for i, e := range all {
-		all[i] = g.expr(e)
+		all[i] = g.rewriteExpr(e)
 	}
 }
 
-func (g *guarding) function(f *ast.FunctionExpr) {
-	if g.all++; g.all > maxFunctions {
+func (g *rewriter) rewriteFunction(f *ast.FunctionExpr) {
+	if g.functionCount++; g.functionCount > maxFunctions {
 		panic(errFunctions)
 	}
-	g.functions++
+	g.functionDepth++
 	outer := g.constants
 	g.constants = map[any]int{}
-	f.Stmts = g.block(f.Stmts)
+	f.Stmts = g.rewriteBlock(f.Stmts)
 	g.constants = outer
-	g.functions--
+	g.functionDepth--
 }
 
-func (g *guarding) expr(e ast.Expr) ast.Expr {
-	defer g.enter()()
+func (g *rewriter) rewriteExpr(e ast.Expr) ast.Expr {
+	defer g.enterLevel()()
 	g.countConstant(e)
 	switch e := e.(type) {
 	case *ast.StringConcatOpExpr:
-		return g.concat(e)
+		return g.rewriteConcat(e)
 	case *ast.TableExpr:
-		return g.table(e)
+		return g.rewriteTable(e)
 	case *ast.Comma3Expr:
-		if g.functions == 0 { // "..." is nil at the top level: the script must not see the guards
-			return at(&ast.NilExpr{}, e)
+		if g.functionDepth == 0 { // "..." is nil at the top level: the script must not see the guards
+			return withPosition(&ast.NilExpr{}, e)
 		}
 	case *ast.AttrGetExpr:
-		e.Object, e.Key = g.expr(e.Object), g.expr(e.Key)
+		e.Object, e.Key = g.rewriteExpr(e.Object), g.rewriteExpr(e.Key)
 	case *ast.FuncCallExpr:
 		if e.Func != nil {
-			e.Func = g.expr(e.Func)
+			e.Func = g.rewriteExpr(e.Func)
 		}
 		if e.Receiver != nil {
-			e.Receiver = g.expr(e.Receiver)
+			e.Receiver = g.rewriteExpr(e.Receiver)
 		}
-		g.exprs(e.Args)
+		g.rewriteExprs(e.Args)
 	case *ast.FunctionExpr:
-		g.function(e)
+		g.rewriteFunction(e)
 	default:
-		g.operands(e)
+		g.rewriteOperands(e)
 	}
 	return e
 }
 
-func (g *guarding) operands(e ast.Expr) {
+func (g *rewriter) rewriteOperands(e ast.Expr) {
 	switch e := e.(type) {
 	case *ast.LogicalOpExpr:
-		e.Lhs, e.Rhs = g.expr(e.Lhs), g.expr(e.Rhs)
+		e.Lhs, e.Rhs = g.rewriteExpr(e.Lhs), g.rewriteExpr(e.Rhs)
 	case *ast.RelationalOpExpr:
-		e.Lhs, e.Rhs = g.expr(e.Lhs), g.expr(e.Rhs)
+		e.Lhs, e.Rhs = g.rewriteExpr(e.Lhs), g.rewriteExpr(e.Rhs)
 	case *ast.ArithmeticOpExpr:
-		e.Lhs, e.Rhs = g.expr(e.Lhs), g.expr(e.Rhs)
+		e.Lhs, e.Rhs = g.rewriteExpr(e.Lhs), g.rewriteExpr(e.Rhs)
 	case *ast.UnaryMinusOpExpr:
-		e.Expr = g.expr(e.Expr)
+		e.Expr = g.rewriteExpr(e.Expr)
 	case *ast.UnaryNotOpExpr:
-		e.Expr = g.expr(e.Expr)
+		e.Expr = g.rewriteExpr(e.Expr)
 	case *ast.UnaryLenOpExpr:
-		e.Expr = g.expr(e.Expr)
+		e.Expr = g.rewriteExpr(e.Expr)
 	}
 }
 
 // rewriteConcat replaces a chain of concatenations with one call of the (concat) guard. The parser represents
 // a..b..c as a..(b..c).
-func (g *guarding) concat(e *ast.StringConcatOpExpr) ast.Expr {
+func (g *rewriter) rewriteConcat(e *ast.StringConcatOpExpr) ast.Expr {
 	var parts []ast.Expr
 	var last ast.Expr = e
 	for {
@@ -232,19 +232,19 @@ func (g *guarding) concat(e *ast.StringConcatOpExpr) ast.Expr {
 		if !more || len(parts) >= maxLevels {
 			break
 		}
-		parts, last = append(parts, single(g.expr(c.Lhs))), c.Rhs
+		parts, last = append(parts, singleValued(g.rewriteExpr(c.Lhs))), c.Rhs
 	}
-	return call(nameConcat, e, append(parts, single(g.expr(last)))...)
+	return newGuardCall(nameConcat, e, append(parts, singleValued(g.rewriteExpr(last)))...)
 }
 
 // rewriteTable wraps a table constructor in calls of the (table) guard, which charges for the table. Fields
 // with computed keys are moved out of the constructor, so that the guard can set them one by one.
-func (g *guarding) table(e *ast.TableExpr) ast.Expr {
+func (g *rewriter) rewriteTable(e *ast.TableExpr) ast.Expr {
 	var computed []ast.Expr
 	var rest []*ast.Field
 	named := 0
 	for _, f := range e.Fields {
-		f.Value = g.expr(f.Value)
+		f.Value = g.rewriteExpr(f.Value)
 		if _, name := f.Key.(*ast.StringExpr); f.Key == nil || name {
 			if name {
 				named++
@@ -253,75 +253,75 @@ func (g *guarding) table(e *ast.TableExpr) ast.Expr {
 			rest = append(rest, f)
 			continue
 		}
-		computed = append(computed, single(g.expr(f.Key)), single(f.Value))
+		computed = append(computed, singleValued(g.rewriteExpr(f.Key)), singleValued(f.Value))
 	}
 	e.Fields = rest
-	out := call(nameTable, e, e, at(&ast.NumberExpr{Value: strconv.Itoa(named)}, e))
+	out := newGuardCall(nameTable, e, e, withPosition(&ast.NumberExpr{Value: strconv.Itoa(named)}, e))
 	for len(computed) > 0 {
-		most := min(len(computed), 2*pairsAtOnce)
-		args := append([]ast.Expr{out, at(&ast.NumberExpr{Value: "0"}, e)}, computed[:most]...)
-		out, computed = call(nameTable, e, args...), computed[most:]
+		n := min(len(computed), 2*pairsPerCall)
+		args := append([]ast.Expr{out, withPosition(&ast.NumberExpr{Value: "0"}, e)}, computed[:n]...)
+		out, computed = newGuardCall(nameTable, e, args...), computed[n:]
 	}
 	return out
 }
 
 // asTableField reports whether an assignment target is a table field, which must be assigned through the
 // (set) guard.
-func inTable(place ast.Expr) (at *ast.AttrGetExpr, ok bool) {
-	at, ok = place.(*ast.AttrGetExpr)
-	return at, ok
+func asTableField(target ast.Expr) (field *ast.AttrGetExpr, ok bool) {
+	field, ok = target.(*ast.AttrGetExpr)
+	return field, ok
 }
 
-func (g *guarding) assign(s *ast.AssignStmt) ast.Stmt {
+func (g *rewriter) rewriteAssign(s *ast.AssignStmt) ast.Stmt {
 	guarded := false
-	for i, place := range s.Lhs {
-		s.Lhs[i] = g.expr(place)
-		if _, is := inTable(place); is {
+	for i, target := range s.Lhs {
+		s.Lhs[i] = g.rewriteExpr(target)
+		if _, is := asTableField(target); is {
 			guarded = true
 		}
 	}
-	g.exprs(s.Rhs)
+	g.rewriteExprs(s.Rhs)
 	switch {
 	case !guarded:
 		return s
 	case len(s.Lhs) == 1:
-		to, _ := inTable(s.Lhs[0])
-		args := []ast.Expr{single(to.Object), single(to.Key)}
+		to, _ := asTableField(s.Lhs[0])
+		args := []ast.Expr{singleValued(to.Object), singleValued(to.Key)}
 		for _, e := range s.Rhs {
-			args = append(args, single(e))
+			args = append(args, singleValued(e))
 		}
-		return at(&ast.FuncCallStmt{Expr: call(nameSet, s, args...)}, s)
+		return withPosition(&ast.FuncCallStmt{Expr: newGuardCall(nameSet, s, args...)}, s)
 	}
-	return several(s)
+	return rewriteMultiAssign(s)
 }
 
 // rewriteMultiAssign rewrites an assignment with several targets. It evaluates all tables, keys and values
 // into local variables before it stores any value.
-func several(s *ast.AssignStmt) ast.Stmt {
+func rewriteMultiAssign(s *ast.AssignStmt) ast.Stmt {
 	var names, values []string
 	var exprs []ast.Expr
 	var stores []ast.Stmt
-	for i, place := range s.Lhs {
+	for i, target := range s.Lhs {
 		n := strconv.Itoa(i)
-		value := at(&ast.IdentExpr{Value: "(value " + n + ")"}, s)
+		value := withPosition(&ast.IdentExpr{Value: "(value " + n + ")"}, s)
 		values = append(values, value.Value)
-		to, is := inTable(place)
+		to, is := asTableField(target)
 		if !is {
-			stores = append(stores, at(&ast.AssignStmt{Lhs: []ast.Expr{place}, Rhs: []ast.Expr{value}}, s))
+			stores = append(stores, withPosition(&ast.AssignStmt{Lhs: []ast.Expr{target}, Rhs: []ast.Expr{value}}, s))
 			continue
 		}
-		object, key := at(&ast.IdentExpr{Value: "(object " + n + ")"}, s), at(&ast.IdentExpr{Value: "(key " + n + ")"}, s)
+		object, key := withPosition(&ast.IdentExpr{Value: "(object " + n + ")"}, s), withPosition(&ast.IdentExpr{Value: "(key " + n + ")"}, s)
 		names = append(names, object.Value, key.Value)
-		exprs = append(exprs, single(to.Object), single(to.Key))
-		stores = append(stores, at(&ast.FuncCallStmt{Expr: call(nameSet, s, object, key, value)}, s))
+		exprs = append(exprs, singleValued(to.Object), singleValued(to.Key))
+		stores = append(stores, withPosition(&ast.FuncCallStmt{Expr: newGuardCall(nameSet, s, object, key, value)}, s))
 	}
-	first := at(&ast.LocalAssignStmt{Names: names, Exprs: exprs}, s)
-	second := at(&ast.LocalAssignStmt{Names: values, Exprs: s.Rhs}, s)
-	return at(&ast.DoBlockStmt{Stmts: append([]ast.Stmt{first, second}, stores...)}, s)
+	first := withPosition(&ast.LocalAssignStmt{Names: names, Exprs: exprs}, s)
+	second := withPosition(&ast.LocalAssignStmt{Names: values, Exprs: s.Rhs}, s)
+	return withPosition(&ast.DoBlockStmt{Stmts: append([]ast.Stmt{first, second}, stores...)}, s)
 }
 
 // singleValued truncates an expression that may yield several values to its first value.
-func single(e ast.Expr) ast.Expr {
+func singleValued(e ast.Expr) ast.Expr {
 	switch e := e.(type) {
 	case *ast.FuncCallExpr:
 		e.AdjustRet = true
@@ -331,13 +331,13 @@ func single(e ast.Expr) ast.Expr {
 	return e
 }
 
-func call(name string, from ast.PositionHolder, args ...ast.Expr) *ast.FuncCallExpr {
-	return at(&ast.FuncCallExpr{Func: at(&ast.IdentExpr{Value: name}, from), Args: args, AdjustRet: true}, from)
+func newGuardCall(name string, from ast.PositionHolder, args ...ast.Expr) *ast.FuncCallExpr {
+	return withPosition(&ast.FuncCallExpr{Func: withPosition(&ast.IdentExpr{Value: name}, from), Args: args, AdjustRet: true}, from)
 }
 
 // withPosition copies the line numbers of an original node to a new node, so that error messages point to the
 // right line.
-func at[T ast.PositionHolder](node T, from ast.PositionHolder) T {
+func withPosition[T ast.PositionHolder](node T, from ast.PositionHolder) T {
 	node.SetLine(from.Line())
 	node.SetLastLine(from.LastLine())
 	return node

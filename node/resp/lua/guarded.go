@@ -5,64 +5,66 @@ import (
 )
 
 // guardFunctions returns the guard functions, in the order of guardNames.
-func (r *run) guards(ls *glua.LState) []glua.LValue {
-	return []glua.LValue{ls.NewFunction(r.concat), ls.NewFunction(r.set), ls.NewFunction(r.table), ls.NewFunction(loopNumber)}
+func (r *execution) guardFunctions(ls *glua.LState) []glua.LValue {
+	return []glua.LValue{ls.NewFunction(r.guardConcat), ls.NewFunction(r.guardSet), ls.NewFunction(r.guardTable), ls.NewFunction(guardNumber)}
 }
 
-func loopNumber(ls *glua.LState) int {
-	if !joins(ls.Get(1)) {
+func guardNumber(ls *glua.LState) int {
+	if !isStringOrNumber(ls.Get(1)) {
 		ls.RaiseError("'for' limits must be numbers")
 	}
 	ls.Push(ls.CheckNumber(1))
 	return 1
 }
 
-func (r *run) concat(ls *glua.LState) int {
+func (r *execution) guardConcat(ls *glua.LState) int {
 	top := ls.GetTop()
 	out, n := ls.Get(top), top-1
 	for ; n > 0; n-- {
 		next := ls.Get(n)
-		if !joins(next) || !joins(out) {
+		if !isStringOrNumber(next) || !isStringOrNumber(out) {
 			out = r.concatMeta(ls, next, out)
 			continue
 		}
 		first := n // concatenate the whole run of preceding strings and numbers in one step
-		for first > 1 && joins(ls.Get(first-1)) {
+		for first > 1 && isStringOrNumber(ls.Get(first-1)) {
 			first--
 		}
-		out = r.join(ls, first, n, out)
+		out = r.joinArgs(ls, first, n, out)
 		n = first
 	}
 	ls.Push(out)
 	return 1
 }
 
-func joins(v glua.LValue) bool { return v.Type() == glua.LTString || v.Type() == glua.LTNumber }
+func isStringOrNumber(v glua.LValue) bool {
+	return v.Type() == glua.LTString || v.Type() == glua.LTNumber
+}
 
 // joinArgs concatenates the arguments from index first through last, followed by end.
-func (r *run) join(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
+func (r *execution) joinArgs(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
 	parts, size := make([]string, 0, last-first+2), 0
 	for i := first; i <= last; i++ {
-		parts = append(parts, text(ls.Get(i)))
+		parts = append(parts, stringOf(ls.Get(i)))
 	}
-	for _, s := range append(parts, text(end)) {
+	for _, s := range append(parts, stringOf(end)) {
 		size += len(s)
 	}
-	r.take(ls, size)
+	r.chargeBytes(ls, size)
 	out := make([]byte, 0, size)
-	for _, s := range append(parts, text(end)) {
+	for _, s := range append(parts, stringOf(end)) {
 		out = append(out, s...)
 	}
 	return glua.LString(out)
 }
 
-func (r *run) concatMeta(ls *glua.LState, a, b glua.LValue) glua.LValue {
+func (r *execution) concatMeta(ls *glua.LState, a, b glua.LValue) glua.LValue {
 	op := ls.GetMetaField(a, "__concat")
 	if op == glua.LNil {
 		op = ls.GetMetaField(b, "__concat")
 	}
 	if op == glua.LNil {
-		if joins(a) {
+		if isStringOrNumber(a) {
 			a = b
 		}
 		ls.RaiseError("attempt to concatenate a %s value", a.Type())
@@ -76,8 +78,8 @@ func (r *run) concatMeta(ls *glua.LState, a, b glua.LValue) glua.LValue {
 	return out
 }
 
-func (r *run) set(ls *glua.LState) int {
-	r.store(ls, ls.Get(1), ls.Get(2), ls.Get(3))
+func (r *execution) guardSet(ls *glua.LState) int {
+	r.storeField(ls, ls.Get(1), ls.Get(2), ls.Get(3))
 	return 0
 }
 
@@ -89,7 +91,7 @@ const (
 )
 
 // storeField performs the assignment to[key] = value, and honors the __newindex metamethod.
-func (r *run) store(ls *glua.LState, to, key, value glua.LValue) {
+func (r *execution) storeField(ls *glua.LState, to, key, value glua.LValue) {
 	for range glua.MaxTableGetLoop {
 		t, isTable := to.(*glua.LTable)
 		if isTable && (t.Metatable == glua.LNil || t.RawGet(key) != glua.LNil) {
@@ -115,22 +117,22 @@ func (r *run) store(ls *glua.LState, to, key, value glua.LValue) {
 	ls.RaiseError("too many tables behind one another in __newindex")
 }
 
-func (r *run) storeRaw(ls *glua.LState, t *glua.LTable, key, value glua.LValue) {
+func (r *execution) storeRaw(ls *glua.LState, t *glua.LTable, key, value glua.LValue) {
 	n, isNumber := key.(glua.LNumber)
 	switch {
 	case isNumber && n >= 1 && n < glua.LNumber(glua.MaxArrayIndex) && n == glua.LNumber(int(n)):
 		if beyond := int(n) - t.MaxN(); beyond > 0 {
-			r.take(ls, beyond*entryBytes)
+			r.chargeBytes(ls, beyond*entryBytes)
 		}
 	case t.RawGet(key) == glua.LNil:
-		r.take(ls, fieldBytes)
+		r.chargeBytes(ls, fieldBytes)
 	}
 	ls.RawSet(t, key, value)
 }
 
-func (r *run) table(ls *glua.LState) int {
+func (r *execution) guardTable(ls *glua.LState) int {
 	t := ls.CheckTable(1)
-	r.take(ls, tableBytes+checkInt(ls, 2)*fieldBytes+t.MaxN()*entryBytes)
+	r.chargeBytes(ls, tableBytes+checkInt(ls, 2)*fieldBytes+t.MaxN()*entryBytes)
 	for i := 3; i < ls.GetTop(); i += 2 {
 		r.storeRaw(ls, t, ls.Get(i), ls.Get(i+1))
 	}

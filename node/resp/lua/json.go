@@ -12,8 +12,8 @@ type jsonSettings struct {
 	encodeDepth, decodeDepth int
 	precision                int  // significant digits of encoded numbers
 	keepBuffer               bool // accepted for compatibility; has no effect
-	invalidIn                bool // whether to decode numbers that are not valid JSON, such as 0x10
-	invalidOut               string
+	decodeInvalid            bool // whether to decode numbers that are not valid JSON, such as 0x10
+	encodeInvalid            string
 
 	// An array is sparse if its highest index exceeds both safe and ratio times the number of values. A
 	// sparse array is encoded as an object if convert is set, and is an error otherwise.
@@ -32,16 +32,16 @@ const (
 const maxJSONDepth = 10_000
 
 // jsonLibraryBytes is the approximate size of one instance of the cjson library.
-const bytesOfJSONLibrary = 3 << 10
+const jsonLibraryBytes = 3 << 10
 
 // jsonLibrary builds the cjson library.
-func jsonLibrary(r *run) *glua.LTable {
-	j := &jsonSettings{encodeDepth: 1000, decodeDepth: 1000, precision: 14, keepBuffer: true, invalidIn: true, ratio: 2, safe: 10}
-	t := r.functions(map[string]function{
-		"encode": func(r *run, ls *glua.LState) int { return jsonEncode(r, ls, j) },
-		"decode": func(r *run, ls *glua.LState) int { return jsonDecode(r, ls, j) },
-		"new": func(r *run, ls *glua.LState) int {
-			r.take(ls, bytesOfJSONLibrary)
+func jsonLibrary(r *execution) *glua.LTable {
+	j := &jsonSettings{encodeDepth: 1000, decodeDepth: 1000, precision: 14, keepBuffer: true, decodeInvalid: true, ratio: 2, safe: 10}
+	t := r.newLibrary(map[string]libFunction{
+		"encode": func(r *execution, ls *glua.LState) int { return jsonEncode(r, ls, j) },
+		"decode": func(r *execution, ls *glua.LState) int { return jsonDecode(r, ls, j) },
+		"new": func(r *execution, ls *glua.LState) int {
+			r.chargeBytes(ls, jsonLibraryBytes)
 			ls.Push(jsonLibrary(r))
 			return 1
 		},
@@ -50,9 +50,9 @@ func jsonLibrary(r *run) *glua.LTable {
 		"decode_max_depth":        depthSetting(&j.decodeDepth),
 		"encode_number_precision": numberSetting(&j.precision, 1, 14),
 		"encode_keep_buffer":      boolSetting(&j.keepBuffer),
-		"decode_invalid_numbers":  boolSetting(&j.invalidIn),
-		"encode_invalid_numbers":  func(_ *run, ls *glua.LState) int { return j.setInvalidOut(ls) },
-		"encode_sparse_array":     func(_ *run, ls *glua.LState) int { return j.setSparse(ls) },
+		"decode_invalid_numbers":  boolSetting(&j.decodeInvalid),
+		"encode_invalid_numbers":  func(_ *execution, ls *glua.LState) int { return j.setEncodeInvalid(ls) },
+		"encode_sparse_array":     func(_ *execution, ls *glua.LState) int { return j.setSparse(ls) },
 	})
 	t.RawSetString("null", r.jsonNull())
 	t.RawSetString("_NAME", glua.LString("cjson"))
@@ -61,7 +61,7 @@ func jsonLibrary(r *run) *glua.LTable {
 }
 
 // checkIntRange returns the i-th argument, which must be a number between low and high, inclusive.
-func inBounds(ls *glua.LState, i, low, high int) int {
+func checkIntRange(ls *glua.LState, i, low, high int) int {
 	n := checkInt(ls, i)
 	if n < low || n > high {
 		ls.ArgError(i, "expected integer between "+strconv.Itoa(low)+" and "+strconv.Itoa(high))
@@ -71,27 +71,27 @@ func inBounds(ls *glua.LState, i, low, high int) int {
 
 // numberSetting returns a Lua function that sets *to if it is given an argument, and then returns the current
 // value.
-func numberSetting(to *int, low, high int) function {
-	return func(_ *run, ls *glua.LState) int {
+func numberSetting(to *int, low, high int) libFunction {
+	return func(_ *execution, ls *glua.LState) int {
 		if ls.Get(1) != glua.LNil {
-			*to = inBounds(ls, 1, low, high)
+			*to = checkIntRange(ls, 1, low, high)
 		}
 		ls.Push(glua.LNumber(*to))
 		return 1
 	}
 }
 
-func depthSetting(to *int) function {
+func depthSetting(to *int) libFunction {
 	set := numberSetting(to, 1, math.MaxInt32)
-	return func(r *run, ls *glua.LState) int {
+	return func(r *execution, ls *glua.LState) int {
 		n := set(r, ls)
 		*to = min(*to, maxJSONDepth)
 		return n
 	}
 }
 
-func boolSetting(to *bool) function {
-	return func(_ *run, ls *glua.LState) int {
+func boolSetting(to *bool) libFunction {
+	return func(_ *execution, ls *glua.LState) int {
 		if ls.Get(1) != glua.LNil {
 			*to = ls.CheckBool(1)
 		}
@@ -103,10 +103,10 @@ func boolSetting(to *bool) function {
 func (j *jsonSettings) setSparse(ls *glua.LState) int {
 	switch top := ls.GetTop(); {
 	case top > 2:
-		j.safe = inBounds(ls, 3, 0, math.MaxInt32)
+		j.safe = checkIntRange(ls, 3, 0, math.MaxInt32)
 		fallthrough
 	case top > 1:
-		j.ratio = inBounds(ls, 2, 0, math.MaxInt32)
+		j.ratio = checkIntRange(ls, 2, 0, math.MaxInt32)
 		fallthrough
 	case top > 0:
 		j.convert = ls.CheckBool(1)
@@ -117,67 +117,67 @@ func (j *jsonSettings) setSparse(ls *glua.LState) int {
 	return 3
 }
 
-func (j *jsonSettings) setInvalidOut(ls *glua.LState) int {
+func (j *jsonSettings) setEncodeInvalid(ls *glua.LState) int {
 	switch v := ls.Get(1); v {
 	case glua.LNil:
 	case glua.LTrue:
-		j.invalidOut = invalidWritten
+		j.encodeInvalid = invalidWritten
 	case glua.LFalse:
-		j.invalidOut = invalidRefused
+		j.encodeInvalid = invalidRefused
 	case glua.LString(invalidNull):
-		j.invalidOut = invalidNull
+		j.encodeInvalid = invalidNull
 	default:
-		ls.ArgError(1, "invalid option '"+text(v)+"'")
+		ls.ArgError(1, "invalid option '"+stringOf(v)+"'")
 	}
-	if j.invalidOut == invalidNull {
+	if j.encodeInvalid == invalidNull {
 		ls.Push(glua.LString(invalidNull))
 		return 1
 	}
-	ls.Push(glua.LBool(j.invalidOut == invalidWritten))
+	ls.Push(glua.LBool(j.encodeInvalid == invalidWritten))
 	return 1
 }
 
 // jsonNull returns the unique value cjson.null, which represents JSON's null.
-func (r *run) jsonNull() *glua.LUserData {
+func (r *execution) jsonNull() *glua.LUserData {
 	if r.null == nil {
 		r.null = r.ls.NewUserData()
 	}
 	return r.null
 }
 
-func jsonEncode(r *run, ls *glua.LState, j *jsonSettings) int {
+func jsonEncode(r *execution, ls *glua.LState, j *jsonSettings) int {
 	if ls.GetTop() != 1 {
 		ls.ArgError(1, "expected 1 argument")
 	}
-	e := &jsonWriter{run: r, jsonSettings: j, ls: ls}
-	e.value(ls.Get(1), 0)
+	e := &jsonWriter{execution: r, jsonSettings: j, ls: ls}
+	e.writeValue(ls.Get(1), 0)
 	ls.Push(glua.LString(e.b))
 	return 1
 }
 
 type jsonWriter struct {
-	*run
+	*execution
 	*jsonSettings
 
 	ls *glua.LState
 	b  []byte
 }
 
-func (e *jsonWriter) value(v glua.LValue, level int) {
+func (e *jsonWriter) writeValue(v glua.LValue, level int) {
 	before := len(e.b)
-	e.spend(e.ls, 1)
+	e.chargeSteps(e.ls, 1)
 	switch v := v.(type) {
 	case glua.LString:
 		e.b = appendJSONString(e.b, string(v))
 	case glua.LNumber:
-		e.number(float64(v))
+		e.writeNumber(float64(v))
 	case glua.LBool:
 		e.b = strconv.AppendBool(e.b, bool(v))
 	case *glua.LTable:
 		if level++; level > e.encodeDepth {
 			e.ls.RaiseError("Cannot serialise, excessive nesting (%d)", level)
 		}
-		e.table(v, level)
+		e.writeTable(v, level)
 		return
 	default:
 		if v != glua.LNil && v != e.null {
@@ -185,12 +185,12 @@ func (e *jsonWriter) value(v glua.LValue, level int) {
 		}
 		e.b = append(e.b, "null"...)
 	}
-	e.take(e.ls, len(e.b)-before)
+	e.chargeBytes(e.ls, len(e.b)-before)
 }
 
-func (e *jsonWriter) number(f float64) {
+func (e *jsonWriter) writeNumber(f float64) {
 	if math.IsNaN(f) || math.IsInf(f, 0) {
-		switch e.invalidOut {
+		switch e.encodeInvalid {
 		case invalidRefused:
 			e.ls.RaiseError("Cannot serialise number: must not be NaN or Inf")
 		case invalidNull:
@@ -205,7 +205,7 @@ func (e *jsonWriter) number(f float64) {
 }
 
 // arrayLength returns the highest index of t, or 0 if t must be encoded as an object.
-func (e *jsonWriter) places(t *glua.LTable) int {
+func (e *jsonWriter) arrayLength(t *glua.LTable) int {
 	last, fields, isArray := 0, 0, true
 	t.ForEach(func(key, _ glua.LValue) {
 		n, is := key.(glua.LNumber)
@@ -225,14 +225,14 @@ func (e *jsonWriter) places(t *glua.LTable) int {
 }
 
 // writeTable encodes t as an array if all its keys are positive integers, and otherwise as an object.
-func (e *jsonWriter) table(t *glua.LTable, level int) {
-	if n := e.places(t); n > 0 {
+func (e *jsonWriter) writeTable(t *glua.LTable, level int) {
+	if n := e.arrayLength(t); n > 0 {
 		e.b = append(e.b, '[')
 		for i := range n {
 			if i > 0 {
 				e.b = append(e.b, ',')
 			}
-			e.value(t.RawGetInt(i+1), level)
+			e.writeValue(t.RawGetInt(i+1), level)
 		}
 		e.b = append(e.b, ']')
 		return
@@ -240,7 +240,7 @@ func (e *jsonWriter) table(t *glua.LTable, level int) {
 	e.b = append(e.b, '{')
 	first := true
 	t.ForEach(func(key, v glua.LValue) {
-		if !joins(key) {
+		if !isStringOrNumber(key) {
 			e.ls.RaiseError("Cannot serialise %s: table key must be a number or string", key.Type())
 		}
 		if !first {
@@ -251,10 +251,10 @@ func (e *jsonWriter) table(t *glua.LTable, level int) {
 		if n, is := key.(glua.LNumber); is {
 			e.b = append(append(append(e.b, '"'), formatNumber(float64(n), e.precision)...), '"', ':')
 		} else {
-			e.b = append(appendJSONString(e.b, text(key)), ':')
+			e.b = append(appendJSONString(e.b, stringOf(key)), ':')
 		}
-		e.take(e.ls, len(e.b)-before)
-		e.value(v, level)
+		e.chargeBytes(e.ls, len(e.b)-before)
+		e.writeValue(v, level)
 	})
 	e.b = append(e.b, '}')
 }

@@ -12,12 +12,12 @@ import (
 // jsonReader parses JSON as the cjson library does: strings may contain any bytes, and numbers follow the
 // syntax of C.
 type jsonReader struct {
-	*run
+	*execution
 	*jsonSettings
 
 	ls    *glua.LState
 	s     string
-	at    int
+	pos   int
 	found token
 }
 
@@ -42,43 +42,43 @@ var punctuation = map[byte]string{
 	'{': tokenObject, '}': tokenObjectEnd, '[': tokenArray, ']': tokenArrayEnd, ',': tokenComma, ':': tokenColon,
 }
 
-func jsonDecode(r *run, ls *glua.LState, j *jsonSettings) int {
+func jsonDecode(r *execution, ls *glua.LState, j *jsonSettings) int {
 	if ls.GetTop() != 1 {
 		ls.ArgError(1, "expected 1 argument")
 	}
-	d := &jsonReader{run: r, jsonSettings: j, ls: ls, s: r.str(ls, 1)}
-	r.spend(ls, len(d.s))
-	d.next()
-	v := d.value(0)
-	if d.next(); d.found.kind != tokenEnd {
-		d.fail("the end")
+	d := &jsonReader{execution: r, jsonSettings: j, ls: ls, s: r.checkString(ls, 1)}
+	r.chargeSteps(ls, len(d.s))
+	d.nextToken()
+	v := d.readValue(0)
+	if d.nextToken(); d.found.kind != tokenEnd {
+		d.raiseUnexpected("the end")
 	}
 	ls.Push(v)
 	return 1
 }
 
 // raiseUnexpected raises an error that says which token was expected and which was found.
-func (d *jsonReader) fail(expected string) {
+func (d *jsonReader) raiseUnexpected(expected string) {
 	d.ls.RaiseError("Expected %s but found %s at character %d", expected, d.found.kind, d.found.from+1)
 }
 
 // nextToken reads the next token into d.found. If the input is invalid, the token's kind describes the fault.
-func (d *jsonReader) next() {
-	for d.at < len(d.s) && strings.IndexByte(" \t\r\n", d.s[d.at]) >= 0 {
-		d.at++
+func (d *jsonReader) nextToken() {
+	for d.pos < len(d.s) && strings.IndexByte(" \t\r\n", d.s[d.pos]) >= 0 {
+		d.pos++
 	}
-	d.found = token{kind: tokenEnd, from: d.at}
-	if d.at == len(d.s) {
+	d.found = token{kind: tokenEnd, from: d.pos}
+	if d.pos == len(d.s) {
 		return
 	}
-	rest := d.s[d.at:]
+	rest := d.s[d.pos:]
 	if kind, is := punctuation[rest[0]]; is {
 		d.found.kind = kind
-		d.at++
+		d.pos++
 		return
 	}
 	if rest[0] == '"' {
-		d.text()
+		d.readString()
 		return
 	}
 	for _, w := range []struct {
@@ -87,20 +87,20 @@ func (d *jsonReader) next() {
 	}{{"true", "T_BOOLEAN", glua.LTrue}, {"false", "T_BOOLEAN", glua.LFalse}, {"null", "T_NULL", d.jsonNull()}} {
 		if strings.HasPrefix(rest, w.name) {
 			d.found.kind, d.found.v = w.kind, w.v
-			d.at += len(w.name)
+			d.pos += len(w.name)
 			return
 		}
 	}
-	d.number(rest)
+	d.readNumber(rest)
 }
 
-func (d *jsonReader) number(rest string) {
+func (d *jsonReader) readNumber(rest string) {
 	plain := rest[0] == '-' || isDigit(rest[0])
-	switch foreign := isForeign(rest); {
-	case !plain && (!foreign || !d.invalidIn):
+	switch nonJSON := isNonJSONNumber(rest); {
+	case !plain && (!nonJSON || !d.decodeInvalid):
 		d.found.kind = "invalid token"
 		return
-	case plain && foreign && !d.invalidIn:
+	case plain && nonJSON && !d.decodeInvalid:
 		d.found.kind = "invalid number"
 		return
 	}
@@ -110,11 +110,11 @@ func (d *jsonReader) number(rest string) {
 		return
 	}
 	d.found.kind, d.found.v = "T_NUMBER", glua.LNumber(f)
-	d.at += n
+	d.pos += n
 }
 
 // isNonJSONNumber reports whether s starts with a form of number that C accepts but JSON does not.
-func isForeign(s string) bool {
+func isNonJSONNumber(s string) bool {
 	if s[0] == '+' {
 		return true
 	}
@@ -125,47 +125,47 @@ func isForeign(s string) bool {
 var escapes = map[byte]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
 
 // readString reads a string token, including its closing quote.
-func (d *jsonReader) text() {
+func (d *jsonReader) readString() {
 	var out []byte
-	wrong := func(why string) { d.found = token{kind: why, from: d.at} }
-	for d.at++; ; {
-		plain := strings.IndexAny(d.s[d.at:], "\"\\\x00")
+	fail := func(why string) { d.found = token{kind: why, from: d.pos} }
+	for d.pos++; ; {
+		plain := strings.IndexAny(d.s[d.pos:], "\"\\\x00")
 		if plain < 0 {
-			plain = len(d.s) - d.at
+			plain = len(d.s) - d.pos
 		}
-		d.take(d.ls, plain)
-		out = append(out, d.s[d.at:d.at+plain]...)
-		d.at += plain
-		if d.at == len(d.s) || d.s[d.at] == 0 {
-			wrong("unexpected end of string")
+		d.chargeBytes(d.ls, plain)
+		out = append(out, d.s[d.pos:d.pos+plain]...)
+		d.pos += plain
+		if d.pos == len(d.s) || d.s[d.pos] == 0 {
+			fail("unexpected end of string")
 			return
 		}
-		if d.s[d.at] == '"' {
-			d.at++
-			d.take(d.ls, stringBytes)
+		if d.s[d.pos] == '"' {
+			d.pos++
+			d.chargeBytes(d.ls, stringBytes)
 			d.found.kind, d.found.v = tokenString, glua.LString(out)
 			return
 		}
-		if d.at+1 < len(d.s) && d.s[d.at+1] == 'u' {
-			char, n := readUnicode(d.s[d.at:])
+		if d.pos+1 < len(d.s) && d.s[d.pos+1] == 'u' {
+			char, n := readUnicode(d.s[d.pos:])
 			if n == 0 {
-				wrong("invalid unicode escape code")
+				fail("invalid unicode escape code")
 				return
 			}
 			out = utf8.AppendRune(out, char)
-			d.at += n
+			d.pos += n
 			continue
 		}
 		c, known := byte(0), false
-		if d.at+1 < len(d.s) {
-			c, known = escapes[d.s[d.at+1]]
+		if d.pos+1 < len(d.s) {
+			c, known = escapes[d.s[d.pos+1]]
 		}
 		if !known {
-			wrong("invalid escape code")
+			fail("invalid escape code")
 			return
 		}
 		out = append(out, c)
-		d.at += 2
+		d.pos += 2
 	}
 }
 
@@ -197,68 +197,68 @@ func readUnit(s string) (rune, bool) {
 }
 
 // readValue parses the JSON value that starts with the current token.
-func (d *jsonReader) value(level int) glua.LValue {
+func (d *jsonReader) readValue(level int) glua.LValue {
 	switch d.found.kind {
 	case tokenObject, tokenArray:
 		if level++; level > d.decodeDepth {
-			d.ls.RaiseError("Found too many nested data structures (%d) at character %d", level, d.at)
+			d.ls.RaiseError("Found too many nested data structures (%d) at character %d", level, d.pos)
 		}
-		d.take(d.ls, tableBytes)
+		d.chargeBytes(d.ls, tableBytes)
 		if d.found.kind == tokenArray {
-			return d.array(level)
+			return d.readArray(level)
 		}
-		return d.object(level)
+		return d.readObject(level)
 	}
 	if d.found.v == nil {
-		d.fail("value")
+		d.raiseUnexpected("value")
 	}
 	return d.found.v
 }
 
-func (d *jsonReader) array(level int) glua.LValue {
+func (d *jsonReader) readArray(level int) glua.LValue {
 	t := d.ls.NewTable()
-	if d.next(); d.found.kind == tokenArrayEnd {
+	if d.nextToken(); d.found.kind == tokenArrayEnd {
 		return t
 	}
 	for n := 1; ; n++ {
-		v := d.value(level)
-		d.take(d.ls, entryBytes)
+		v := d.readValue(level)
+		d.chargeBytes(d.ls, entryBytes)
 		t.RawSetInt(n, v)
-		switch d.next(); d.found.kind {
+		switch d.nextToken(); d.found.kind {
 		case tokenArrayEnd:
 			return t
 		case tokenComma:
-			d.next()
+			d.nextToken()
 		default:
-			d.fail("comma or array end")
+			d.raiseUnexpected("comma or array end")
 		}
 	}
 }
 
-func (d *jsonReader) object(level int) glua.LValue {
+func (d *jsonReader) readObject(level int) glua.LValue {
 	t := d.ls.NewTable()
-	if d.next(); d.found.kind == tokenObjectEnd {
+	if d.nextToken(); d.found.kind == tokenObjectEnd {
 		return t
 	}
 	for {
 		name, is := d.found.v.(glua.LString)
 		if !is {
-			d.fail("object key string")
+			d.raiseUnexpected("object key string")
 		}
-		if d.next(); d.found.kind != tokenColon {
-			d.fail("colon")
+		if d.nextToken(); d.found.kind != tokenColon {
+			d.raiseUnexpected("colon")
 		}
-		d.next()
-		v := d.value(level)
-		d.take(d.ls, fieldBytes)
+		d.nextToken()
+		v := d.readValue(level)
+		d.chargeBytes(d.ls, fieldBytes)
 		t.RawSetString(string(name), v)
-		switch d.next(); d.found.kind {
+		switch d.nextToken(); d.found.kind {
 		case tokenObjectEnd:
 			return t
 		case tokenComma:
-			d.next()
+			d.nextToken()
 		default:
-			d.fail("comma or object end")
+			d.raiseUnexpected("comma or object end")
 		}
 	}
 }

@@ -10,21 +10,21 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-func mathLibrary(r *run) *glua.LTable {
-	of := func(f func(float64) float64) function {
-		return func(_ *run, ls *glua.LState) int {
+func mathLibrary(r *execution) *glua.LTable {
+	unary := func(f func(float64) float64) libFunction {
+		return func(_ *execution, ls *glua.LState) int {
 			ls.Push(glua.LNumber(f(float64(ls.CheckNumber(1)))))
 			return 1
 		}
 	}
-	of2 := func(f func(a, b float64) float64) function {
-		return func(_ *run, ls *glua.LState) int {
+	binary := func(f func(a, b float64) float64) libFunction {
+		return func(_ *execution, ls *glua.LState) int {
 			ls.Push(glua.LNumber(f(float64(ls.CheckNumber(1)), float64(ls.CheckNumber(2)))))
 			return 1
 		}
 	}
-	all := func(f func(a, b float64) float64) function {
-		return func(_ *run, ls *glua.LState) int {
+	fold := func(f func(a, b float64) float64) libFunction {
+		return func(_ *execution, ls *glua.LState) int {
 			out := float64(ls.CheckNumber(1))
 			for i := 2; i <= ls.GetTop(); i++ {
 				out = f(out, float64(ls.CheckNumber(i)))
@@ -33,29 +33,29 @@ func mathLibrary(r *run) *glua.LTable {
 			return 1
 		}
 	}
-	t := r.functions(map[string]function{
-		"abs": of(math.Abs), "acos": of(math.Acos), "asin": of(math.Asin), "atan": of(math.Atan), "ceil": of(math.Ceil),
-		"cos": of(math.Cos), "cosh": of(math.Cosh), "exp": of(math.Exp), "floor": of(math.Floor), "log": of(math.Log),
-		"log10": of(math.Log10), "sin": of(math.Sin), "sinh": of(math.Sinh), "sqrt": of(math.Sqrt), "tan": of(math.Tan),
-		"tanh": of(math.Tanh),
-		"deg":  of(func(f float64) float64 { return f * 180 / math.Pi }), "rad": of(func(f float64) float64 { return f * math.Pi / 180 }),
-		"atan2": of2(math.Atan2), "fmod": of2(math.Mod), "mod": of2(math.Mod), "pow": of2(math.Pow),
-		"ldexp": of2(func(a, b float64) float64 { return math.Ldexp(a, int(b)) }),
-		"max":   all(math.Max), "min": all(math.Min),
-		"modf": func(_ *run, ls *glua.LState) int {
+	t := r.newLibrary(map[string]libFunction{
+		"abs": unary(math.Abs), "acos": unary(math.Acos), "asin": unary(math.Asin), "atan": unary(math.Atan), "ceil": unary(math.Ceil),
+		"cos": unary(math.Cos), "cosh": unary(math.Cosh), "exp": unary(math.Exp), "floor": unary(math.Floor), "log": unary(math.Log),
+		"log10": unary(math.Log10), "sin": unary(math.Sin), "sinh": unary(math.Sinh), "sqrt": unary(math.Sqrt), "tan": unary(math.Tan),
+		"tanh": unary(math.Tanh),
+		"deg":  unary(func(f float64) float64 { return f * 180 / math.Pi }), "rad": unary(func(f float64) float64 { return f * math.Pi / 180 }),
+		"atan2": binary(math.Atan2), "fmod": binary(math.Mod), "mod": binary(math.Mod), "pow": binary(math.Pow),
+		"ldexp": binary(func(a, b float64) float64 { return math.Ldexp(a, int(b)) }),
+		"max":   fold(math.Max), "min": fold(math.Min),
+		"modf": func(_ *execution, ls *glua.LState) int {
 			whole, rest := math.Modf(float64(ls.CheckNumber(1)))
 			ls.Push(glua.LNumber(whole))
 			ls.Push(glua.LNumber(rest))
 			return 2
 		},
-		"frexp": func(_ *run, ls *glua.LState) int {
+		"frexp": func(_ *execution, ls *glua.LState) int {
 			f, e := math.Frexp(float64(ls.CheckNumber(1)))
 			ls.Push(glua.LNumber(f))
 			ls.Push(glua.LNumber(e))
 			return 2
 		},
-		"random": random, "randomseed": func(r *run, ls *glua.LState) int {
-			r.chance = rand.New(rand.NewPCG(uint64(whole(float64(ls.CheckNumber(1)))), 0))
+		"random": mathRandom, "randomseed": func(r *execution, ls *glua.LState) int {
+			r.rng = rand.New(rand.NewPCG(uint64(truncateToInt(float64(ls.CheckNumber(1)))), 0))
 			return 0
 		},
 	})
@@ -66,11 +66,11 @@ func mathLibrary(r *run) *glua.LTable {
 
 // mathRandom implements math.random. As in Redis, every execution gets the same sequence unless the script
 // sets a seed.
-func random(r *run, ls *glua.LState) int {
-	if r.chance == nil {
-		r.chance = rand.New(rand.NewPCG(0, 0))
+func mathRandom(r *execution, ls *glua.LState) int {
+	if r.rng == nil {
+		r.rng = rand.New(rand.NewPCG(0, 0))
 	}
-	f := r.chance.Float64()
+	f := r.rng.Float64()
 	if ls.GetTop() == 0 {
 		ls.Push(glua.LNumber(f))
 		return 1
@@ -87,31 +87,33 @@ func random(r *run, ls *glua.LState) int {
 }
 
 // bitLibrary builds the bit library, which provides bitwise operations on 32-bit integers.
-func bitLibrary(r *run) *glua.LTable {
-	answer := func(ls *glua.LState, n uint32) int { ls.Push(glua.LNumber(int32(n))); return 1 }
-	all := func(f func(a, b uint32) uint32) function {
-		return func(_ *run, ls *glua.LState) int {
-			out := bits32(ls, 1)
+func bitLibrary(r *execution) *glua.LTable {
+	push := func(ls *glua.LState, n uint32) int { ls.Push(glua.LNumber(int32(n))); return 1 }
+	fold := func(f func(a, b uint32) uint32) libFunction {
+		return func(_ *execution, ls *glua.LState) int {
+			out := checkBits32(ls, 1)
 			for i := 2; i <= ls.GetTop(); i++ {
-				out = f(out, bits32(ls, i))
+				out = f(out, checkBits32(ls, i))
 			}
-			return answer(ls, out)
+			return push(ls, out)
 		}
 	}
-	shift := func(f func(a uint32, by int) uint32) function {
-		return func(_ *run, ls *glua.LState) int { return answer(ls, f(bits32(ls, 1), int(bits32(ls, 2)&31))) }
+	shift := func(f func(a uint32, by int) uint32) libFunction {
+		return func(_ *execution, ls *glua.LState) int {
+			return push(ls, f(checkBits32(ls, 1), int(checkBits32(ls, 2)&31)))
+		}
 	}
-	return r.functions(map[string]function{
-		"tobit": func(_ *run, ls *glua.LState) int { return answer(ls, bits32(ls, 1)) },
-		"bnot":  func(_ *run, ls *glua.LState) int { return answer(ls, ^bits32(ls, 1)) },
-		"bswap": func(_ *run, ls *glua.LState) int { return answer(ls, bits.ReverseBytes32(bits32(ls, 1))) },
-		"band":  all(func(a, b uint32) uint32 { return a & b }), "bor": all(func(a, b uint32) uint32 { return a | b }),
-		"bxor":   all(func(a, b uint32) uint32 { return a ^ b }),
+	return r.newLibrary(map[string]libFunction{
+		"tobit": func(_ *execution, ls *glua.LState) int { return push(ls, checkBits32(ls, 1)) },
+		"bnot":  func(_ *execution, ls *glua.LState) int { return push(ls, ^checkBits32(ls, 1)) },
+		"bswap": func(_ *execution, ls *glua.LState) int { return push(ls, bits.ReverseBytes32(checkBits32(ls, 1))) },
+		"band":  fold(func(a, b uint32) uint32 { return a & b }), "bor": fold(func(a, b uint32) uint32 { return a | b }),
+		"bxor":   fold(func(a, b uint32) uint32 { return a ^ b }),
 		"lshift": shift(func(a uint32, by int) uint32 { return a << by }), "rshift": shift(func(a uint32, by int) uint32 { return a >> by }),
 		"arshift": shift(func(a uint32, by int) uint32 { return uint32(int32(a) >> by) }),
 		"rol":     shift(bits.RotateLeft32), "ror": shift(func(a uint32, by int) uint32 { return bits.RotateLeft32(a, -by) }),
-		"tohex": func(_ *run, ls *glua.LState) int {
-			digits := fmt.Sprintf("%08x", bits32(ls, 1))
+		"tohex": func(_ *execution, ls *glua.LState) int {
+			digits := fmt.Sprintf("%08x", checkBits32(ls, 1))
 			width := optInt(ls, 2, 8)
 			if width < 0 {
 				digits, width = strings.ToUpper(digits), -width
@@ -122,6 +124,6 @@ func bitLibrary(r *run) *glua.LTable {
 	})
 }
 
-func bits32(ls *glua.LState, i int) uint32 {
+func checkBits32(ls *glua.LState, i int) uint32 {
 	return uint32(int64(math.RoundToEven(float64(ls.CheckNumber(i)))))
 }

@@ -51,20 +51,20 @@ func readFloat(s string) (f float64, n int) {
 		from += len("0x")
 	}
 	span := func(at int) int { return len(s[at:]) - len(strings.TrimLeft(s[at:], digits)) }
-	whole := span(from)
-	end := from + whole
+	digitCount := span(from)
+	end := from + digitCount
 	if end < len(s) && s[end] == '.' {
-		if rest := span(end + 1); whole+rest > 0 {
-			whole, end = whole+rest, end+1+rest
+		if rest := span(end + 1); digitCount+rest > 0 {
+			digitCount, end = digitCount+rest, end+1+rest
 		}
 	}
-	if whole == 0 {
+	if digitCount == 0 {
 		if exponent == 'p' { // "0x" without digits is the number 0
 			return 0, n + 1
 		}
 		return 0, 0
 	}
-	end = pastExponent(s, end, exponent)
+	end = skipExponent(s, end, exponent)
 	number := s[:end]
 	if exponent == 'p' && !strings.ContainsAny(number, "pP") {
 		number += "p0"
@@ -75,7 +75,7 @@ func readFloat(s string) (f float64, n int) {
 
 // skipExponent returns the index after the exponent that starts at s[at] with the given letter. It returns at
 // if no exponent starts there.
-func pastExponent(s string, at int, letter byte) int {
+func skipExponent(s string, at int, letter byte) int {
 	if at == len(s) || s[at]|0x20 != letter {
 		return at
 	}
@@ -89,7 +89,7 @@ func pastExponent(s string, at int, letter byte) int {
 	return at
 }
 
-func toNumber(r *run, ls *glua.LState) int {
+func toNumber(r *execution, ls *glua.LState) int {
 	ls.CheckAny(1)
 	base := optInt(ls, 2, 10)
 	if base < 2 || base > 36 {
@@ -100,12 +100,12 @@ func toNumber(r *run, ls *glua.LState) int {
 		ls.Push(v)
 		return 1
 	}
-	if !joins(v) {
+	if !isStringOrNumber(v) {
 		ls.Push(glua.LNil)
 		return 1
 	}
-	s := strings.TrimSpace(text(v))
-	r.spend(ls, len(s)/8)
+	s := strings.TrimSpace(stringOf(v))
+	r.chargeSteps(ls, len(s)/8)
 	f, ok := parseNumber(s, base)
 	if !ok {
 		ls.Push(glua.LNil)

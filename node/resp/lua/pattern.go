@@ -11,14 +11,14 @@ import (
 // instructions.
 
 const (
-	maxCaptures = 32
-	maxTries    = 200 // maximum recursion depth of the matcher
-	unfinished  = -1
-	position    = -2
+	maxCaptures       = 32
+	maxMatchDepth     = 200 // maximum recursion depth of the matcher
+	captureUnfinished = -1
+	capturePosition   = -2
 )
 
 type matcher struct {
-	*run
+	*execution
 
 	ls       *glua.LState
 	src, pat string
@@ -30,86 +30,86 @@ type matcher struct {
 // match matches the pattern from index p against the text from index s. It returns the index at which the
 // match ends, or -1 if there is no match.
 func (m *matcher) match(s, p int) int {
-	if m.depth++; m.depth > maxTries {
+	if m.depth++; m.depth > maxMatchDepth {
 		m.ls.RaiseError("pattern too complex")
 	}
 	defer func() { m.depth-- }()
-	for over := false; !over; {
-		m.spend(m.ls, 1)
-		s, p, over = m.step(s, p)
+	for done := false; !done; {
+		m.chargeSteps(m.ls, 1)
+		s, p, done = m.matchItem(s, p)
 	}
 	return s
 }
 
 // matchItem matches the next pattern item, and returns the next indexes in the text and in the pattern. If
 // done is true, the whole match is decided, and at is its end or -1.
-func (m *matcher) step(s, p int) (at, next int, over bool) {
+func (m *matcher) matchItem(s, p int) (at, next int, done bool) {
 	if p == len(m.pat) {
 		return s, p, true
 	}
 	switch c := m.pat[p]; {
 	case c == '(':
-		return m.open(s, p+1), p, true
+		return m.openCapture(s, p+1), p, true
 	case c == ')':
-		return m.closes(s, p+1), p, true
+		return m.closeCapture(s, p+1), p, true
 	case c == '$' && p+1 == len(m.pat):
 		if s < len(m.src) {
 			s = -1
 		}
 		return s, p, true
 	case c == '%' && p+1 < len(m.pat):
-		if at, next, ok := m.escaped(s, p+1); ok {
+		if at, next, ok := m.matchEscape(s, p+1); ok {
 			return at, next, at < 0
 		}
 	}
-	return m.repeated(s, p)
+	return m.matchRepetition(s, p)
 }
 
 // matchEscape matches %b, %f or a back reference. ok is false for any other escape, which is a character
 // class.
-func (m *matcher) escaped(s, p int) (at, next int, ok bool) {
+func (m *matcher) matchEscape(s, p int) (at, next int, ok bool) {
 	switch c := m.pat[p]; {
 	case c == 'b':
-		return m.balanced(s, p+1), p + 3, true
+		return m.matchBalanced(s, p+1), p + 3, true
 	case c == 'f':
-		end, is := m.frontier(s, p+1)
+		end, is := m.matchFrontier(s, p+1)
 		if !is {
 			s = -1
 		}
 		return s, end, true
 	case '0' <= c && c <= '9':
-		return m.again(s, c), p + 1, true
+		return m.matchBackReference(s, c), p + 1, true
 	}
 	return 0, 0, false
 }
 
 // matchRepetition matches a character class as often as its suffix (?, *, + or -) allows, or once if it has
 // no suffix.
-func (m *matcher) repeated(s, p int) (at, next int, over bool) {
+func (m *matcher) matchRepetition(s, p int) (at, next int, done bool) {
 	end := m.classEnd(p)
-	sign := byte(0)
+	suffix := byte(0)
 	if end < len(m.pat) {
-		sign = m.pat[end]
+		suffix = m.pat[end]
 	}
-	is := m.single(s, p, end)
-	switch sign {
+	matches := m.matchesClass(s, p, end)
+	switch suffix {
 	case '?':
-		if is {
+		if matches {
 			if to := m.match(s+1, end+1); to >= 0 {
 				return to, p, true
 			}
 		}
 		return s, end + 1, false
 	case '*':
-		return m.most(s, p, end), p, true
+		return m.matchGreedy(s, p, end), p, true
 	case '-':
-		return m.least(s, p, end), p, true
+		return m.matchLazy(s, p, end), p, true
 	}
 	switch {
-	case !is:
+	case !matches:
 		return -1, p, true
-	case sign == '+':
-		return m.most(s+1, p, end), p, true
+	case suffix == '+':
+		return m.matchGreedy(s+1, p, end), p, true
 	}
 	return s + 1, end, false
 }
@@ -142,7 +142,7 @@ func (m *matcher) classEnd(p int) int {
 }
 
 // matchesClass reports whether the byte at index s belongs to the character class in pat[p:end].
-func (m *matcher) single(s, p, end int) bool {
+func (m *matcher) matchesClass(s, p, end int) bool {
 	if s >= len(m.src) {
 		return false
 	}
@@ -161,7 +161,7 @@ func (m *matcher) single(s, p, end int) bool {
 // inSet reports whether c is in the set whose opening and closing brackets are at the pattern indexes p and
 // end.
 func (m *matcher) inSet(c byte, p, end int) bool {
-	m.spend(m.ls, (end-p)/8)
+	m.chargeSteps(m.ls, (end-p)/8)
 	in := true
 	if m.pat[p+1] == '^' {
 		in = false
@@ -214,12 +214,12 @@ func inClass(c, class byte) bool {
 
 // matchGreedy matches a class as often as possible, and then backtracks until the rest of the pattern
 // matches.
-func (m *matcher) most(s, p, end int) int {
+func (m *matcher) matchGreedy(s, p, end int) int {
 	n := 0
-	for m.single(s+n, p, end) {
+	for m.matchesClass(s+n, p, end) {
 		n++
 	}
-	m.spend(m.ls, n/8)
+	m.chargeSteps(m.ls, n/8)
 	for ; n >= 0; n-- {
 		if to := m.match(s+n, end+1); to >= 0 {
 			return to
@@ -228,12 +228,12 @@ func (m *matcher) most(s, p, end int) int {
 	return -1
 }
 
-func (m *matcher) least(s, p, end int) int {
+func (m *matcher) matchLazy(s, p, end int) int {
 	for {
 		if to := m.match(s, end+1); to >= 0 {
 			return to
 		}
-		if !m.single(s, p, end) {
+		if !m.matchesClass(s, p, end) {
 			return -1
 		}
 		s++
@@ -242,10 +242,10 @@ func (m *matcher) least(s, p, end int) int {
 
 // openCapture starts a capture, or records the position for an empty capture "()". It then matches the rest
 // of the pattern.
-func (m *matcher) open(s, p int) int {
-	kind := unfinished
+func (m *matcher) openCapture(s, p int) int {
+	kind := captureUnfinished
 	if p < len(m.pat) && m.pat[p] == ')' {
-		kind, p = position, p+1
+		kind, p = capturePosition, p+1
 	}
 	if m.level >= maxCaptures {
 		m.ls.RaiseError("too many captures")
@@ -259,9 +259,9 @@ func (m *matcher) open(s, p int) int {
 	return to
 }
 
-func (m *matcher) closes(s, p int) int {
+func (m *matcher) closeCapture(s, p int) int {
 	l := m.level - 1
-	for l >= 0 && m.capture[l].length != unfinished {
+	for l >= 0 && m.capture[l].length != captureUnfinished {
 		l--
 	}
 	if l < 0 {
@@ -270,20 +270,20 @@ func (m *matcher) closes(s, p int) int {
 	m.capture[l].length = s - m.capture[l].at
 	to := m.match(s, p)
 	if to < 0 {
-		m.capture[l].length = unfinished
+		m.capture[l].length = captureUnfinished
 	}
 	return to
 }
 
 // matchBalanced matches the item %bxy, which is text between balanced delimiters x and y.
-func (m *matcher) balanced(s, p int) int {
+func (m *matcher) matchBalanced(s, p int) int {
 	if p+1 >= len(m.pat) {
 		m.ls.RaiseError("unbalanced pattern")
 	}
 	if s >= len(m.src) || m.src[s] != m.pat[p] {
 		return -1
 	}
-	m.spend(m.ls, (len(m.src)-s)/8)
+	m.chargeSteps(m.ls, (len(m.src)-s)/8)
 	for level, i := 1, s+1; i < len(m.src); i++ {
 		switch m.src[i] {
 		case m.pat[p+1]:
@@ -298,7 +298,7 @@ func (m *matcher) balanced(s, p int) int {
 }
 
 // matchFrontier matches the item %f[set], and returns the pattern index after the set.
-func (m *matcher) frontier(s, p int) (end int, ok bool) {
+func (m *matcher) matchFrontier(s, p int) (end int, ok bool) {
 	if p >= len(m.pat) || m.pat[p] != '[' {
 		m.ls.RaiseError("missing '[' after '%%f' in pattern")
 	}
@@ -314,36 +314,36 @@ func (m *matcher) frontier(s, p int) (end int, ok bool) {
 }
 
 // matchBackReference matches the text of an earlier capture, as in %1.
-func (m *matcher) again(s int, digit byte) int {
+func (m *matcher) matchBackReference(s int, digit byte) int {
 	l := int(digit) - '1'
 	if l < 0 || l >= m.level || m.capture[l].length < 0 {
 		m.ls.RaiseError("invalid capture index")
 	}
-	was := m.src[m.capture[l].at : m.capture[l].at+m.capture[l].length]
-	m.spend(m.ls, len(was)/8)
-	if !strings.HasPrefix(m.src[s:], was) {
+	captured := m.src[m.capture[l].at : m.capture[l].at+m.capture[l].length]
+	m.chargeSteps(m.ls, len(captured)/8)
+	if !strings.HasPrefix(m.src[s:], captured) {
 		return -1
 	}
-	return s + len(was)
+	return s + len(captured)
 }
 
 // captureValue returns the i-th capture, or the whole match if the pattern has no captures.
-func (m *matcher) captured(i, from, to int) glua.LValue {
+func (m *matcher) captureValue(i, from, to int) glua.LValue {
 	if i >= m.level {
 		if i > 0 {
 			m.ls.RaiseError("invalid capture index")
 		}
-		m.take(m.ls, stringBytes)
+		m.chargeBytes(m.ls, stringBytes)
 		return glua.LString(m.src[from:to])
 	}
 	c := m.capture[i]
-	if c.length == position {
+	if c.length == capturePosition {
 		return glua.LNumber(c.at + 1)
 	}
-	if c.length == unfinished {
+	if c.length == captureUnfinished {
 		m.ls.RaiseError("unfinished capture")
 	}
-	m.take(m.ls, stringBytes)
+	m.chargeBytes(m.ls, stringBytes)
 	return glua.LString(m.src[c.at : c.at+c.length])
 }
 
@@ -352,10 +352,10 @@ const stringBytes = 16
 
 // pushCaptures pushes all captures onto the Lua stack, or the whole match if there are none. It returns the
 // number of values pushed.
-func (m *matcher) push(from, to int) int {
+func (m *matcher) pushCaptures(from, to int) int {
 	n := max(m.level, 1)
 	for i := range n {
-		m.ls.Push(m.captured(i, from, to))
+		m.ls.Push(m.captureValue(i, from, to))
 	}
 	return n
 }

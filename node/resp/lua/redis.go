@@ -7,33 +7,33 @@ import (
 )
 
 // redisLibrary builds the redis library, through which scripts run commands.
-func redisLibrary(r *run) *glua.LTable {
-	t := r.functions(map[string]function{
-		"call":  func(r *run, ls *glua.LState) int { return r.command(ls, true) },
-		"pcall": func(r *run, ls *glua.LState) int { return r.command(ls, false) },
-		"error_reply": func(r *run, ls *glua.LState) int {
-			message := withCode(r.str(ls, 1))
-			r.take(ls, len(message))
-			ls.Push((&decoder{run: r}).with("err", glua.LString(message)))
+func redisLibrary(r *execution) *glua.LTable {
+	t := r.newLibrary(map[string]libFunction{
+		"call":  func(r *execution, ls *glua.LState) int { return r.callCommand(ls, true) },
+		"pcall": func(r *execution, ls *glua.LState) int { return r.callCommand(ls, false) },
+		"error_reply": func(r *execution, ls *glua.LState) int {
+			message := withErrorCode(r.checkString(ls, 1))
+			r.chargeBytes(ls, len(message))
+			ls.Push((&replyDecoder{execution: r}).wrapInTable("err", glua.LString(message)))
 			return 1
 		},
-		"status_reply": func(r *run, ls *glua.LState) int {
-			ls.Push((&decoder{run: r}).with("ok", glua.LString(r.str(ls, 1))))
+		"status_reply": func(r *execution, ls *glua.LState) int {
+			ls.Push((&replyDecoder{execution: r}).wrapInTable("ok", glua.LString(r.checkString(ls, 1))))
 			return 1
 		},
-		"sha1hex": func(r *run, ls *glua.LState) int {
-			s := r.str(ls, 1)
-			r.spend(ls, len(s)/8)
+		"sha1hex": func(r *execution, ls *glua.LState) int {
+			s := r.checkString(ls, 1)
+			r.chargeSteps(ls, len(s)/8)
 			ls.Push(glua.LString(SHA(s)))
 			return 1
 		},
 		"setresp":            setResp,
 		"acl_check_cmd":      checkCommand,
-		"breakpoint":         func(_ *run, ls *glua.LState) int { ls.Push(glua.LFalse); return 1 }, // there is no script debugger
-		"debug":              func(*run, *glua.LState) int { return 0 },
-		"log":                func(*run, *glua.LState) int { return 0 },
-		"set_repl":           func(*run, *glua.LState) int { return 0 },
-		"replicate_commands": func(_ *run, ls *glua.LState) int { ls.Push(glua.LTrue); return 1 },
+		"breakpoint":         func(_ *execution, ls *glua.LState) int { ls.Push(glua.LFalse); return 1 }, // there is no script debugger
+		"debug":              func(*execution, *glua.LState) int { return 0 },
+		"log":                func(*execution, *glua.LState) int { return 0 },
+		"set_repl":           func(*execution, *glua.LState) int { return 0 },
+		"replicate_commands": func(_ *execution, ls *glua.LState) int { ls.Push(glua.LTrue); return 1 },
 	})
 	for i, name := range []string{"LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"} {
 		t.RawSetString(name, glua.LNumber(i))
@@ -49,7 +49,7 @@ func redisLibrary(r *run) *glua.LTable {
 // Version is the Redis release whose scripting API this package implements.
 const Version = "7.0.15"
 
-func setResp(r *run, ls *glua.LState) int {
+func setResp(r *execution, ls *glua.LState) int {
 	n := checkInt(ls, 1)
 	if n != 2 && n != 3 {
 		ls.RaiseError("RESP version must be 2 or 3.")
@@ -60,22 +60,22 @@ func setResp(r *run, ls *glua.LState) int {
 
 // callCommand implements redis.call and redis.pcall. If the command fails, it raises the error if raise is
 // set, and otherwise returns the error to the script.
-func (r *run) command(ls *glua.LState, raise bool) int {
-	answer := r.answer(ls)
-	if t, ok := answer.(*glua.LTable); ok && raise {
+func (r *execution) callCommand(ls *glua.LState, raise bool) int {
+	reply := r.executeCommand(ls)
+	if t, ok := reply.(*glua.LTable); ok && raise {
 		if _, failed := t.RawGetString("err").(glua.LString); failed {
 			ls.Error(t, 1)
 		}
 	}
-	ls.Push(answer)
+	ls.Push(reply)
 	return 1
 }
 
 // checkCommand implements redis.acl_check_cmd, which reports whether the script may call a command.
-func checkCommand(r *run, ls *glua.LState) int {
-	args, wrong := r.words(ls)
-	if wrong != "" {
-		ls.RaiseError("%s", wrong)
+func checkCommand(r *execution, ls *glua.LState) int {
+	args, problem := r.commandArgs(ls)
+	if problem != "" {
+		ls.RaiseError("%s", problem)
 	}
 	known, allowed := r.in.Commands.Allows(args)
 	if !known {
@@ -85,24 +85,24 @@ func checkCommand(r *run, ls *glua.LState) int {
 	return 1
 }
 
-func (r *run) answer(ls *glua.LState) glua.LValue {
-	args, wrong := r.words(ls)
-	if wrong != "" {
-		return (&decoder{run: r}).with("err", glua.LString("ERR "+wrong))
+func (r *execution) executeCommand(ls *glua.LState) glua.LValue {
+	args, problem := r.commandArgs(ls)
+	if problem != "" {
+		return (&replyDecoder{execution: r}).wrapInTable("err", glua.LString("ERR "+problem))
 	}
-	r.spend(ls, stepsOfCommand)
-	r.ends = r.ends.Add(timeOfCommand)
+	r.chargeSteps(ls, stepsPerCommand)
+	r.deadline = r.deadline.Add(timePerCommand)
 	b, err := r.in.Commands.Call(args, r.resp3)
 	if err != nil {
-		r.end(err)
-		r.check(ls)
+		r.abort(err)
+		r.raiseIfAborted(ls)
 	}
-	return (&decoder{run: r, b: b}).value()
+	return (&replyDecoder{execution: r, b: b}).readValue()
 }
 
 // commandArgs converts the Lua arguments to the arguments of a Redis command. If they are invalid, it returns
 // an error message instead.
-func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
+func (r *execution) commandArgs(ls *glua.LState) (args [][]byte, problem string) {
 	if ls.GetTop() == 0 {
 		return nil, "Please specify at least one argument for this redis lib call"
 	}
@@ -110,11 +110,11 @@ func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
 	for i := range args {
 		switch v := ls.Get(i + 1).(type) {
 		case glua.LString:
-			r.take(ls, len(v)) // charge before copying: every argument may be the same long string
+			r.chargeBytes(ls, len(v)) // charge before copying: every argument may be the same long string
 			args[i] = []byte(v)
 		case glua.LNumber:
 			args[i] = []byte(formatNumber(float64(v), 17))
-			r.take(ls, len(args[i]))
+			r.chargeBytes(ls, len(args[i]))
 		default:
 			return nil, "Lua redis lib command arguments must be strings or integers"
 		}
@@ -124,8 +124,8 @@ func (r *run) words(ls *glua.LState) (args [][]byte, wrong string) {
 
 const (
 	// stepsPerCommand is the number of instructions that are charged for each Redis command.
-	stepsOfCommand = 20
+	stepsPerCommand = 20
 	// timePerCommand is the amount by which each Redis command extends the time limit, so that a script can
 	// change 100,000 items one by one.
-	timeOfCommand = 10 * time.Microsecond
+	timePerCommand = 10 * time.Microsecond
 )

@@ -12,13 +12,13 @@ const maxNested = 100
 
 // replyDecoder converts a command's RESP reply to Lua values by the rules of Redis: a null bulk string
 // becomes false, a status becomes a table with the field ok, and an error becomes a table with the field err.
-type decoder struct {
-	*run
+type replyDecoder struct {
+	*execution
 
 	b []byte
 }
 
-func (d *decoder) line() (kind byte, rest string) {
+func (d *replyDecoder) readLine() (kind byte, rest string) {
 	for i := 0; i+1 < len(d.b); i++ {
 		if d.b[i] == '\r' && d.b[i+1] == '\n' {
 			kind, rest = d.b[0], string(d.b[1:i])
@@ -30,118 +30,118 @@ func (d *decoder) line() (kind byte, rest string) {
 	return 0, ""
 }
 
-func (d *decoder) text(length string) (string, bool) {
+func (d *replyDecoder) readBulk(length string) (string, bool) {
 	n, err := strconv.Atoi(length)
 	if err != nil || n < 0 || n+2 > len(d.b) {
 		return "", false
 	}
-	d.take(d.ls, n)
+	d.chargeBytes(d.ls, n)
 	s := string(d.b[:n])
 	d.b = d.b[n+2:]
 	return s, true
 }
 
-func (d *decoder) value() glua.LValue {
-	kind, rest := d.line()
+func (d *replyDecoder) readValue() glua.LValue {
+	kind, rest := d.readLine()
 	switch kind {
 	case '+':
-		return d.with("ok", glua.LString(rest))
+		return d.wrapInTable("ok", glua.LString(rest))
 	case '-':
-		return d.with("err", glua.LString(rest))
+		return d.wrapInTable("err", glua.LString(rest))
 	case ':':
 		n, _ := strconv.ParseInt(rest, 10, 64)
 		return glua.LNumber(n)
 	case '$':
-		if s, ok := d.text(rest); ok {
+		if s, ok := d.readBulk(rest); ok {
 			return glua.LString(s)
 		}
 		return glua.LFalse
 	case '*':
-		return d.array(rest)
+		return d.readArray(rest)
 	case '_':
 		return glua.LNil
 	case '#':
 		return glua.LBool(rest == "t")
 	case ',':
 		f, _ := strconv.ParseFloat(rest, 64)
-		return d.with("double", glua.LNumber(f))
+		return d.wrapInTable("double", glua.LNumber(f))
 	case '(':
-		return d.with("big_number", glua.LString(rest))
+		return d.wrapInTable("big_number", glua.LString(rest))
 	case '=':
-		s, _ := d.text(rest)
+		s, _ := d.readBulk(rest)
 		v := d.ls.NewTable()
 		v.RawSetString("format", glua.LString(s[:min(3, len(s))]))
 		v.RawSetString("string", glua.LString(s[min(4, len(s)):]))
-		return d.with("verbatim_string", v)
+		return d.wrapInTable("verbatim_string", v)
 	case '~', '%':
-		return d.collection(kind, rest)
+		return d.readCollection(kind, rest)
 	}
 	return glua.LFalse
 }
 
-func (d *decoder) with(name string, v glua.LValue) glua.LValue {
-	d.take(d.ls, tableBytes+fieldBytes)
+func (d *replyDecoder) wrapInTable(name string, v glua.LValue) glua.LValue {
+	d.chargeBytes(d.ls, tableBytes+fieldBytes)
 	t := d.ls.NewTable()
 	t.RawSetString(name, v)
 	return t
 }
 
-func (d *decoder) array(length string) glua.LValue {
+func (d *replyDecoder) readArray(length string) glua.LValue {
 	n, err := strconv.Atoi(length)
 	if err != nil || n < 0 {
 		return glua.LFalse
 	}
-	d.take(d.ls, tableBytes+n*entryBytes)
-	d.spend(d.ls, n)
+	d.chargeBytes(d.ls, tableBytes+n*entryBytes)
+	d.chargeSteps(d.ls, n)
 	t := d.ls.CreateTable(n, 0)
 	for i := range n {
-		t.RawSetInt(i+1, d.value())
+		t.RawSetInt(i+1, d.readValue())
 	}
 	return t
 }
 
 // readCollection reads a RESP3 set or map.
-func (d *decoder) collection(kind byte, length string) glua.LValue {
+func (d *replyDecoder) readCollection(kind byte, length string) glua.LValue {
 	n, _ := strconv.Atoi(length)
-	d.take(d.ls, tableBytes+n*fieldBytes)
-	d.spend(d.ls, n)
+	d.chargeBytes(d.ls, tableBytes+n*fieldBytes)
+	d.chargeSteps(d.ls, n)
 	t := d.ls.CreateTable(0, n)
 	for range n {
-		key, v := d.value(), glua.LValue(glua.LTrue)
+		key, v := d.readValue(), glua.LValue(glua.LTrue)
 		if kind == '%' {
-			v = d.value()
+			v = d.readValue()
 		}
 		t.RawSet(key, v)
 	}
 	if kind == '%' {
-		return d.with("map", t)
+		return d.wrapInTable("map", t)
 	}
-	return d.with("set", t)
+	return d.wrapInTable("set", t)
 }
 
 // replyEncoder encodes a script's return value as the RESP reply to the client.
-type encoder struct {
-	*run
+type replyEncoder struct {
+	*execution
 
-	toClient bool // whether the client uses RESP3
-	b        []byte
+	clientRESP3 bool // whether the client uses RESP3
+	b           []byte
 }
 
-func (e *encoder) head(kind byte, n int64) {
+func (e *replyEncoder) writeHeader(kind byte, n int64) {
 	e.b = append(strconv.AppendInt(append(e.b, kind), n, 10), '\r', '\n')
 }
 
 // chargeReply charges the script for n more bytes of the reply, and reports whether the script is still
 // within its limits.
-func (e *encoder) fits(n int) bool {
+func (e *replyEncoder) chargeReply(n int) bool {
 	if e.bytes -= int64(n); e.bytes < 0 {
-		e.passed()
+		e.abortOverMemory()
 	}
 	return e.err == nil
 }
 
-func (e *encoder) line(kind byte, s string) {
-	if !e.fits(len(s)) {
+func (e *replyEncoder) writeLine(kind byte, s string) {
+	if !e.chargeReply(len(s)) {
 		return
 	}
 	e.b = append(e.b, kind)
@@ -155,147 +155,147 @@ func (e *encoder) line(kind byte, s string) {
 	e.b = append(e.b, '\r', '\n')
 }
 
-func (e *encoder) text(s string) {
-	if !e.fits(len(s)) {
+func (e *replyEncoder) writeBulk(s string) {
+	if !e.chargeReply(len(s)) {
 		return
 	}
-	e.head('$', int64(len(s)))
+	e.writeHeader('$', int64(len(s)))
 	e.b = append(append(e.b, s...), '\r', '\n')
 }
 
-func (e *encoder) null() {
-	if e.toClient {
-		e.line('_', "")
+func (e *replyEncoder) writeNull() {
+	if e.clientRESP3 {
+		e.writeLine('_', "")
 		return
 	}
-	e.line('$', "-1")
+	e.writeLine('$', "-1")
 }
 
-func (e *encoder) value(v glua.LValue, level int) {
-	if e.late.Load() {
-		e.look()
+func (e *replyEncoder) writeValue(v glua.LValue, level int) {
+	if e.timedOut.Load() {
+		e.checkLimits()
 	}
-	if !e.fits(8) {
+	if !e.chargeReply(8) {
 		return
 	}
 	switch v := v.(type) {
 	case glua.LString:
-		e.text(string(v))
+		e.writeBulk(string(v))
 	case glua.LNumber:
-		e.head(':', whole(float64(v)))
+		e.writeHeader(':', truncateToInt(float64(v)))
 	case glua.LBool:
-		e.truth(bool(v))
+		e.writeBool(bool(v))
 	case *glua.LTable:
 		if level >= maxNested {
-			e.line('-', "ERR reached lua stack limit")
+			e.writeLine('-', "ERR reached lua stack limit")
 			return
 		}
-		e.table(v, level)
+		e.writeTable(v, level)
 	default:
-		e.null()
+		e.writeNull()
 	}
 }
 
 // truncateToInt drops the fractional part of f. As in Redis, an out-of-range value becomes the smallest
 // int64.
-func whole(f float64) int64 {
+func truncateToInt(f float64) int64 {
 	if f > math.MinInt64 && f < math.MaxInt64 {
 		return int64(f)
 	}
 	return math.MinInt64
 }
 
-func (e *encoder) truth(b bool) {
+func (e *replyEncoder) writeBool(b bool) {
 	switch {
-	case e.resp3 && e.toClient && b:
-		e.line('#', "t")
-	case e.resp3 && e.toClient:
-		e.line('#', "f")
+	case e.resp3 && e.clientRESP3 && b:
+		e.writeLine('#', "t")
+	case e.resp3 && e.clientRESP3:
+		e.writeLine('#', "f")
 	case b:
-		e.head(':', 1)
+		e.writeHeader(':', 1)
 	case e.resp3:
-		e.head(':', 0)
+		e.writeHeader(':', 0)
 	default:
-		e.null()
+		e.writeNull()
 	}
 }
 
-func (e *encoder) table(t *glua.LTable, level int) {
+func (e *replyEncoder) writeTable(t *glua.LTable, level int) {
 	if s, ok := t.RawGetString("err").(glua.LString); ok {
-		e.line('-', string(s))
+		e.writeLine('-', string(s))
 		return
 	}
 	if s, ok := t.RawGetString("ok").(glua.LString); ok {
-		e.line('+', string(s))
+		e.writeLine('+', string(s))
 		return
 	}
 	if f, ok := t.RawGetString("double").(glua.LNumber); ok {
-		if e.toClient {
-			e.line(',', formatNumber(float64(f), 17))
+		if e.clientRESP3 {
+			e.writeLine(',', formatNumber(float64(f), 17))
 		} else {
-			e.text(formatNumber(float64(f), 17))
+			e.writeBulk(formatNumber(float64(f), 17))
 		}
 		return
 	}
 	if s, ok := t.RawGetString("big_number").(glua.LString); ok {
-		if e.toClient {
-			e.line('(', string(s))
+		if e.clientRESP3 {
+			e.writeLine('(', string(s))
 		} else {
-			e.text(string(s))
+			e.writeBulk(string(s))
 		}
 		return
 	}
 	if v, ok := t.RawGetString("verbatim_string").(*glua.LTable); ok {
-		format, s := text(v.RawGetString("format")), text(v.RawGetString("string"))
-		if e.toClient {
-			e.verbatim(format, s)
+		format, s := stringOf(v.RawGetString("format")), stringOf(v.RawGetString("string"))
+		if e.clientRESP3 {
+			e.writeVerbatim(format, s)
 		} else {
-			e.text(s)
+			e.writeBulk(s)
 		}
 		return
 	}
 	if m, ok := t.RawGetString("map").(*glua.LTable); ok {
-		e.fields(m, '%', level)
+		e.writeCollection(m, '%', level)
 		return
 	}
 	if m, ok := t.RawGetString("set").(*glua.LTable); ok {
-		e.fields(m, '~', level)
+		e.writeCollection(m, '~', level)
 		return
 	}
 	n := 0
 	for t.RawGetInt(n+1) != glua.LNil {
 		n++
 	}
-	e.head('*', int64(n))
+	e.writeHeader('*', int64(n))
 	for i := range n {
-		e.value(t.RawGetInt(i+1), level+1)
+		e.writeValue(t.RawGetInt(i+1), level+1)
 	}
 }
 
-func (e *encoder) verbatim(format, s string) {
-	if !e.fits(len(format) + len(s)) {
+func (e *replyEncoder) writeVerbatim(format, s string) {
+	if !e.chargeReply(len(format) + len(s)) {
 		return
 	}
-	e.head('=', int64(len(format)+1+len(s)))
+	e.writeHeader('=', int64(len(format)+1+len(s)))
 	e.b = append(append(append(append(e.b, format...), ':'), s...), '\r', '\n')
 }
 
 // writeCollection encodes t as a RESP3 map or set, or as a flat array for a RESP2 client.
-func (e *encoder) fields(t *glua.LTable, kind byte, level int) {
+func (e *replyEncoder) writeCollection(t *glua.LTable, kind byte, level int) {
 	n := int64(0)
 	t.ForEach(func(glua.LValue, glua.LValue) { n++ })
 	switch {
-	case e.toClient:
-		e.head(kind, n)
+	case e.clientRESP3:
+		e.writeHeader(kind, n)
 	case kind == '%':
-		e.head('*', 2*n)
+		e.writeHeader('*', 2*n)
 	default:
-		e.head('*', n)
+		e.writeHeader('*', n)
 	}
 	t.ForEach(func(key, v glua.LValue) {
-		e.value(key, level+1)
+		e.writeValue(key, level+1)
 		if kind == '%' {
-			e.value(v, level+1)
+			e.writeValue(v, level+1)
 		}
 	})
 }

@@ -37,23 +37,23 @@ type RunError string
 func (e RunError) Error() string { return string(e) }
 
 // execution holds the state of one running script.
-type run struct {
-	*bounds
+type execution struct {
+	*budget
 
 	in     Input
 	ls     *glua.LState
 	script *Script
 	resp3  bool // whether the script receives command replies in RESP3; see redis.setresp
-	chance *rand.Rand
+	rng    *rand.Rand
 	null   *glua.LUserData // cjson.null, created on first use
 }
 
 // Run executes the script, and returns its result as a RESP reply for the client.
-func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
-	r := &run{bounds: newBounds(ctx, in.Limits), in: in, script: s}
+func (s *Script) Run(ctx context.Context, in Input) (reply []byte, err error) {
+	r := &execution{budget: newBudget(ctx, in.Limits), in: in, script: s}
 	r.memory = in.Memory
-	defer r.release()
-	r.timer = time.AfterFunc(in.Limits.Time, func() { r.late.Store(true) })
+	defer r.releaseMemory()
+	r.timer = time.AfterFunc(in.Limits.Time, func() { r.timedOut.Store(true) })
 	defer r.timer.Stop()
 	r.ls = glua.NewState(glua.Options{
 		SkipOpenLibs: true, MinimizeStackMemory: true, CallStackSize: in.Limits.Depth,
@@ -62,13 +62,13 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	defer r.ls.Close()
 	defer func() {
 		if p := recover(); p != nil { // a panic inside the interpreter
-			answer, err = nil, RunError(fmt.Sprintf("ERR the script failed: %v", p))
+			reply, err = nil, RunError(fmt.Sprintf("ERR the script failed: %v", p))
 		}
 	}()
-	r.ls.SetContext(r.bounds) //nolint:contextcheck // it has the one of the request
+	r.ls.SetContext(r.budget) //nolint:contextcheck // it has the one of the request
 	r.openLibraries()
 	r.ls.Push(r.ls.NewFunctionFromProto(s.proto))
-	guards := r.guards(r.ls)
+	guards := r.guardFunctions(r.ls)
 	for _, g := range guards {
 		r.ls.Push(g)
 	}
@@ -77,10 +77,10 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 		return nil, r.err
 	}
 	if err != nil {
-		return nil, r.failure(err)
+		return nil, r.newRunError(err)
 	}
-	out := &encoder{run: r, toClient: in.RESP3}
-	out.value(r.ls.Get(-1), 0)
+	out := &replyEncoder{execution: r, clientRESP3: in.RESP3}
+	out.writeValue(r.ls.Get(-1), 0)
 	return out.b, r.err
 }
 
@@ -88,14 +88,14 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 const maxRegistry = 64 << 10
 
 // newRunError converts the error that stopped the script to a [RunError].
-func (r *run) failure(err error) error {
+func (r *execution) newRunError(err error) error {
 	var text string
 	api, ok := errors.AsType[*glua.ApiError](err)
 	switch {
 	case !ok:
 		text = err.Error()
 	case api.Object.Type() == glua.LTTable:
-		text = errorOf(api.Object)
+		text = errorMessage(api.Object)
 	default:
 		text = "ERR " + api.Object.String()
 	}
@@ -103,7 +103,7 @@ func (r *run) failure(err error) error {
 }
 
 // errorMessage returns the message of a Redis error value, which is a table with the field err.
-func errorOf(v glua.LValue) string {
+func errorMessage(v glua.LValue) string {
 	if t, ok := v.(*glua.LTable); ok {
 		if s, ok := t.RawGetString("err").(glua.LString); ok {
 			return string(s)
@@ -114,7 +114,7 @@ func errorOf(v glua.LValue) string {
 
 // withErrorCode prefixes a one-word message with "ERR", because clients treat the first word of an error as
 // its code.
-func withCode(text string) string {
+func withErrorCode(text string) string {
 	text = strings.TrimPrefix(text, "-")
 	if !strings.Contains(text, " ") {
 		return "ERR " + text
@@ -123,7 +123,7 @@ func withCode(text string) string {
 }
 
 // library builds a global table of functions, such as string or cjson.
-type library func(*run) *glua.LTable
+type library func(*execution) *glua.LTable
 
 var libraries = map[string]library{
 	"redis": redisLibrary, "string": stringLibrary, "table": tableLibrary, "math": mathLibrary,
@@ -133,15 +133,15 @@ var libraries = map[string]library{
 
 // openLibraries sets up the global variables and makes them read-only. Each library is built on first use,
 // because most scripts need only one.
-func (r *run) openLibraries() {
+func (r *execution) openLibraries() {
 	global := r.ls.G.Global
-	global.RawSetString("KEYS", r.list(r.in.Keys))
-	global.RawSetString("ARGV", r.list(r.in.Args))
+	global.RawSetString("KEYS", r.newStringArray(r.in.Keys))
+	global.RawSetString("ARGV", r.newStringArray(r.in.Args))
 	global.RawSetString("_G", global)
 	global.RawSetString("_VERSION", glua.LString("Lua 5.1"))
-	missing := func(ls *glua.LState) int {
+	onMissing := func(ls *glua.LState) int {
 		name := ls.ToString(2)
-		v := r.global(name)
+		v := r.loadGlobal(name)
 		if v == nil {
 			ls.RaiseError("Script attempted to access nonexistent global variable '%s'", name)
 		}
@@ -149,51 +149,51 @@ func (r *run) openLibraries() {
 		ls.Push(v)
 		return 1
 	}
-	fixed := func(ls *glua.LState) int {
+	onAssign := func(ls *glua.LState) int {
 		ls.RaiseError("Attempt to modify a readonly table: declare '%s' as local", ls.ToString(2))
 		return 0
 	}
 	meta := r.ls.NewTable()
-	meta.RawSetString("__index", r.ls.NewFunction(missing))
-	meta.RawSetString("__newindex", r.ls.NewFunction(fixed))
+	meta.RawSetString("__index", r.ls.NewFunction(onMissing))
+	meta.RawSetString("__newindex", r.ls.NewFunction(onAssign))
 	meta.RawSetString("__metatable", glua.LFalse)
 	global.Metatable = meta
-	ofStrings := r.ls.NewTable()
-	ofStrings.RawSetString("__index", r.ls.NewFunction(func(ls *glua.LState) int {
+	stringMeta := r.ls.NewTable()
+	stringMeta.RawSetString("__index", r.ls.NewFunction(func(ls *glua.LState) int {
 		strings, _ := ls.GetField(global, "string").(*glua.LTable)
 		ls.Push(strings.RawGet(ls.Get(2)))
 		return 1
 	}))
-	r.ls.SetMetatable(glua.LString(""), ofStrings)
+	r.ls.SetMetatable(glua.LString(""), stringMeta)
 }
 
 // loadGlobal builds the library or base function with the given name. It returns nil for an unknown name.
-func (r *run) global(name string) glua.LValue {
+func (r *execution) loadGlobal(name string) glua.LValue {
 	if open, ok := libraries[name]; ok {
 		return open(r)
 	}
 	if fn, ok := baseFunctions[name]; ok {
-		return r.bind(fn)
+		return r.bindFunction(fn)
 	}
 	return nil
 }
 
 // libFunction is a library function. It returns the number of results that it has pushed onto the Lua stack.
-type function func(*run, *glua.LState) int
+type libFunction func(*execution, *glua.LState) int
 
-func (r *run) bind(fn function) *glua.LFunction {
+func (r *execution) bindFunction(fn libFunction) *glua.LFunction {
 	return r.ls.NewFunction(func(ls *glua.LState) int { return fn(r, ls) })
 }
 
-func (r *run) functions(all map[string]function) *glua.LTable {
+func (r *execution) newLibrary(all map[string]libFunction) *glua.LTable {
 	t := r.ls.CreateTable(0, len(all))
 	for name, fn := range all {
-		t.RawSetString(name, r.bind(fn))
+		t.RawSetString(name, r.bindFunction(fn))
 	}
 	return t
 }
 
-func (r *run) list(all []string) *glua.LTable {
+func (r *execution) newStringArray(all []string) *glua.LTable {
 	t := r.ls.CreateTable(len(all), 0)
 	for _, s := range all {
 		t.Append(glua.LString(s))

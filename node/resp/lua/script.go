@@ -47,7 +47,7 @@ func Compile(source string) (s *Script, err error) {
 	}()
 	chunk, err := parse.Parse(strings.NewReader(withoutShebang(source)), chunkName)
 	if err == nil {
-		chunk, err = guard(chunk)
+		chunk, err = insertGuards(chunk)
 	}
 	if err != nil {
 		return nil, err
@@ -56,21 +56,21 @@ func Compile(source string) (s *Script, err error) {
 	if err != nil {
 		return nil, err
 	}
-	clip(proto)
+	shrinkProto(proto)
 	return &Script{SHA: SHA(source), Source: source, proto: proto}, nil
 }
 
 // shrinkProto frees the spare capacity, about 18 KiB, that the compiler leaves in each function.
-func clip(p *glua.FunctionProto) {
-	p.Code, p.Constants, p.DbgSourcePositions = exact(p.Code), exact(p.Constants), exact(p.DbgSourcePositions)
-	p.DbgLocals, p.DbgCalls, p.DbgUpvalues = exact(p.DbgLocals), exact(p.DbgCalls), exact(p.DbgUpvalues)
-	p.FunctionPrototypes = exact(p.FunctionPrototypes)
+func shrinkProto(p *glua.FunctionProto) {
+	p.Code, p.Constants, p.DbgSourcePositions = cloneExact(p.Code), cloneExact(p.Constants), cloneExact(p.DbgSourcePositions)
+	p.DbgLocals, p.DbgCalls, p.DbgUpvalues = cloneExact(p.DbgLocals), cloneExact(p.DbgCalls), cloneExact(p.DbgUpvalues)
+	p.FunctionPrototypes = cloneExact(p.FunctionPrototypes)
 	for _, f := range p.FunctionPrototypes {
-		clip(f)
+		shrinkProto(f)
 	}
 }
 
-func exact[T any](s []T) []T { return append(make([]T, 0, len(s)), s...) }
+func cloneExact[T any](s []T) []T { return append(make([]T, 0, len(s)), s...) }
 
 // withoutShebang blanks a first line such as "#!lua flags=no-writes", and keeps the line numbers.
 func withoutShebang(source string) string {
@@ -90,14 +90,14 @@ const (
 // Cache holds compiled scripts by the SHA-1 of their source, and evicts the least recently used script first.
 // It is safe for concurrent use.
 type Cache struct {
-	mu     sync.Mutex
-	bySHA  map[string]*list.Element
-	recent *list.List // holds *Script values, most recently used first
-	bytes  int
+	mu    sync.Mutex
+	bySHA map[string]*list.Element
+	lru   *list.List // holds *Script values, most recently used first
+	bytes int
 }
 
 // NewCache returns an empty cache.
-func NewCache() *Cache { return &Cache{bySHA: make(map[string]*list.Element), recent: list.New()} }
+func NewCache() *Cache { return &Cache{bySHA: make(map[string]*list.Element), lru: list.New()} }
 
 // Find returns the script with the given SHA-1, or nil if it is not cached.
 func (c *Cache) Find(sha string) *Script {
@@ -107,7 +107,7 @@ func (c *Cache) Find(sha string) *Script {
 	if !ok {
 		return nil
 	}
-	c.recent.MoveToFront(at)
+	c.lru.MoveToFront(at)
 	s, _ := at.Value.(*Script) // the list holds only scripts
 	return s
 }
@@ -126,15 +126,15 @@ func (c *Cache) Load(source string) (*Script, error) {
 	if _, ok := c.bySHA[s.SHA]; ok {
 		return s, nil
 	}
-	c.bySHA[s.SHA] = c.recent.PushFront(s)
-	for c.bytes += len(source); c.recent.Len() > maxScripts || c.bytes > maxSourceBytes; {
-		c.drop(c.recent.Back())
+	c.bySHA[s.SHA] = c.lru.PushFront(s)
+	for c.bytes += len(source); c.lru.Len() > maxScripts || c.bytes > maxSourceBytes; {
+		c.evict(c.lru.Back())
 	}
 	return s, nil
 }
 
-func (c *Cache) drop(at *list.Element) {
-	s, _ := c.recent.Remove(at).(*Script)
+func (c *Cache) evict(at *list.Element) {
+	s, _ := c.lru.Remove(at).(*Script)
 	c.bytes -= len(s.Source)
 	delete(c.bySHA, s.SHA)
 }
@@ -144,5 +144,5 @@ func (c *Cache) Flush() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.bySHA, c.bytes = make(map[string]*list.Element), 0
-	c.recent.Init()
+	c.lru.Init()
 }

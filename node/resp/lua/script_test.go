@@ -12,9 +12,9 @@ import (
 )
 
 // fakeStore implements [Commands] with a few string commands on a map.
-type store map[string]string
+type fakeStore map[string]string
 
-func (s store) Call(args [][]byte, resp3 bool) ([]byte, error) {
+func (s fakeStore) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	word := func(i int) string { return string(args[i]) }
 	switch strings.ToLower(word(0)) {
 	case "get":
@@ -36,24 +36,24 @@ func (s store) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	return []byte("-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"), nil
 }
 
-func (store) Allows(args [][]byte) (known, allowed bool) {
+func (fakeStore) Allows(args [][]byte) (known, allowed bool) {
 	return string(args[0]) != "none", string(args[0]) != "eval"
 }
 
 var errLost = errors.New("too few owners answered")
 
-func eval(t *testing.T, source string, args ...string) (string, error) {
+func evalScript(t *testing.T, source string, args ...string) (string, error) {
 	t.Helper()
 	s, err := Compile(source)
 	if err != nil {
 		return "", err
 	}
-	answer, err := s.Run(t.Context(), Input{Commands: store{"a": "1"}, Keys: []string{"a"}, Args: args, Limits: DefaultLimits})
-	return string(answer), err
+	reply, err := s.Run(t.Context(), Input{Commands: fakeStore{"a": "1"}, Keys: []string{"a"}, Args: args, Limits: DefaultLimits})
+	return string(reply), err
 }
 
 // TestReplies checks that return values are encoded as Redis encodes them.
-func TestAnswers(t *testing.T) {
+func TestReplies(t *testing.T) {
 	for source, want := range map[string]string{
 		`return 1`:                           ":1\r\n",
 		`return 3.99`:                        ":3\r\n",
@@ -109,7 +109,7 @@ func TestAnswers(t *testing.T) {
 		`local a, b = pcall(function() error("x", 0) end) return b`:                             "$1\r\nx\r\n",
 		`local t = setmetatable({}, {__index = function(_, k) return k .. "!" end}) return t.a`: "$2\r\na!\r\n",
 	} {
-		if got, err := eval(t, source, "x"); got != want || err != nil {
+		if got, err := evalScript(t, source, "x"); got != want || err != nil {
 			t.Errorf("%s: %q, %v, want %q", source, got, err, want)
 		}
 	}
@@ -150,7 +150,7 @@ func TestLibraries(t *testing.T) {
 
 		`return select(2,pcall(cjson.decode,'"\\ud800"'))`: "user_script:1: Expected value but found invalid unicode escape code at character 2",
 	} {
-		if got, err := eval(t, source); got != fmt.Sprintf("$%d\r\n%s\r\n", len(want), want) || err != nil {
+		if got, err := evalScript(t, source); got != fmt.Sprintf("$%d\r\n%s\r\n", len(want), want) || err != nil {
 			t.Errorf("%s: %q, %v, want %q", source, got, err, want)
 		}
 	}
@@ -177,17 +177,17 @@ func TestErrors(t *testing.T) {
 		`rawset(_G, "x", 1)`:          "readonly table",
 		`setmetatable(_G, {})`:        "cannot change a protected metatable",
 	} {
-		if _, err := eval(t, source); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := evalScript(t, source); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", source, err, want)
 		}
 	}
-	if _, err := eval(t, `pcall(redis.call, "lost") return 1`); !errors.Is(err, errLost) {
+	if _, err := evalScript(t, `pcall(redis.call, "lost") return 1`); !errors.Is(err, errLost) {
 		t.Errorf("a command that the cluster could not do: %v", err)
 	}
 }
 
 // TestLimits checks that a runaway script stops quickly, and allocates little more than its memory limit.
-func TestBounds(t *testing.T) {
+func TestLimits(t *testing.T) {
 	limits := Limits{Instructions: 1 << 20, Bytes: 8 << 20, Depth: 100, Time: 5 * time.Second}
 	long := strings.Repeat("a", 40000)
 	for name, source := range map[string]string{
@@ -236,9 +236,9 @@ func TestBounds(t *testing.T) {
 			}
 			var before, after runtime.MemStats
 			runtime.ReadMemStats(&before)
-			begun := time.Now()
-			_, err = s.Run(t.Context(), Input{Commands: store{}, Args: []string{long}, Limits: limits})
-			took := time.Since(begun)
+			start := time.Now()
+			_, err = s.Run(t.Context(), Input{Commands: fakeStore{}, Args: []string{long}, Limits: limits})
+			took := time.Since(start)
 			runtime.ReadMemStats(&after)
 			if err == nil {
 				t.Error("it went through")
@@ -274,9 +274,9 @@ func TestCopiesOfOneStringAreCounted(t *testing.T) {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		limits := Limits{Instructions: 5e6, Bytes: 8 << 20, Depth: 100, Time: time.Minute}
-		_, err = s.Run(t.Context(), Input{Commands: store{}, Limits: limits, RESP3: true})
+		_, err = s.Run(t.Context(), Input{Commands: fakeStore{}, Limits: limits, RESP3: true})
 		runtime.ReadMemStats(&after)
-		_, stopped := errors.AsType[*BoundError](err)
+		_, stopped := errors.AsType[*LimitError](err)
 		if allocated := (after.TotalAlloc - before.TotalAlloc) >> 20; !stopped || allocated > 100 {
 			t.Errorf("%s: allocated %d MiB, error %.80v", source, allocated, err)
 		}
@@ -285,7 +285,7 @@ func TestCopiesOfOneStringAreCounted(t *testing.T) {
 
 // slowStore takes 600 ms for every command, and counts the commands.
 type slowStore struct {
-	store
+	fakeStore
 
 	calls int
 }
@@ -305,27 +305,27 @@ func TestTimeLimitWithSlowInstructions(t *testing.T) {
 		}
 		slow := new(slowStore)
 		_, err = s.Run(t.Context(), Input{Commands: slow, Limits: DefaultLimits})
-		if _, stopped := errors.AsType[*BoundError](err); !stopped || slow.calls != 2 {
+		if _, stopped := errors.AsType[*LimitError](err); !stopped || slow.calls != 2 {
 			t.Errorf("%d commands of 600 ms ran within a limit of 1 s: %v", slow.calls, err)
 		}
 	})
 }
 
 // The default instruction and memory limits allow a script to run 100,000 commands.
-func TestManyCommandsFit(t *testing.T) {
+func TestDefaultLimitsAllowManyCommands(t *testing.T) {
 	s, err := Compile(`for i = 1, 100000 do redis.call("get", i) end`)
 	if err != nil {
 		t.Fatal(err)
 	}
 	limits := DefaultLimits
 	limits.Time = time.Hour
-	if _, err := s.Run(t.Context(), Input{Commands: store{}, Limits: limits}); err != nil {
+	if _, err := s.Run(t.Context(), Input{Commands: fakeStore{}, Limits: limits}); err != nil {
 		t.Error(err)
 	}
 }
 
 // A script reserves memory from the shared limit, and releases it when the script ends.
-func TestMemory(t *testing.T) {
+func TestSharedMemory(t *testing.T) {
 	s, err := Compile(`local s = ("x"):rep(ARGV[1]) return #s`)
 	if err != nil {
 		t.Fatal(err)
@@ -344,7 +344,7 @@ func TestMemory(t *testing.T) {
 	}
 }
 
-func TestEndsWithItsRequest(t *testing.T) {
+func TestCanceledContextStopsScript(t *testing.T) {
 	s, err := Compile(`while true do end`)
 	if err != nil {
 		t.Fatal(err)
@@ -356,7 +356,7 @@ func TestEndsWithItsRequest(t *testing.T) {
 	}
 }
 
-func TestCompileBounds(t *testing.T) {
+func TestCompileLimits(t *testing.T) {
 	for name, source := range map[string]string{
 		"calls":  "return " + strings.Repeat("f(", 10000) + "1" + strings.Repeat(")", 10000),
 		"tables": "return " + strings.Repeat("{", 10000) + strings.Repeat("}", 10000),
@@ -404,17 +404,17 @@ func TestCache(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if c.Find(s.SHA) != nil || c.recent.Len() != maxScripts {
-		t.Errorf("%d scripts, the first among them", c.recent.Len())
+	if c.Find(s.SHA) != nil || c.lru.Len() != maxScripts {
+		t.Errorf("%d scripts, the first among them", c.lru.Len())
 	}
 	c.Flush()
-	if c.recent.Len() != 0 || c.bytes != 0 {
+	if c.lru.Len() != 0 || c.bytes != 0 {
 		t.Error("something was kept")
 	}
 }
 
 // A compiled script keeps little spare capacity, even if it has the maximum number of functions.
-func TestSizeOfScripts(t *testing.T) {
+func TestCompiledScriptIsCompact(t *testing.T) {
 	s, err := Compile(strings.Repeat("f = function() return 1 end\n", maxFunctions))
 	if err != nil {
 		t.Fatal(err)

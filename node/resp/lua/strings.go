@@ -6,15 +6,15 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-func stringLibrary(r *run) *glua.LTable {
-	return r.functions(map[string]function{
+func stringLibrary(r *execution) *glua.LTable {
+	return r.newLibrary(map[string]libFunction{
 		"byte": strByte, "char": strChar, "find": strFind, "format": strFormat, "gmatch": strGmatch, "gsub": strGsub,
 		"len": strLen, "match": strMatch, "rep": strRep, "sub": strSub,
-		"lower":   func(r *run, ls *glua.LState) int { return r.mapped(ls, lowerByte) },
-		"upper":   func(r *run, ls *glua.LState) int { return r.mapped(ls, upperByte) },
+		"lower":   func(r *execution, ls *glua.LState) int { return r.mapBytes(ls, lowerByte) },
+		"upper":   func(r *execution, ls *glua.LState) int { return r.mapBytes(ls, upperByte) },
 		"reverse": strReverse,
 		"gfind":   strGmatch,
-		"dump":    func(_ *run, ls *glua.LState) int { ls.RaiseError("unable to dump given function"); return 0 },
+		"dump":    func(_ *execution, ls *glua.LState) int { ls.RaiseError("unable to dump given function"); return 0 },
 	})
 }
 
@@ -32,9 +32,9 @@ func upperByte(c byte) byte {
 	return c
 }
 
-func (r *run) mapped(ls *glua.LState, to func(byte) byte) int {
-	s := r.str(ls, 1)
-	r.take(ls, len(s))
+func (r *execution) mapBytes(ls *glua.LState, to func(byte) byte) int {
+	s := r.checkString(ls, 1)
+	r.chargeBytes(ls, len(s))
 	b := []byte(s)
 	for i := range b {
 		b[i] = to(b[i])
@@ -43,9 +43,9 @@ func (r *run) mapped(ls *glua.LState, to func(byte) byte) int {
 	return 1
 }
 
-func strReverse(r *run, ls *glua.LState) int {
-	s := r.str(ls, 1)
-	r.take(ls, len(s))
+func strReverse(r *execution, ls *glua.LState) int {
+	s := r.checkString(ls, 1)
+	r.chargeBytes(ls, len(s))
 	b := make([]byte, len(s))
 	for i := range len(s) {
 		b[len(s)-1-i] = s[i]
@@ -56,7 +56,7 @@ func strReverse(r *run, ls *glua.LState) int {
 
 // sliceBounds converts an inclusive, 1-based Lua range to the bounds of a Go slice. Negative positions count
 // from the end of the string.
-func part(length, from, to int) (int, int) {
+func sliceBounds(length, from, to int) (int, int) {
 	if from < 0 {
 		from = max(length+from+1, 1)
 	}
@@ -70,23 +70,23 @@ func part(length, from, to int) (int, int) {
 	return from - 1, to
 }
 
-func strSub(r *run, ls *glua.LState) int {
-	s := r.str(ls, 1)
-	from, to := part(len(s), checkInt(ls, 2), optInt(ls, 3, -1))
-	r.take(ls, stringBytes)
+func strSub(r *execution, ls *glua.LState) int {
+	s := r.checkString(ls, 1)
+	from, to := sliceBounds(len(s), checkInt(ls, 2), optInt(ls, 3, -1))
+	r.chargeBytes(ls, stringBytes)
 	ls.Push(glua.LString(s[from:to]))
 	return 1
 }
 
-func strLen(r *run, ls *glua.LState) int {
-	ls.Push(glua.LNumber(len(r.str(ls, 1))))
+func strLen(r *execution, ls *glua.LState) int {
+	ls.Push(glua.LNumber(len(r.checkString(ls, 1))))
 	return 1
 }
 
-func strByte(r *run, ls *glua.LState) int {
-	s := r.str(ls, 1)
+func strByte(r *execution, ls *glua.LState) int {
+	s := r.checkString(ls, 1)
 	first := optInt(ls, 2, 1)
-	from, to := part(len(s), first, optInt(ls, 3, first))
+	from, to := sliceBounds(len(s), first, optInt(ls, 3, first))
 	if to-from > maxUnpacked {
 		ls.RaiseError("string slice too long")
 	}
@@ -96,9 +96,9 @@ func strByte(r *run, ls *glua.LState) int {
 	return to - from
 }
 
-func strChar(r *run, ls *glua.LState) int {
+func strChar(r *execution, ls *glua.LState) int {
 	b := make([]byte, ls.GetTop())
-	r.take(ls, len(b))
+	r.chargeBytes(ls, len(b))
 	for i := range b {
 		n := checkInt(ls, i+1)
 		if n < 0 || n > 255 {
@@ -110,8 +110,8 @@ func strChar(r *run, ls *glua.LState) int {
 	return 1
 }
 
-func strRep(r *run, ls *glua.LState) int {
-	s, n := r.str(ls, 1), checkInt(ls, 2)
+func strRep(r *execution, ls *glua.LState) int {
+	s, n := r.checkString(ls, 1), checkInt(ls, 2)
 	if n <= 0 || s == "" {
 		ls.Push(glua.LString(""))
 		return 1
@@ -119,13 +119,13 @@ func strRep(r *run, ls *glua.LState) int {
 	if n > int(r.limits.Bytes) {
 		n = int(r.limits.Bytes) + 1 // avoids an overflow, and still exceeds the limit
 	}
-	r.take(ls, len(s)*n)
+	r.chargeBytes(ls, len(s)*n)
 	ls.Push(glua.LString(strings.Repeat(s, n)))
 	return 1
 }
 
 // searchStart converts the optional i-th argument, the position at which a search starts, to a Go index.
-func begin(ls *glua.LState, i, length int) int {
+func searchStart(ls *glua.LState, i, length int) int {
 	at := optInt(ls, i, 1)
 	if at < 0 {
 		at = max(length+at+1, 1)
@@ -133,11 +133,11 @@ func begin(ls *glua.LState, i, length int) int {
 	return min(max(at, 1)-1, length)
 }
 
-func strFind(r *run, ls *glua.LState) int {
-	s, pat := r.str(ls, 1), r.str(ls, 2)
-	at := begin(ls, 3, len(s))
+func strFind(r *execution, ls *glua.LState) int {
+	s, pat := r.checkString(ls, 1), r.checkString(ls, 2)
+	at := searchStart(ls, 3, len(s))
 	if glua.LVAsBool(ls.Get(4)) || !strings.ContainsAny(pat, "^$*+?.([%-") {
-		r.spend(ls, (len(s)-at)/8)
+		r.chargeSteps(ls, (len(s)-at)/8)
 		i := strings.Index(s[at:], pat)
 		if i < 0 {
 			ls.Push(glua.LNil)
@@ -147,7 +147,7 @@ func strFind(r *run, ls *glua.LState) int {
 		ls.Push(glua.LNumber(at + i + len(pat)))
 		return 2
 	}
-	m := &matcher{run: r, ls: ls, src: s, pat: pat}
+	m := &matcher{execution: r, ls: ls, src: s, pat: pat}
 	from, to := m.find(at)
 	if from < 0 {
 		ls.Push(glua.LNil)
@@ -158,24 +158,24 @@ func strFind(r *run, ls *glua.LState) int {
 	if m.level == 0 {
 		return 2
 	}
-	return 2 + m.push(from, to)
+	return 2 + m.pushCaptures(from, to)
 }
 
-func strMatch(r *run, ls *glua.LState) int {
-	s, pat := r.str(ls, 1), r.str(ls, 2)
-	m := &matcher{run: r, ls: ls, src: s, pat: pat}
-	from, to := m.find(begin(ls, 3, len(s)))
+func strMatch(r *execution, ls *glua.LState) int {
+	s, pat := r.checkString(ls, 1), r.checkString(ls, 2)
+	m := &matcher{execution: r, ls: ls, src: s, pat: pat}
+	from, to := m.find(searchStart(ls, 3, len(s)))
 	if from < 0 {
 		ls.Push(glua.LNil)
 		return 1
 	}
-	return m.push(from, to)
+	return m.pushCaptures(from, to)
 }
 
-func strGmatch(r *run, ls *glua.LState) int {
-	m := &matcher{run: r, src: r.str(ls, 1), pat: r.str(ls, 2)}
+func strGmatch(r *execution, ls *glua.LState) int {
+	m := &matcher{execution: r, src: r.checkString(ls, 1), pat: r.checkString(ls, 2)}
 	at := 0
-	ls.Push(r.bind(func(_ *run, ls *glua.LState) int {
+	ls.Push(r.bindFunction(func(_ *execution, ls *glua.LState) int {
 		m.ls, m.depth = ls, 0
 		for ; at <= len(m.src); at++ {
 			m.level = 0
@@ -187,7 +187,7 @@ func strGmatch(r *run, ls *glua.LState) int {
 			if at = to; to == from {
 				at++
 			}
-			return m.push(from, to)
+			return m.pushCaptures(from, to)
 		}
 		ls.Push(glua.LNil)
 		return 1
@@ -195,26 +195,26 @@ func strGmatch(r *run, ls *glua.LState) int {
 	return 1
 }
 
-func strGsub(r *run, ls *glua.LState) int {
-	s, pat := r.str(ls, 1), r.str(ls, 2)
+func strGsub(r *execution, ls *glua.LState) int {
+	s, pat := r.checkString(ls, 1), r.checkString(ls, 2)
 	by := ls.Get(3)
-	if !joins(by) {
+	if !isStringOrNumber(by) {
 		ls.CheckTypes(3, glua.LTString, glua.LTNumber, glua.LTTable, glua.LTFunction)
 	}
-	m := &matcher{run: r, ls: ls, src: s, pat: pat}
-	most, p := optInt(ls, 4, len(s)+1), 0
+	m := &matcher{execution: r, ls: ls, src: s, pat: pat}
+	limit, p := optInt(ls, 4, len(s)+1), 0
 	anchored := strings.HasPrefix(pat, "^")
 	if anchored {
 		p = 1
 	}
 	var out []byte
 	at, n := 0, 0
-	for n < most {
+	for n < limit {
 		m.level = 0
 		to := m.match(at, p)
 		if to >= 0 {
 			n++
-			out = m.substitute(out, by, at, to)
+			out = m.appendReplacement(out, by, at, to)
 		}
 		switch {
 		case to > at:
@@ -232,7 +232,7 @@ func strGsub(r *run, ls *glua.LState) int {
 	if at < len(s) {
 		out = append(out, s[at:]...)
 	}
-	r.take(ls, len(out))
+	r.chargeBytes(ls, len(out))
 	ls.Push(glua.LString(out))
 	ls.Push(glua.LNumber(n))
 	return 2
@@ -240,34 +240,34 @@ func strGsub(r *run, ls *glua.LState) int {
 
 // appendReplacement appends the replacement for one match of string.gsub. by is a string, a table or a
 // function.
-func (m *matcher) substitute(out []byte, by glua.LValue, from, to int) []byte {
+func (m *matcher) appendReplacement(out []byte, by glua.LValue, from, to int) []byte {
 	var v glua.LValue
 	switch by := by.(type) {
 	case *glua.LTable:
-		v = m.ls.GetTable(by, m.captured(0, from, to))
+		v = m.ls.GetTable(by, m.captureValue(0, from, to))
 	case *glua.LFunction:
 		m.ls.Push(by)
-		m.ls.Call(m.push(from, to), 1)
+		m.ls.Call(m.pushCaptures(from, to), 1)
 		v = m.ls.Get(-1)
 		m.ls.Pop(1)
 	default:
-		return m.expand(out, text(by), from, to)
+		return m.expandTemplate(out, stringOf(by), from, to)
 	}
 	if !glua.LVAsBool(v) {
 		return append(out, m.src[from:to]...)
 	}
-	if !joins(v) {
+	if !isStringOrNumber(v) {
 		m.ls.RaiseError("invalid replacement value (a %s)", v.Type())
 	}
-	s := text(v)
-	m.take(m.ls, len(s))
+	s := stringOf(v)
+	m.chargeBytes(m.ls, len(s))
 	return append(out, s...)
 }
 
 // expandTemplate appends the replacement string by, in which %0 stands for the whole match and %1 to %9 for
 // the captures.
-func (m *matcher) expand(out []byte, by string, from, to int) []byte {
-	m.take(m.ls, len(by))
+func (m *matcher) expandTemplate(out []byte, by string, from, to int) []byte {
+	m.chargeBytes(m.ls, len(by))
 	for i := 0; i < len(by); i++ {
 		if by[i] != '%' || i+1 == len(by) {
 			out = append(out, by[i])
@@ -277,11 +277,11 @@ func (m *matcher) expand(out []byte, by string, from, to int) []byte {
 		c := by[i]
 		switch {
 		case c == '0':
-			m.take(m.ls, to-from)
+			m.chargeBytes(m.ls, to-from)
 			out = append(out, m.src[from:to]...)
 		case '1' <= c && c <= '9':
-			s := text(m.captured(int(c)-'1', from, to))
-			m.take(m.ls, len(s))
+			s := stringOf(m.captureValue(int(c)-'1', from, to))
+			m.chargeBytes(m.ls, len(s))
 			out = append(out, s...)
 		default:
 			out = append(out, c)

@@ -11,42 +11,42 @@ import (
 )
 
 // structLibrary builds the struct library, which packs values in the binary layout of C structs.
-func structLibrary(r *run) *glua.LTable {
-	return r.functions(map[string]function{"pack": structPack, nameUnpack: structUnpack, "size": structSize})
+func structLibrary(r *execution) *glua.LTable {
+	return r.newLibrary(map[string]libFunction{"pack": structPack, nameUnpack: structUnpack, "size": structSize})
 }
 
 // structFormat parses a format string of the struct library, one option at a time.
-type layout struct {
-	ls     *glua.LState
-	format string
-	big    bool // whether numbers are big-endian
-	align  int  // maximum alignment in bytes; 1 means no padding
+type structFormat struct {
+	ls        *glua.LState
+	format    string
+	bigEndian bool // whether numbers are big-endian
+	align     int  // maximum alignment in bytes; 1 means no padding
 }
 
 // structField describes one value in a struct format.
-type field struct {
-	option byte
-	size   int // size of the value in bytes
-	gap    int // number of padding bytes before the value
+type structField struct {
+	option  byte
+	size    int // size of the value in bytes
+	padding int // number of padding bytes before the value
 }
 
 // These are sizes in bytes, and the option letters for strings.
 const (
-	sizeOfInt  = 4
-	maxIntSize = 32
-	mostAlign  = 8
-	charOption = 'c'
-	textOption = 's'
+	sizeOfInt       = 4
+	maxIntSize      = 32
+	defaultMaxAlign = 8
+	charOption      = 'c'
+	stringOption    = 's'
 )
 
-var sizesOf = map[byte]int{
-	'b': 1, 'B': 1, 'h': 2, 'H': 2, 'l': 8, 'L': 8, 'T': 8, 'f': 4, 'd': 8, 'x': 1, textOption: 0,
+var fixedSizes = map[byte]int{
+	'b': 1, 'B': 1, 'h': 2, 'H': 2, 'l': 8, 'L': 8, 'T': 8, 'f': 4, 'd': 8, 'x': 1, stringOption: 0,
 }
 
 // readNumber consumes the digits at the start of the format. It returns fallback if there are none.
-func (l *layout) number(otherwise int) int {
+func (l *structFormat) readNumber(fallback int) int {
 	if l.format == "" || !isDigit(l.format[0]) {
-		return otherwise
+		return fallback
 	}
 	n := 0
 	for l.format != "" && isDigit(l.format[0]) {
@@ -60,26 +60,26 @@ func (l *layout) number(otherwise int) int {
 
 // nextField parses the next field, and aligns it for the given byte offset. ok is false at the end of the
 // format.
-func (l *layout) next(after int) (f field, ok bool) {
+func (l *structFormat) nextField(offset int) (f structField, ok bool) {
 	for l.format != "" {
 		f.option = l.format[0]
 		l.format = l.format[1:]
-		size, fixed := sizesOf[f.option]
+		size, fixed := fixedSizes[f.option]
 		switch {
 		case fixed:
 			f.size = size
 		case f.option == 'i' || f.option == 'I':
-			if f.size = l.number(sizeOfInt); f.size > maxIntSize || f.size == 0 {
+			if f.size = l.readNumber(sizeOfInt); f.size > maxIntSize || f.size == 0 {
 				l.ls.RaiseError("integral size %d is larger than limit of %d", f.size, maxIntSize)
 			}
 		case f.option == charOption:
-			f.size = l.number(1)
+			f.size = l.readNumber(1)
 		default:
-			l.control(f.option)
+			l.applyOption(f.option)
 			continue
 		}
 		if align := min(f.size, l.align); align > 1 && f.option != charOption {
-			f.gap = (align - after&(align-1)) & (align - 1)
+			f.padding = (align - offset&(align-1)) & (align - 1)
 		}
 		return f, true
 	}
@@ -87,13 +87,13 @@ func (l *layout) next(after int) (f field, ok bool) {
 }
 
 // applyOption applies an option that sets the byte order or the alignment.
-func (l *layout) control(option byte) {
+func (l *structFormat) applyOption(option byte) {
 	switch option {
 	case ' ':
 	case '>', '<':
-		l.big = option == '>'
+		l.bigEndian = option == '>'
 	case '!':
-		if l.align = l.number(mostAlign); bits.OnesCount(uint(l.align)) != 1 {
+		if l.align = l.readNumber(defaultMaxAlign); bits.OnesCount(uint(l.align)) != 1 {
 			l.ls.RaiseError("alignment is not a power of 2")
 		}
 	default:
@@ -102,27 +102,27 @@ func (l *layout) control(option byte) {
 }
 
 // appendInt appends the size least significant bytes of n in the current byte order.
-func (l *layout) integer(b []byte, n int64, size int) []byte {
+func (l *structFormat) appendInt(b []byte, n int64, size int) []byte {
 	from := len(b)
 	for i := range size {
 		b = append(b, byte(uint64(n)>>(8*i)))
 	}
-	if l.big {
+	if l.bigEndian {
 		slices.Reverse(b[from:])
 	}
 	return b
 }
 
-func structPack(r *run, ls *glua.LState) int {
-	l := &layout{ls: ls, format: r.str(ls, 1), align: 1}
+func structPack(r *execution, ls *glua.LState) int {
+	l := &structFormat{ls: ls, format: r.checkString(ls, 1), align: 1}
 	var b []byte
 	for arg := 2; ; {
-		f, more := l.next(len(b))
+		f, more := l.nextField(len(b))
 		if !more {
 			break
 		}
-		r.take(ls, f.gap+f.size)
-		b = append(b, make([]byte, f.gap)...)
+		r.chargeBytes(ls, f.padding+f.size)
+		b = append(b, make([]byte, f.padding)...)
 		if f.option == 'x' {
 			b = append(b, 0)
 			continue
@@ -134,54 +134,54 @@ func structPack(r *run, ls *glua.LState) int {
 	return 1
 }
 
-func (r *run) packField(l *layout, b []byte, f field, arg int) []byte {
+func (r *execution) packField(l *structFormat, b []byte, f structField, arg int) []byte {
 	switch f.option {
-	case charOption, textOption:
-		s := r.str(l.ls, arg)
+	case charOption, stringOption:
+		s := r.checkString(l.ls, arg)
 		if f.size == 0 {
 			f.size = len(s)
 		}
 		if f.size > len(s) {
 			l.ls.ArgError(arg, "string too short")
 		}
-		r.take(l.ls, f.size)
-		if b = append(b, s[:f.size]...); f.option == textOption {
+		r.chargeBytes(l.ls, f.size)
+		if b = append(b, s[:f.size]...); f.option == stringOption {
 			b = append(b, 0)
 		}
 		return b
 	case 'f':
-		return l.integer(b, int64(math.Float32bits(float32(l.ls.CheckNumber(arg)))), f.size)
+		return l.appendInt(b, int64(math.Float32bits(float32(l.ls.CheckNumber(arg)))), f.size)
 	case 'd':
-		return l.integer(b, int64(math.Float64bits(float64(l.ls.CheckNumber(arg)))), f.size)
+		return l.appendInt(b, int64(math.Float64bits(float64(l.ls.CheckNumber(arg)))), f.size)
 	}
 	n := float64(l.ls.CheckNumber(arg))
 	if n >= 1<<63 && n < 1<<64 {
-		return l.integer(b, int64(uint64(n)), f.size)
+		return l.appendInt(b, int64(uint64(n)), f.size)
 	}
-	return l.integer(b, whole(n), f.size)
+	return l.appendInt(b, truncateToInt(n), f.size)
 }
 
-func structUnpack(r *run, ls *glua.LState) int {
-	l := &layout{ls: ls, format: r.str(ls, 1), align: 1}
-	s := r.str(ls, 2)
+func structUnpack(r *execution, ls *glua.LState) int {
+	l := &structFormat{ls: ls, format: r.checkString(ls, 1), align: 1}
+	s := r.checkString(ls, 2)
 	at := optInt(ls, 3, 1) - 1
 	if at < 0 {
 		ls.ArgError(3, "offset must be 1 or greater")
 	}
 	ls.SetTop(0)
 	for {
-		f, more := l.next(at)
+		f, more := l.nextField(at)
 		if !more {
 			break
 		}
-		at += f.gap
+		at += f.padding
 		if f.option == charOption && f.size == 0 { // "c0" takes its length from the previously unpacked number
 			n, is := ls.Get(-1).(glua.LNumber)
 			if ls.GetTop() == 0 || !is {
 				ls.RaiseError("format 'c0' needs a previous size")
 			}
 			ls.Pop(1)
-			f.size = int(whole(float64(n)))
+			f.size = int(truncateToInt(float64(n)))
 		}
 		if f.size < 0 || at > len(s) || f.size > len(s)-at {
 			ls.ArgError(2, "data string too short")
@@ -197,15 +197,15 @@ func structUnpack(r *run, ls *glua.LState) int {
 
 // unpackField pushes the value at the start of s onto the Lua stack, and returns the number of bytes
 // consumed.
-func (r *run) unpackField(l *layout, s string, f field) int {
-	r.take(l.ls, stringBytes)
+func (r *execution) unpackField(l *structFormat, s string, f structField) int {
+	r.chargeBytes(l.ls, stringBytes)
 	switch f.option {
 	case 'x':
 		return f.size
 	case charOption:
 		l.ls.Push(glua.LString(s[:f.size]))
 		return f.size
-	case textOption:
+	case stringOption:
 		text, _, ended := strings.Cut(s, "\x00")
 		if !ended {
 			l.ls.RaiseError("unfinished string in data")
@@ -213,13 +213,13 @@ func (r *run) unpackField(l *layout, s string, f field) int {
 		l.ls.Push(glua.LString(text))
 		return len(text) + 1
 	}
-	l.ls.Push(l.value([]byte(s[:f.size]), f.option))
+	l.ls.Push(l.decodeNumber([]byte(s[:f.size]), f.option))
 	return f.size
 }
 
 // decodeNumber decodes b as the numeric type that option selects.
-func (l *layout) value(b []byte, option byte) glua.LNumber {
-	if l.big {
+func (l *structFormat) decodeNumber(b []byte, option byte) glua.LNumber {
+	if l.bigEndian {
 		slices.Reverse(b)
 	}
 	var low [8]byte
@@ -242,10 +242,10 @@ func (l *layout) value(b []byte, option byte) glua.LNumber {
 	return glua.LNumber(n)
 }
 
-func structSize(r *run, ls *glua.LState) int {
-	l, size := &layout{ls: ls, format: r.str(ls, 1), align: 1}, 0
+func structSize(r *execution, ls *glua.LState) int {
+	l, size := &structFormat{ls: ls, format: r.checkString(ls, 1), align: 1}, 0
 	for {
-		f, more := l.next(size)
+		f, more := l.nextField(size)
 		if !more {
 			break
 		}
@@ -256,7 +256,7 @@ func structSize(r *run, ls *glua.LState) int {
 			}
 			ls.ArgError(1, "option '"+name+"' has no fixed size")
 		}
-		size += f.gap + f.size
+		size += f.padding + f.size
 	}
 	ls.Push(glua.LNumber(size))
 	return 1

@@ -6,20 +6,20 @@ import (
 	glua "github.com/yuin/gopher-lua"
 )
 
-func tableLibrary(r *run) *glua.LTable {
-	return r.functions(map[string]function{
+func tableLibrary(r *execution) *glua.LTable {
+	return r.newLibrary(map[string]libFunction{
 		"concat": tableConcat, "insert": tableInsert, "remove": tableRemove, "sort": tableSort,
-		"getn":    func(_ *run, ls *glua.LState) int { ls.Push(glua.LNumber(ls.CheckTable(1).Len())); return 1 },
+		"getn":    func(_ *execution, ls *glua.LState) int { ls.Push(glua.LNumber(ls.CheckTable(1).Len())); return 1 },
 		"foreach": tableForeach, "foreachi": tableForeach,
-		"setn": func(_ *run, ls *glua.LState) int { ls.RaiseError("'setn' is obsolete"); return 0 },
-		"maxn": func(_ *run, ls *glua.LState) int { ls.Push(glua.LNumber(ls.CheckTable(1).MaxN())); return 1 },
+		"setn": func(_ *execution, ls *glua.LState) int { ls.RaiseError("'setn' is obsolete"); return 0 },
+		"maxn": func(_ *execution, ls *glua.LState) int { ls.Push(glua.LNumber(ls.CheckTable(1).MaxN())); return 1 },
 	})
 }
 
-func tableConcat(r *run, ls *glua.LState) int {
+func tableConcat(r *execution, ls *glua.LState) int {
 	t, sep := ls.CheckTable(1), ""
 	if ls.Get(2) != glua.LNil {
-		sep = r.str(ls, 2)
+		sep = r.checkString(ls, 2)
 	}
 	from, to := optInt(ls, 3, 1), t.Len()
 	if ls.Get(4) != glua.LNil {
@@ -28,30 +28,30 @@ func tableConcat(r *run, ls *glua.LState) int {
 	var out []byte
 	for i := from; i <= to; i++ {
 		v := t.RawGetInt(i)
-		if !joins(v) {
+		if !isStringOrNumber(v) {
 			ls.RaiseError("invalid value (%s) at index %d in table for 'concat'", v.Type(), i)
 		}
-		s := text(v)
+		s := stringOf(v)
 		if i > from {
 			s = sep + s
 		}
-		r.spend(ls, 1)
-		r.take(ls, len(s))
+		r.chargeSteps(ls, 1)
+		r.chargeBytes(ls, len(s))
 		out = append(out, s...)
 	}
 	ls.Push(glua.LString(out))
 	return 1
 }
 
-func tableInsert(r *run, ls *glua.LState) int {
+func tableInsert(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	at, v := t.Len()+1, ls.Get(2)
 	if ls.GetTop() > 2 {
 		at, v = checkInt(ls, 2), ls.Get(3)
 	}
-	r.take(ls, entryBytes)
+	r.chargeBytes(ls, entryBytes)
 	if n := t.Len(); at >= 1 && at <= n {
-		r.spend(ls, (n-at)/8)
+		r.chargeSteps(ls, (n-at)/8)
 		t.Insert(at, v)
 		return 0
 	}
@@ -59,7 +59,7 @@ func tableInsert(r *run, ls *glua.LState) int {
 	return 0
 }
 
-func tableRemove(r *run, ls *glua.LState) int {
+func tableRemove(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	n := t.Len()
 	if n == 0 {
@@ -71,21 +71,21 @@ func tableRemove(r *run, ls *glua.LState) int {
 		ls.Push(glua.LNil)
 		return 1
 	}
-	r.spend(ls, (n-at)/8)
+	r.chargeSteps(ls, (n-at)/8)
 	ls.Push(t.Remove(at))
 	return 1
 }
 
-func tableSort(r *run, ls *glua.LState) int {
+func tableSort(r *execution, ls *glua.LState) int {
 	t := ls.CheckTable(1)
 	less := ls.OptFunction(2, nil)
 	all := make([]glua.LValue, t.Len())
-	r.take(ls, len(all)*entryBytes)
+	r.chargeBytes(ls, len(all)*entryBytes)
 	for i := range all {
 		all[i] = t.RawGetInt(i + 1)
 	}
 	before := func(a, b glua.LValue) bool {
-		r.spend(ls, 1)
+		r.chargeSteps(ls, 1)
 		if less == nil {
 			return ls.LessThan(a, b)
 		}
@@ -113,10 +113,10 @@ func tableSort(r *run, ls *glua.LState) int {
 }
 
 // tableForeach calls a function with each key and value, until the function returns a value other than nil.
-func tableForeach(r *run, ls *glua.LState) int {
+func tableForeach(r *execution, ls *glua.LState) int {
 	t, do := ls.CheckTable(1), ls.CheckFunction(2)
 	for key, v := t.Next(glua.LNil); key != glua.LNil; key, v = t.Next(key) {
-		r.spend(ls, 1)
+		r.chargeSteps(ls, 1)
 		ls.Push(do)
 		ls.Push(key)
 		ls.Push(v)

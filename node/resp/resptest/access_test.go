@@ -20,7 +20,7 @@ import (
 // With authentication on, Redis clients must present an access token, and the token's permissions apply to
 // every command.
 func TestAccess(t *testing.T) {
-	cfg := configIn(t.TempDir())
+	cfg := nodeConfig(t.TempDir())
 	cfg.Closed = true
 	n, err := node.Start(t.Context(), cfg, zap.NewNop())
 	if err != nil {
@@ -32,15 +32,15 @@ func TestAccess(t *testing.T) {
 		}
 	})
 	admin := secret.AdminToken(nodeSecret)
-	c := openAt(t, n.RedisAddress())
-	check := func(c *conn, ask, want string) {
+	c := connectTo(t, n.RedisAddress())
+	check := func(c *conn, command, want string) {
 		t.Helper()
-		if got := c.ask(ask); !strings.HasPrefix(got, want) {
-			t.Errorf("%s: %s, want %s", ask, got, want)
+		if got := c.doLine(command); !strings.HasPrefix(got, want) {
+			t.Errorf("%s: %s, want %s", command, got, want)
 		}
 	}
-	for begun := time.Now(); strings.HasPrefix(c.ask("GET a"), "LOADING "); {
-		if time.Since(begun) > time.Minute {
+	for start := time.Now(); strings.HasPrefix(c.doLine("GET a"), "LOADING "); {
+		if time.Since(start) > time.Minute {
 			t.Fatal("the node does not hear who has access")
 		}
 	}
@@ -49,8 +49,8 @@ func TestAccess(t *testing.T) {
 	check(c, "AUTH nonsense", "WRONGPASS ")
 	check(c, "ECHO "+strings.Repeat("x", 20000), "ERR an argument may have at most 16384 bytes")
 	check(c, "HELLO 3 AUTH default "+admin, "{")
-	for begun := time.Now(); c.ask("SET a 1") != "OK"; {
-		if time.Since(begun) > time.Minute {
+	for start := time.Now(); c.doLine("SET a 1") != "OK"; {
+		if time.Since(start) > time.Minute {
 			t.Fatal("the node does not become ready")
 		}
 	}
@@ -85,9 +85,9 @@ func TestAccess(t *testing.T) {
 	check(c, "PUBLISH news milk", "NOPERM ")
 
 	// Access to a pub/sub message depends on the database in which it was published.
-	clerk := makeToken(t, n.ClientURL(), admin, `{"role": "write", "buckets": ["redis-1"]}`)
-	here, there := openAt(t, n.RedisAddress()), openAt(t, n.RedisAddress())
-	check(here, "AUTH "+clerk, "OK")
+	writer := makeToken(t, n.ClientURL(), admin, `{"role": "write", "buckets": ["redis-1"]}`)
+	here, there := connectTo(t, n.RedisAddress()), connectTo(t, n.RedisAddress())
+	check(here, "AUTH "+writer, "OK")
 	check(here, "SUBSCRIBE talk", "NOPERM ")
 	check(here, "SELECT 1", "OK")
 	check(here, "SCRIPT FLUSH", "NOPERM ")
@@ -105,26 +105,26 @@ func TestAccess(t *testing.T) {
 	check(there, "SCRIPT FLUSH", "OK")
 
 	check(c, "PING", "PONG")
-	listener, speaker := openAt(t, n.RedisAddress()), openAt(t, n.RedisAddress())
-	check(speaker, "AUTH "+admin, "OK")
-	check(listener, "HELLO 3 AUTH default "+admin, "{")
-	check(listener, "SUBSCRIBE news", `["subscribe"`)
-	check(listener, "AUTH "+reader, "OK")
-	check(speaker, "PUBLISH news milk", "1")
-	if got := listener.read(); got != `["message" "news" "milk"]` {
+	subscriber, publisher := connectTo(t, n.RedisAddress()), connectTo(t, n.RedisAddress())
+	check(publisher, "AUTH "+admin, "OK")
+	check(subscriber, "HELLO 3 AUTH default "+admin, "{")
+	check(subscriber, "SUBSCRIBE news", `["subscribe"`)
+	check(subscriber, "AUTH "+reader, "OK")
+	check(publisher, "PUBLISH news milk", "1")
+	if got := subscriber.read(); got != `["message" "news" "milk"]` {
 		t.Errorf("who listens reads %s", got)
 	}
 	revokeToken(t, n.ClientURL(), admin, reader)
-	for _, ask := range []string{"GET a", "PING", "SCRIPT FLUSH"} {
-		check(c, ask, "NOAUTH ")
+	for _, command := range []string{"GET a", "PING", "SCRIPT FLUSH"} {
+		check(c, command, "NOAUTH ")
 	}
-	check(speaker, "PUBLISH news beer", "0")
-	if got := listener.read(); !strings.HasPrefix(got, "the connection has ended") {
+	check(publisher, "PUBLISH news beer", "0")
+	if got := subscriber.read(); !strings.HasPrefix(got, "the connection has ended") {
 		t.Errorf("who listens with a revoked token reads %s", got)
 	}
 
-	few := makeToken(t, n.ClientURL(), admin, `{"role": "read", "buckets": ["redis-0"], "rate": 50}`)
-	check(c, "AUTH "+few, "OK")
+	rateLimited := makeToken(t, n.ClientURL(), admin, `{"role": "read", "buckets": ["redis-0"], "rate": 50}`)
+	check(c, "AUTH "+rateLimited, "OK")
 	if _, err := c.Write([]byte(strings.Repeat("GET a\r\n", 45))); err != nil {
 		t.Fatal(err)
 	}
@@ -140,9 +140,9 @@ func TestAccess(t *testing.T) {
 	}
 	defer plain.Close()
 	secured := tls.Client(plain, &tls.Config{InsecureSkipVerify: true})
-	over := &conn{Conn: secured, in: bufio.NewReader(secured)}
-	check(over, "AUTH "+admin, "OK")
-	check(over, "GET a", `"1"`)
+	overTLS := &conn{Conn: secured, in: bufio.NewReader(secured)}
+	check(overTLS, "AUTH "+admin, "OK")
+	check(overTLS, "GET a", `"1"`)
 }
 
 func makeToken(t *testing.T, url, admin, grant string) string {
@@ -150,7 +150,7 @@ func makeToken(t *testing.T, url, admin, grant string) string {
 	var made struct {
 		Token string `json:"token"`
 	}
-	if order(t, http.MethodPost, url+"/tokens", admin, grant, &made); made.Token == "" {
+	if adminRequest(t, http.MethodPost, url+"/tokens", admin, grant, &made); made.Token == "" {
 		t.Fatal("there is no token in the answer")
 	}
 	return made.Token
@@ -158,11 +158,11 @@ func makeToken(t *testing.T, url, admin, grant string) string {
 
 func revokeToken(t *testing.T, url, admin, token string) {
 	t.Helper()
-	order(t, http.MethodDelete, url+"/tokens/"+access.NameOf(token), admin, "", &struct{}{})
+	adminRequest(t, http.MethodDelete, url+"/tokens/"+access.NameOf(token), admin, "", &struct{}{})
 }
 
 // adminRequest sends an HTTP request with the admin token, and decodes the JSON response into reply.
-func order(t *testing.T, method, url, admin, body string, answer any) {
+func adminRequest(t *testing.T, method, url, admin, body string, reply any) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 	if err != nil {
@@ -175,7 +175,7 @@ func order(t *testing.T, method, url, admin, body string, answer any) {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
-	if err := json.NewDecoder(res.Body).Decode(answer); err != nil || res.StatusCode != http.StatusOK {
+	if err := json.NewDecoder(res.Body).Decode(reply); err != nil || res.StatusCode != http.StatusOK {
 		t.Fatal(res.Status, err)
 	}
 }

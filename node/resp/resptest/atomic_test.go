@@ -14,24 +14,24 @@ import (
 func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
 	t.Helper()
 	const rounds = 60
-	writer := open(t)
+	writer := connect(t)
 	write := func() {
 		for _, line := range writes {
-			if got := writer.ask(line); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONGTYPE") {
+			if got := writer.doLine(line); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONGTYPE") {
 				t.Errorf("%.80s: %s", line, got)
 			}
 		}
 	}
-	writer.ask("SELECT " + db)
+	writer.doLine("SELECT " + db)
 	write()
 	written := make(chan struct{})
 	var readers sync.WaitGroup
 	for line, allowed := range reads {
-		reader := open(t)
-		reader.ask("SELECT " + db)
+		reader := connect(t)
+		reader.doLine("SELECT " + db)
 		readers.Go(func() {
 			for {
-				if got := reader.ask(line); !slices.Contains(allowed, got) {
+				if got := reader.doLine(line); !slices.Contains(allowed, got) {
 					t.Errorf("%.80s: %.200s, want one of %.200q", line, got, allowed)
 					return
 				}
@@ -58,7 +58,7 @@ func TestSetReplacesCollectionAtomically(t *testing.T) {
 		}
 		readWhileWriting(t, "0", writes, map[string][]string{`EVAL_RO "return redis.call('exists', KEYS[1])" 1 over`: {"1"}})
 	}
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"SADD KEY a", "1", ""},
 		{"SETEX KEY 1000 v", "OK", ""},
 		{"TTL KEY", "~1000", ""},
@@ -69,24 +69,24 @@ func TestSetReplacesCollectionAtomically(t *testing.T) {
 // In a database whose keys all form one atomic group, a key that is being renamed is listed exactly once, and
 // cannot escape FLUSHDB.
 func TestCommandsOnAllKeysAreAtomic(t *testing.T) {
-	c, renamer := open(t), open(t)
+	c, renamer := connect(t), connect(t)
 	for _, line := range []string{"SELECT 11", "FLUSHDB", "SET a v"} {
-		c.ask(line)
+		c.doLine(line)
 	}
 	renames := []string{"RENAME a b", "RENAME b a"}
 	readWhileWriting(t, "11", renames, map[string][]string{"DBSIZE": {"1"}, "KEYS *": {`["a"]`, `["b"]`}})
-	renamer.ask("SELECT 11")
+	renamer.doLine("SELECT 11")
 	for range 20 {
-		c.ask("SET a v")
+		c.doLine("SET a v")
 		var renaming sync.WaitGroup
 		renaming.Go(func() {
-			for i := 0; i < 50 && renamer.ask(renames[i%2]) == "OK"; i++ {
+			for i := 0; i < 50 && renamer.doLine(renames[i%2]) == "OK"; i++ {
 				continue
 			}
 		})
-		flushed := c.ask("FLUSHDB")
+		flushed := c.doLine("FLUSHDB")
 		renaming.Wait()
-		if left := c.ask("EXISTS a b"); flushed != "OK" || left != "0" {
+		if left := c.doLine("EXISTS a b"); flushed != "OK" || left != "0" {
 			t.Fatalf("FLUSHDB replies %s, and leaves %s keys", flushed, left)
 		}
 	}
@@ -96,9 +96,9 @@ func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
 	for db, tag := range map[string]string{"0": "{torn}", "8": "torn:"} {
 		named := strings.NewReplacer("@", tag).Replace
 		swap := `EVAL "for i = 1, #KEYS, 2 do redis.call('rename', KEYS[i], KEYS[i+1]) end" 6 `
-		c := open(t)
+		c := connect(t)
 		for _, line := range []string{"SELECT " + db, "SET @a v", "SADD @s m", "ZADD @y 1 m"} {
-			c.ask(named(line))
+			c.doLine(named(line))
 		}
 		reads := map[string][]string{}
 		for line, allowed := range map[string][]string{
@@ -114,26 +114,26 @@ func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
 
 // A read of too many keys for one atomic operation still covers all of them.
 func TestReadOfVeryManyKeys(t *testing.T) {
-	bulky(t)
-	c := open(t)
-	c.ask("MSET {many}0 v {many}10000 v")
-	c.expect(t, many("EXISTS", 10_001, "{many}%d"), "2")
+	skipIfShort(t)
+	c := connect(t)
+	c.doLine("MSET {many}0 v {many}10000 v")
+	c.expect(t, repeatArgs("EXISTS", 10_001, "{many}%d"), "2")
 }
 
 // GETEX and PERSIST change the expiry of the value that they read, never that of a value written
 // concurrently.
 func TestExpiryChangesAreAtomic(t *testing.T) {
-	setter, other := open(t), open(t)
+	setter, other := connect(t), connect(t)
 	for range 100 {
-		setter.ask("SET racing old")
+		setter.doLine("SET racing old")
 		_ = other.send("GETEX", "racing", "EX", "1000")
-		setter.ask("SET racing new")
-		if got := other.read(); got == `"old"` && setter.ask("TTL racing") != "-1" {
+		setter.doLine("SET racing new")
+		if got := other.read(); got == `"old"` && setter.doLine("TTL racing") != "-1" {
 			t.Fatal("GETEX returned the old value, and gave the new one an expiry")
 		}
-		setter.ask("SET racing v EX 1000")
+		setter.doLine("SET racing v EX 1000")
 		_ = other.send("PERSIST", "racing")
-		if got := setter.ask("PERSIST racing") + other.read(); got != "01" && got != "10" {
+		if got := setter.doLine("PERSIST racing") + other.read(); got != "01" && got != "10" {
 			t.Fatalf("two concurrent PERSISTs returned %s", got)
 		}
 	}
@@ -142,12 +142,12 @@ func TestExpiryChangesAreAtomic(t *testing.T) {
 func TestFailedXReadGroupChangesNothing(t *testing.T) {
 	const none = "[0 nil nil nil]" //nolint:dupword // the reply of XPENDING for an empty group
 	for db, first := range map[string]string{"0": "apart:a", "8": "together:a"} {
-		c := open(t)
+		c := connect(t)
 		named := strings.NewReplacer("@", strings.TrimSuffix(first, "a")).Replace
 		for _, line := range []string{
 			"SELECT " + db, "XADD @a 1 f v", "XGROUP CREATE @a g 0", "XGROUP CREATE @b g 0 MKSTREAM", "SET @text v",
 		} {
-			c.ask(named(line))
+			c.doLine(named(line))
 		}
 		for streams, want := range map[string]string{
 			"@a @missing > >": "NOGROUP .*", "@a @text > >": "WRONGTYPE .*", "@a @b > nonsense": "ERR Invalid stream ID.*",
@@ -156,8 +156,8 @@ func TestFailedXReadGroupChangesNothing(t *testing.T) {
 			read := named("XREADGROUP GROUP g ann STREAMS " + streams)
 			c.expect(t, read, want)
 			c.expect(t, strings.Replace(read, "STREAMS", "BLOCK 0 STREAMS", 1), want)
-			c.ask("MULTI")
-			c.ask(read)
+			c.doLine("MULTI")
+			c.doLine(read)
 			c.expect(t, "EXEC", "["+want+"]")
 			if db == "8" {
 				c.expect(t, `EVAL "return redis.pcall(unpack(ARGV)).err and 'failed'" 0 `+read, `"failed"`)
@@ -171,7 +171,7 @@ func TestFailedXReadGroupChangesNothing(t *testing.T) {
 }
 
 func TestFailedXGroupCreateChangesNothing(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"MULTI", "OK", ""},
 		{"XGROUP CREATE KEY g nonsense MKSTREAM", "QUEUED", ""},
 		{"EXISTS KEY", "QUEUED", ""},
@@ -181,12 +181,12 @@ func TestFailedXGroupCreateChangesNothing(t *testing.T) {
 
 func TestScriptListsKeys(t *testing.T) {
 	const count = 1100 // more keys than one page of a listing holds
-	c := open(t)
+	c := connect(t)
 	c.expect(t, `EVAL "return redis.call('keys', '*')" 0`, "ERR a script can list keys only .*redis://HOST:PORT/8.*")
-	c.ask("SELECT 12")
-	c.expect(t, many("MSET other v", count, "k:%04d v"), "OK")
-	c.ask("DEL k:0500")
-	c.ask("HSET k:hash f v")
+	c.doLine("SELECT 12")
+	c.expect(t, repeatArgs("MSET other v", count, "k:%04d v"), "OK")
+	c.doLine("DEL k:0500")
+	c.doLine("HSET k:hash f v")
 	const change = "redis.call('del', 'k:0000', 'k:1099', 'k:hash') redis.call('rpush', 'k:0999x', 1) redis.call('sadd', 'k:set', 1) " +
 		"redis.call('get', 'k:absent') redis.call('get', 'k:0001') "
 	for script, want := range map[string]string{
@@ -203,12 +203,12 @@ func TestScriptListsKeys(t *testing.T) {
 	}
 	c.expect(t, `EVAL "redis.call('flushdb') redis.call('set', 'last', 1) return redis.call('randomkey')" 0`, `"last"`)
 	c.expect(t, "KEYS *", `["last"]`)
-	c.ask("DEL last")
+	c.doLine("DEL last")
 }
 
 // As in Redis Cluster, the key "name" is in the same atomic group as the keys with the hash tag "{name}".
-func TestNameAndItsTag(t *testing.T) {
-	testBoth(t, []step{
+func TestKeyGroupsWithItsHashTag(t *testing.T) {
+	testBothProtocols(t, []step{
 		{`EVAL "redis.call('hset', 'KEY', 'owner', 1) return redis.call('incr', 'turns:{KEY}')" 2 KEY turns:{KEY}`, "1", ""},
 		{`EVAL "return redis.call('incr', 'turns:{KEY}')" 1 KEY`, "2", ""},
 		{"RENAME turns:{KEY} KEY", "OK", ""},
@@ -217,23 +217,23 @@ func TestNameAndItsTag(t *testing.T) {
 		{"DEL KEY", "1", ""},
 		{"keys *KEY*", `["{KEY}:list"]`, ""},
 	})
-	open(t).ask("SET moving v")
+	connect(t).doLine("SET moving v")
 	readWhileWriting(t, "0", []string{"RENAME moving x:{moving}", "RENAME x:{moving} moving"},
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
 // A database whose bucket was created by release 0.3 keeps that bucket, and therefore its grouping of keys.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
-	c := open(t)
-	c.ask("SELECT 7") // select the database before its bucket exists
-	status, answer := request(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`)
+	c := connect(t)
+	c.doLine("SELECT 7") // select the database before its bucket exists
+	status, reply := httpRequest(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`)
 	if status >= 300 {
-		t.Fatal(status, answer)
+		t.Fatal(status, reply)
 	}
 	c.expect(t, "SET name v", "OK")
 	c.expect(t, "RENAME name x:{name}", "ERR these keys are not in one group.*")
 	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script can access only the one key.*")
-	if status, _ := request(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
+	if status, _ := httpRequest(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
 		t.Error("the database has a second bucket:", status)
 	}
 }

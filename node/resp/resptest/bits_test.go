@@ -3,7 +3,7 @@ package resptest
 import "testing"
 
 func TestBits(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"SETBIT KEY 7 1", "0", ""},
 		{"SETBIT KEY 7 0", "1", ""},
 		{"SETBIT KEY 20 1", "0", ""},

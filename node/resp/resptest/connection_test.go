@@ -10,7 +10,7 @@ import (
 )
 
 func TestConnection(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"PING", "PONG", ""},
 		{"ping tea", `"tea"`, ""},
 		{"ECHO tea", `"tea"`, ""},
@@ -35,9 +35,9 @@ func TestConnection(t *testing.T) {
 }
 
 // After a protocol error, the node sends an error reply and closes the connection.
-func TestNonsense(t *testing.T) {
+func TestProtocolError(t *testing.T) {
 	for _, text := range []string{"*9223372036854775807\r\n", "*1\r\n$9223372036854775807\r\n", "*1\r\n$-5\r\n", "*1000000000\r\n"} {
-		c := open(t)
+		c := connect(t)
 		if _, err := c.Write([]byte(text)); err != nil {
 			t.Fatal(err)
 		}
@@ -51,8 +51,8 @@ func TestNonsense(t *testing.T) {
 }
 
 func TestQuit(t *testing.T) {
-	c := open(t)
-	if got := c.ask("QUIT"); got != "OK" {
+	c := connect(t)
+	if got := c.doLine("QUIT"); got != "OK" {
 		t.Error(got)
 	}
 	if got := c.read(); got != "the connection has ended: EOF" {
@@ -61,22 +61,22 @@ func TestQuit(t *testing.T) {
 }
 
 func TestHello(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	const head, tail = `"mode" "standalone" "role" "master" "modules" []]`, `"role":"master" "server":"redis" "version":"7.0.15"}`
-	if got := c.ask("HELLO"); !strings.HasPrefix(got, `["server" "redis"`) || !strings.HasSuffix(got, head) {
+	if got := c.doLine("HELLO"); !strings.HasPrefix(got, `["server" "redis"`) || !strings.HasSuffix(got, head) {
 		t.Error(got)
 	}
-	if got := c.ask("HELLO 3 AUTH default anything SETNAME shop"); !strings.HasPrefix(got, "{") || !strings.HasSuffix(got, tail) {
+	if got := c.doLine("HELLO 3 AUTH default anything SETNAME shop"); !strings.HasPrefix(got, "{") || !strings.HasSuffix(got, tail) {
 		t.Error(got)
 	}
-	if got := c.ask("CLIENT INFO"); !strings.Contains(got, " name=shop ") || !strings.Contains(got, " resp=3 ") {
+	if got := c.doLine("CLIENT INFO"); !strings.Contains(got, " name=shop ") || !strings.Contains(got, " resp=3 ") {
 		t.Error(got)
 	}
 }
 
 // Pipelined commands get their replies in order.
 func TestPipeline(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	var all []byte
 	for i := range 300 {
 		all = append(append(all, encode("SET", t.Name(), strconv.Itoa(i))...), encode("GET", t.Name())...)
@@ -98,8 +98,8 @@ func TestPipeline(t *testing.T) {
 
 // Pipelined additions to one key are stored as a batch, but each gets the same reply as if it had been sent
 // separately.
-func TestAdditionsTogether(t *testing.T) {
-	c := open(t)
+func TestPipelinedAdditions(t *testing.T) {
+	c := connect(t)
 	random := rand.New(rand.NewPCG(1, 2))
 	pick := func(of ...string) string { return of[random.IntN(len(of))] }
 	for round := range 30 {
@@ -140,8 +140,8 @@ func TestAdditionsTogether(t *testing.T) {
 }
 
 // Pipelined commands that depend on the key's current value, such as SET NX, are applied exactly once.
-func TestDecisionsComeTogether(t *testing.T) {
-	c := open(t)
+func TestPipelinedConditionalWrites(t *testing.T) {
+	c := connect(t)
 	var all []byte
 	for i := range 5 {
 		name := t.Name() + strconv.Itoa(i)
@@ -156,8 +156,8 @@ func TestDecisionsComeTogether(t *testing.T) {
 }
 
 // Replies are held in memory until they are sent, and the redis-memory setting limits their total size.
-func TestLargeAnswers(t *testing.T) {
-	c := open(t)
+func TestLargeReplies(t *testing.T) {
+	c := connect(t)
 	c.do("SET", t.Name(), strings.Repeat("x", 1<<20))
 	names := slices.Repeat([]string{t.Name()}, 70)
 	if got := c.do(append([]string{"MGET"}, names...)...); !strings.HasPrefix(got, "OOM ") {
@@ -171,9 +171,9 @@ func TestLargeAnswers(t *testing.T) {
 	if got := c.do(append([]string{"EVAL", "return #redis.call(unpack(ARGV))", "1", drawn[1]}, drawn...)...); !strings.HasPrefix(got, "OOM ") {
 		t.Errorf("in a script: %.100s", got)
 	}
-	for _, ask := range []string{"DOCS", "INFO"} {
-		if got := c.do(append([]string{"COMMAND", ask}, slices.Repeat([]string{"client"}, 100_000)...)...); !strings.HasPrefix(got, "OOM ") {
-			t.Errorf("COMMAND %s: %.100s", ask, got)
+	for _, subcommand := range []string{"DOCS", "INFO"} {
+		if got := c.do(append([]string{"COMMAND", subcommand}, slices.Repeat([]string{"client"}, 100_000)...)...); !strings.HasPrefix(got, "OOM ") {
+			t.Errorf("COMMAND %s: %.100s", subcommand, got)
 		}
 	}
 	if got := c.do("GET", t.Name()); len(got) != 1<<20+2 {
@@ -182,8 +182,8 @@ func TestLargeAnswers(t *testing.T) {
 }
 
 // Large replies to pipelined commands succeed even if their total size exceeds the memory limit.
-func TestLargeAnswersTogether(t *testing.T) {
-	c := open(t)
+func TestPipelinedLargeReplies(t *testing.T) {
+	c := connect(t)
 	all := make([]byte, 0, 80*64)
 	for i := range 80 {
 		name := t.Name() + strconv.Itoa(i)

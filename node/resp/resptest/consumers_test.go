@@ -11,10 +11,10 @@ import (
 func TestConsumerGroups(t *testing.T) {
 	const a, b, c = `["1-0" ["f" "a"]]`, `["2-0" ["f" "b"]]`, `["3-0" ["f" "c"]]`
 	const none = "[0 nil nil nil]" //nolint:dupword // no first ID, no last ID, no consumers
-	read := func(ask, entries string) step {
-		return step{"XREADGROUP GROUP g " + ask, `[["KEY" [` + entries + `]]]`, `{"KEY":[` + entries + `]}`}
+	read := func(args, entries string) step {
+		return step{"XREADGROUP GROUP g " + args, `[["KEY" [` + entries + `]]]`, `{"KEY":[` + entries + `]}`}
 	}
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"XINFO GROUPS KEY", "ERR no such key", ""},
 		{"XGROUP CREATE KEY g x MKSTREAM", "ERR Invalid stream ID specified as stream command argument", ""},
 		{"EXISTS KEY", "0", ""},
@@ -68,19 +68,19 @@ func TestConsumerGroups(t *testing.T) {
 
 // expect sends a command, and fails the test unless the whole reply matches the regular expression want.
 // Square brackets in want are literal.
-func (c *conn) expect(t *testing.T, ask, want string) {
+func (c *conn) expect(t *testing.T, command, want string) {
 	t.Helper()
-	got := c.ask(ask)
+	got := c.doLine(command)
 	if !regexp.MustCompile("^" + strings.NewReplacer("[", `\[`, "]", `\]`).Replace(want) + "$").MatchString(got) {
-		t.Errorf("%.100s: %.200s, want %s", ask, got, want)
+		t.Errorf("%.100s: %.200s, want %s", command, got, want)
 	}
 }
 
 func TestDeliveriesAreCounted(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	c.expect(t, "XGROUP CREATE counted g 0", "ERR The XGROUP subcommand requires the key to exist.*")
-	c.ask("XGROUP CREATE counted g 0 MKSTREAM")
-	c.ask("XADD counted 1 f v")
+	c.doLine("XGROUP CREATE counted g 0 MKSTREAM")
+	c.doLine("XADD counted 1 f v")
 	for _, s := range []step{
 		{"XREADGROUP GROUP g ann STREAMS counted >", `"ann" \d+ 1`, ""},
 		{"XREADGROUP GROUP g ann STREAMS counted 0", `"ann" \d+ 2`, ""},
@@ -88,23 +88,23 @@ func TestDeliveriesAreCounted(t *testing.T) {
 		{"XAUTOCLAIM counted g ann 0 0 JUSTID", `"ann" \d+ 3`, ""},
 		{"XCLAIM counted g bob 0 1 IDLE 900000000 RETRYCOUNT 9", `"bob" 900\d{6} 9`, ""},
 	} {
-		c.ask(s.ask)
+		c.doLine(s.command)
 		c.expect(t, "XPENDING counted g - + 1", `[["1-0" `+s.want+`]]`)
 	}
 	c.expect(t, "XINFO CONSUMERS counted g", `[["name" "ann" "pending" 0 "idle" \d+] ["name" "bob" "pending" 1 "idle" \d+]]`)
 	c.expect(t, "XGROUP CREATECONSUMER counted g "+strings.Repeat("x", 128<<10), "ERR .* XGROUP DELCONSUMER")
-	c.ask("DEL counted")
+	c.doLine("DEL counted")
 }
 
 // Blocked consumers get one entry each, in order of arrival, and get an error when their group or stream is
 // deleted.
 func TestConsumersWait(t *testing.T) {
-	c := open(t)
-	c.ask("XGROUP CREATE shared g $ MKSTREAM")
-	c.ask("XGROUP CREATE shared h $")
+	c := connect(t)
+	c.doLine("XGROUP CREATE shared g $ MKSTREAM")
+	c.doLine("XGROUP CREATE shared h $")
 	wait := func(group string) *conn {
-		one := open(t)
-		one.begin(t, "XREADGROUP GROUP "+group+" block NOACK COUNT 1 BLOCK 0 STREAMS shared >")
+		one := connect(t)
+		one.startBlocking(t, "XREADGROUP GROUP "+group+" block NOACK COUNT 1 BLOCK 0 STREAMS shared >")
 		return one
 	}
 	gets := func(one *conn, want string) {
@@ -114,29 +114,29 @@ func TestConsumersWait(t *testing.T) {
 		}
 	}
 	all, other := []*conn{wait("g"), wait("g"), wait("g"), wait("g"), wait("g")}, wait("h")
-	c.ask("XADD shared 1 f v")
+	c.doLine("XADD shared 1 f v")
 	gets(all[0], `"1-0"`)
 	gets(other, `"1-0"`)
 	other = wait("h")
-	c.ask("XGROUP DESTROY shared h")
+	c.doLine("XGROUP DESTROY shared h")
 	gets(other, "NOGROUP the consumer group this client was blocked on no longer exists")
 	c.do("EVAL", "for id = 2, 3 do redis.call('xadd', KEYS[1], id, 'f', 'v') end", "1", "shared")
 	gets(all[1], `"2-0"`)
 	gets(all[2], `"3-0"`)
-	c.ask("DEL shared")
+	c.doLine("DEL shared")
 	gets(all[3], "UNBLOCKED the stream key no longer exists")
 	gets(all[4], "UNBLOCKED the stream key no longer exists")
 }
 
 // DEL removes a stream even if its consumer groups have more records than one atomic write can remove.
 func TestManyPending(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const each, rounds = 10_000, 6
-	c := open(t)
+	c := connect(t)
 	for round := range each / 1000 {
 		c.do("EVAL", "for id = 1, 1000 do redis.call('xadd', KEYS[1], ARGV[1] + id, 'f', 'v') end", "1", "busy", strconv.Itoa(round*1000))
 	}
-	c.ask("XADD busy * f v")
+	c.doLine("XADD busy * f v")
 	for round := range rounds {
 		c.expect(t, fmt.Sprintf("XGROUP CREATE busy g%d 0", round), "OK")
 		c.expect(t, fmt.Sprintf("XREADGROUP GROUP g%d ann STREAMS busy >", round), `.* ["10000-0" ["f" "v"]]]]]`)

@@ -13,9 +13,9 @@ import (
 
 // httpRequest sends a request to the node's admin port. The returned text consists of the response's content
 // type, author metadata and body.
-func request(t *testing.T, method, target, contentType, body string) (status int, answer string) {
+func httpRequest(t *testing.T, method, target, contentType, body string) (status int, reply string) {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), method, operators+target, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(t.Context(), method, adminURL+target, strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,28 +38,28 @@ func request(t *testing.T, method, target, contentType, body string) (status int
 
 // copyBucket asks the node to copy a bucket. It returns the numbers of copied, unchanged and deleted keys,
 // separated by spaces.
-func copies(t *testing.T, from, to, how string) string {
+func copyBucket(t *testing.T, from, to, query string) string {
 	t.Helper()
-	status, answer := request(t, "POST", "/copy/"+to+"?from="+from+how, "", "")
+	status, reply := httpRequest(t, "POST", "/copy/"+to+"?from="+from+query, "", "")
 	var out schema.CopyResult
-	_, document, _ := strings.Cut(answer, "[]") // the body follows the empty author metadata
+	_, document, _ := strings.Cut(reply, "[]") // the body follows the empty author metadata
 	if err := json.Unmarshal([]byte(document), &out); err != nil || status != 200 || len(out.Failed) > 0 {
-		t.Fatalf("%d %s, %v", status, answer, err)
+		t.Fatalf("%d %s, %v", status, reply, err)
 	}
 	return fmt.Sprint(out.Copied, out.Same, out.Deleted)
 }
 
 // expectSameReplies sends each command on both connections, and fails the test if the replies differ.
-func both(t *testing.T, a, b *conn, asks ...string) {
+func expectSameReplies(t *testing.T, a, b *conn, commands ...string) {
 	t.Helper()
-	for _, ask := range asks {
-		if was, is := a.ask(ask), b.ask(ask); was != is {
-			t.Errorf("%s: %.300s, and in the copy %.300s", ask, was, is)
+	for _, command := range commands {
+		if was, is := a.doLine(command), b.doLine(command); was != is {
+			t.Errorf("%s: %.300s, and in the copy %.300s", command, was, is)
 		}
 	}
 }
 
-func many(command string, n int, word string) string {
+func repeatArgs(command string, n int, word string) string {
 	var all strings.Builder
 	all.WriteString(command)
 	for i := range n {
@@ -69,89 +69,89 @@ func many(command string, n int, word string) string {
 }
 
 func TestCopiedBuckets(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const from, to = "redis-5~slot", "redis-13~one"
-	a, b := open(t), open(t)
-	a.ask("SELECT 5")
-	b.ask("SELECT 13")
-	b.ask("SET own yes") // the first write creates the database's bucket
-	for _, ask := range []string{
+	a, b := connect(t), connect(t)
+	a.doLine("SELECT 5")
+	b.doLine("SELECT 13")
+	b.doLine("SET own yes") // the first write creates the database's bucket
+	for _, command := range []string{
 		"SET text milk EX 3600", "INCR number", "SADD set a b c", "HSET hash a 1 b 2", "HINCRBY hash a 5", "ZADD zset 1 a 2.5 b",
 		"ZINCRBY zset 1 a", "RPUSH list a b c", "PEXPIREAT list 4102444800000", "XADD stream 1-1 name Ann", "XADD stream 2-1 name Bob",
-		many("SADD large", 2500, "member-%d"), many("RPUSH long", 3000, strings.Repeat("x", 700)+"%d"), "SET big " + strings.Repeat("x", 900_000),
+		repeatArgs("SADD large", 2500, "member-%d"), repeatArgs("RPUSH long", 3000, strings.Repeat("x", 700)+"%d"), "SET big " + strings.Repeat("x", 900_000),
 	} {
-		if got := a.ask(ask); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONG") {
-			t.Fatalf("%.50s: %s", ask, got)
+		if got := a.doLine(command); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONG") {
+			t.Fatalf("%.50s: %s", command, got)
 		}
 	}
-	request(t, "PUT", "/kv/"+from+"/doc", "text/markdown", "# Milk")
-	asks := []string{
+	httpRequest(t, "PUT", "/kv/"+from+"/doc", "text/markdown", "# Milk")
+	commands := []string{
 		"GET text", "PEXPIRETIME text", "GET number", "SMEMBERS set", "HGETALL hash", "ZRANGE zset 0 -1 WITHSCORES", "LRANGE list 0 -1",
 		"PEXPIRETIME list", "XRANGE stream - +", "XINFO STREAM stream", "SMEMBERS large", "TYPE large", "LRANGE long 0 -1", "GET big", "PTTL set",
 	}
 	check := func(how, want string) {
 		t.Helper()
-		if got := copies(t, from, to, how); got != want {
+		if got := copyBucket(t, from, to, how); got != want {
 			t.Errorf("copied, the same, deleted: %s, want %s", got, want)
 		}
-		both(t, a, b, asks...)
+		expectSameReplies(t, a, b, commands...)
 	}
 	check("", "11 0 0")
-	_, was := request(t, "GET", "/kv/"+from+"/doc", "", "")
-	if _, is := request(t, "GET", "/kv/"+to+"/doc", "", ""); is != was || !strings.Contains(is, "markdown] [ann]") {
+	_, was := httpRequest(t, "GET", "/kv/"+from+"/doc", "", "")
+	if _, is := httpRequest(t, "GET", "/kv/"+to+"/doc", "", ""); is != was || !strings.Contains(is, "markdown] [ann]") {
 		t.Errorf("a value with a type: %s, want %s", is, was)
 	}
 	check("", "0 11 0")
 
 	// A copy replaces the keys that differ. Keys that exist only in the target are kept, unless delete=true
 	// is given.
-	for _, ask := range []string{
+	for _, command := range []string{
 		"LPOP list", "SREM large member-7",
 		"DEL text", "PERSIST list", "RPUSH long end", "HDEL hash b", "SET set x",
 	} {
-		a.ask(ask)
+		a.doLine(command)
 	}
-	if got := copies(t, from, to, ""); got != "5 5 0" || b.ask("GET text") != `"milk"` {
+	if got := copyBucket(t, from, to, ""); got != "5 5 0" || b.doLine("GET text") != `"milk"` {
 		t.Errorf("changes: %s", got)
 	}
 	check("&delete=true", "0 10 2")
 
 	// With missing=true, a copy does not overwrite the keys that clients have written to the target.
-	for _, ask := range []string{"SADD new a", "RPUSH list x", many("SADD part", 1500, "member-%d")} {
-		a.ask(ask)
+	for _, command := range []string{"SADD new a", "RPUSH list x", repeatArgs("SADD part", 1500, "member-%d")} {
+		a.doLine(command)
 	}
-	b.ask("DEL list")
-	b.ask("RPUSH list client")
-	b.ask("SADD part member-1 client")
-	request(t, "PUT", "/kv/"+to+"/part", "application/x-starling-unfinished-copy", "")
-	if got := copies(t, from, to, "&missing=true"); got != "2 10 0" || b.ask("LRANGE list 0 -1") != `["client"]` {
+	b.doLine("DEL list")
+	b.doLine("RPUSH list client")
+	b.doLine("SADD part member-1 client")
+	httpRequest(t, "PUT", "/kv/"+to+"/part", "application/x-starling-unfinished-copy", "")
+	if got := copyBucket(t, from, to, "&missing=true"); got != "2 10 0" || b.doLine("LRANGE list 0 -1") != `["client"]` {
 		t.Errorf("missing keys: %s", got)
 	}
-	both(t, a, b, "SMEMBERS new")
-	if n, kind := b.ask("SCARD part"), b.ask("TYPE part"); n != "1501" || kind != "set" {
+	expectSameReplies(t, a, b, "SMEMBERS new")
+	if n, kind := b.doLine("SCARD part"), b.doLine("TYPE part"); n != "1501" || kind != "set" {
 		t.Errorf("a key of which a part was there has %s items, and is a %s", n, kind)
 	}
 
 	for range 12 { // build a list that is too large for one reply
-		a.ask(many("RPUSH huge", 1000, strings.Repeat("y", 900)+"%d"))
+		a.doLine(repeatArgs("RPUSH huge", 1000, strings.Repeat("y", 900)+"%d"))
 	}
-	if got := copies(t, from, to, ""); got != "3 10 0" {
+	if got := copyBucket(t, from, to, ""); got != "3 10 0" {
 		t.Errorf("with a large key: %s", got)
 	}
-	both(t, a, b, "LLEN huge", "LINDEX huge 0", "LINDEX huge 7000", "LINDEX huge -1", "LRANGE list 0 -1", "SMEMBERS part")
-	request(t, "PUT", "/buckets/flat", "", `{"policy": "lww"}`)
-	if _, got := request(t, "POST", "/copy/flat?from="+from, "", ""); strings.Count(got, "starling bucket set flat --home") != 4 {
+	expectSameReplies(t, a, b, "LLEN huge", "LINDEX huge 0", "LINDEX huge 7000", "LINDEX huge -1", "LRANGE list 0 -1", "SMEMBERS part")
+	httpRequest(t, "PUT", "/buckets/flat", "", `{"policy": "lww"}`)
+	if _, got := httpRequest(t, "POST", "/copy/flat?from="+from, "", ""); strings.Count(got, "starling bucket set flat --home") != 4 {
 		t.Errorf("lists to a bucket without homes: %s", got)
 	}
 }
 
 // A key that is modified during a copy is copied as a consistent snapshot.
-func TestCopiesAreWhole(t *testing.T) {
-	a, b := open(t), open(t)
-	a.ask("SELECT 6")
-	b.ask("SELECT 14")
-	b.ask("SET own yes")
-	a.ask("HSET pair a 0 b 0")
+func TestCopyIsAtomicPerKey(t *testing.T) {
+	a, b := connect(t), connect(t)
+	a.doLine("SELECT 6")
+	b.doLine("SELECT 14")
+	b.doLine("SET own yes")
+	a.doLine("HSET pair a 0 b 0")
 	ended, stop := make(chan string), make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -160,14 +160,14 @@ func TestCopiesAreWhole(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				a.ask(fmt.Sprintf("HSET pair a %d b %d", i, i))
+				a.doLine(fmt.Sprintf("HSET pair a %d b %d", i, i))
 			}
 		}
 	}()
 	seen := map[string]bool{}
 	for range 100 {
-		copies(t, "redis-6~slot", "redis-14~one", "")
-		got := b.ask("HMGET pair a b")
+		copyBucket(t, "redis-6~slot", "redis-14~one", "")
+		got := b.doLine("HMGET pair a b")
 		if words := strings.Fields(strings.Trim(got, "[]")); len(words) != 2 || words[0] != words[1] {
 			t.Fatalf("half of a change was copied: %s", got)
 		}

@@ -57,7 +57,7 @@ var repeatedPart = regexp.MustCompile(`<((?:\{>\}|[^>])*)>`)
 // expandExample turns an example into encoded commands. Semicolons separate the commands. Words in angle
 // brackets are repeated n times, with a counter in place of #. KEY becomes a hash tag, which puts all keys
 // into one atomic group.
-func expand(example, tag string, n int) []byte {
+func expandExample(example, tag string, n int) []byte {
 	example = repeatedPart.ReplaceAllStringFunc(example, func(part string) string {
 		var out strings.Builder
 		for i := range n {
@@ -80,7 +80,7 @@ func expand(example, tag string, n int) []byte {
 // runAll sends commands on a new connection, and returns the first error among the replies.
 func runAll(t *testing.T, commands []byte) (failure string) {
 	t.Helper()
-	c := open(t)
+	c := connect(t)
 	defer c.Close()
 	var sending sync.WaitGroup
 	defer sending.Wait()
@@ -108,7 +108,7 @@ func allocatedBy(do func()) uint64 {
 
 // TestEveryRepeatingCommandHasAnExample walks the node's command table, so that TestAllocationsAreLinear covers new commands.
 func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
-	docs := open(t).ask("COMMAND DOCS")
+	docs := connect(t).doLine("COMMAND DOCS")
 	entries := regexp.MustCompile(`"([a-z_|-]+)" \["summary"`).FindAllStringSubmatchIndex(docs, -1)
 	repeating := 0
 	for i, entry := range entries {
@@ -133,14 +133,14 @@ func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
 // TestAllocationsAreLinear checks that a command's allocations per argument are about the same for few and
 // for many arguments.
 func TestAllocationsAreLinear(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const small, large = 50, 800
 	tags := map[int]string{}
 	for _, n := range []int{small, large} {
 		tags[n] = createFixture(t, costFixture, n)
 	}
 	perArgument := func(example string, n int) uint64 {
-		commands, failure := expand(example, tags[n], n), ""
+		commands, failure := expandExample(example, tags[n], n), ""
 		for range 20 { // retry, because a node on a busy machine rejects some commands
 			allocated := allocatedBy(func() { failure = runAll(t, commands) })
 			if failure == "" {
@@ -171,7 +171,7 @@ func createFixture(t *testing.T, commands string, n int) string {
 	var failure string
 	for range 20 {
 		tag := uniqueTag()
-		if failure = runAll(t, expand(commands, tag, n)); failure == "" {
+		if failure = runAll(t, expandExample(commands, tag, n)); failure == "" {
 			return tag
 		}
 	}
@@ -190,7 +190,7 @@ func uniqueTag() string {
 // TestAmplifyingCommandsAreRefused sends small commands that would need 500 MB or more. Each must hit a limit
 // first.
 func TestAmplifyingCommandsAreRefused(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const fixture = "SETRANGE KEYbits 1000000 x ; XADD KEYstream 1-1 f {long} ; RPUSH KEYlist {long} ; XGROUP CREATE KEYstream g 0 ; " +
 		"XREADGROUP GROUP g c STREAMS KEYstream {>} ; MULTI <; XADD KEYmany 1-# f v> ; EXEC ; XGROUP CREATE KEYmany g 0 ; " +
 		"HSET KEYhash f {long}"
@@ -219,13 +219,13 @@ func TestAmplifyingCommandsAreRefused(t *testing.T) {
 		{"PUBSUB CHANNELS *[" + strings.Repeat("a", 1000) + "]*", 1, "-ERR the pattern"},
 		{"<; SUBSCRIBE #" + strings.Repeat("c", 1_000_000) + ">", 70, "-OOM"},
 	} {
-		if got := runAll(t, expand(tt.example, tag, tt.n)); !strings.HasPrefix(got, tt.want) {
+		if got := runAll(t, expandExample(tt.example, tag, tt.n)); !strings.HasPrefix(got, tt.want) {
 			t.Errorf("%.80s: got %.200q, want %s", tt.example, got, tt.want)
 		}
 	}
 	// All memory must be free again once the node has noticed that the connections are closed.
 	for attempt := 1; ; attempt++ {
-		failure := runAll(t, expand("MGET <KEYbits>", tag, 55))
+		failure := runAll(t, expandExample("MGET <KEYbits>", tag, 55))
 		if failure == "" {
 			break
 		}
@@ -236,10 +236,10 @@ func TestAmplifyingCommandsAreRefused(t *testing.T) {
 }
 
 func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
-	c, key := open(t), uniqueTag()
+	c, key := connect(t), uniqueTag()
 	c.do("HSET", key, "a", "1", "b", "2")
 	want := "[" + strings.TrimSpace(strings.Repeat(`"1" nil "2" `, 10)) + "]"
-	if got := c.ask("HMGET " + key + strings.Repeat(" a none b", 10)); got != want {
+	if got := c.doLine("HMGET " + key + strings.Repeat(" a none b", 10)); got != want {
 		t.Errorf("HMGET: %s, want %s", got, want)
 	}
 	large := strings.Repeat("x", 300_000)
@@ -252,12 +252,12 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 // A blocking read of streams in different key groups returns only as many streams as fit into the reply. A
 // read within one key group is atomic, so it is rejected instead.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
-	bulky(t)
-	c, key := open(t), uniqueTag()
+	skipIfShort(t)
+	c, key := connect(t), uniqueTag()
 	c.do("XADD", key, "1-1", "f", strings.Repeat("x", 500_000))
 	const n = 500
 	c.expect(t, "XREAD BLOCK 1 STREAMS "+strings.Repeat(key+" ", n)+strings.Repeat("0 ", n), "OOM .*")
-	if _, err := c.Write(expand("XREAD BLOCK 1 STREAMS <"+key+"> elsewhere <0> 0", "", n)); err != nil {
+	if _, err := c.Write(expandExample("XREAD BLOCK 1 STREAMS <"+key+"> elsewhere <0> 0", "", n)); err != nil {
 		t.Fatal(err)
 	}
 	header, err := c.in.ReadString('\n')

@@ -11,42 +11,42 @@ import (
 
 // redisClient is a go-redis client or pipeline.
 
-type caller interface {
+type redisClient interface {
 	redis.Cmdable
 	Do(ctx context.Context, args ...any) *redis.Cmd
 }
 
 // recorder calls commands through go-redis, and records the results for TestGoRedis.
-type family struct {
-	caller
+type recorder struct {
+	redisClient
 
-	ctx  context.Context //nolint:containedctx // of the test
-	note func(...redis.Cmder)
+	ctx    context.Context //nolint:containedctx // of the test
+	record func(...redis.Cmder)
 }
 
 var (
-	days = 48 * time.Hour
-	late = time.Date(2100, 1, 1, 0, 0, 0, 5e6, time.UTC)
+	twoDays   = 48 * time.Hour
+	farFuture = time.Date(2100, 1, 1, 0, 0, 0, 5e6, time.UTC)
 )
 
-func texts(f family) {
+func callStrings(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.Set(ctx, "s", "hello", 0), f.Get(ctx, "s"), f.Append(ctx, "s", " world"), f.GetRange(ctx, "s", 0, -3),
 		f.SetRange(ctx, "s", 6, "Redis"), f.StrLen(ctx, "s"), f.Get(ctx, "none"), f.StrLen(ctx, "none"),
-		f.SetNX(ctx, "s", "x", 0), f.SetNX(ctx, "nx", "x", days), f.TTL(ctx, "nx"), f.SetXX(ctx, "s", "y", 0),
-		f.SetXX(ctx, "none", "y", 0), f.SetEx(ctx, "s", "z", days), f.Set(ctx, "s", "q", redis.KeepTTL), f.TTL(ctx, "s"),
+		f.SetNX(ctx, "s", "x", 0), f.SetNX(ctx, "nx", "x", twoDays), f.TTL(ctx, "nx"), f.SetXX(ctx, "s", "y", 0),
+		f.SetXX(ctx, "none", "y", 0), f.SetEx(ctx, "s", "z", twoDays), f.Set(ctx, "s", "q", redis.KeepTTL), f.TTL(ctx, "s"),
 		f.SetArgs(ctx, "s", "r", redis.SetArgs{Get: true}), f.SetArgs(ctx, "new", "r", redis.SetArgs{Get: true}),
-		f.SetArgs(ctx, "s", "r", redis.SetArgs{Mode: "NX"}), f.SetArgs(ctx, "s", "r", redis.SetArgs{ExpireAt: late}),
-		f.ExpireTime(ctx, "s"), f.GetEx(ctx, "s", 0), f.TTL(ctx, "s"), f.GetEx(ctx, "s", days), f.PTTL(ctx, "s"),
-		f.GetSet(ctx, "s", "t"), f.GetSet(ctx, "s2", "t"), f.GetDel(ctx, "s2"), f.GetDel(ctx, "s2"), f.GetEx(ctx, "s2", days),
+		f.SetArgs(ctx, "s", "r", redis.SetArgs{Mode: "NX"}), f.SetArgs(ctx, "s", "r", redis.SetArgs{ExpireAt: farFuture}),
+		f.ExpireTime(ctx, "s"), f.GetEx(ctx, "s", 0), f.TTL(ctx, "s"), f.GetEx(ctx, "s", twoDays), f.PTTL(ctx, "s"),
+		f.GetSet(ctx, "s", "t"), f.GetSet(ctx, "s2", "t"), f.GetDel(ctx, "s2"), f.GetDel(ctx, "s2"), f.GetEx(ctx, "s2", twoDays),
 		f.Set(ctx, "bytes", "\x00\xff\r\n", 0), f.Get(ctx, "bytes"), f.Set(ctx, "empty", "", 0), f.Get(ctx, "empty"),
 	)
 }
 
-func numbers(f family) {
+func callNumbers(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.Incr(ctx, "n"), f.IncrBy(ctx, "n", 5), f.Decr(ctx, "n"), f.DecrBy(ctx, "n", 2), f.IncrByFloat(ctx, "n", 2),
 		f.Incr(ctx, "n"), f.IncrByFloat(ctx, "n", 0.5), f.Incr(ctx, "n"), f.IncrByFloat(ctx, "n", 0.5), f.Incr(ctx, "n"),
 		f.Get(ctx, "n"), f.Incr(ctx, "s"), f.IncrByFloat(ctx, "s", 1), f.Set(ctx, "n", "7", 0), f.Incr(ctx, "n"),
@@ -55,23 +55,23 @@ func numbers(f family) {
 	)
 }
 
-func keys(f family) {
+func callKeys(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.Exists(ctx, "a", "b", "none", "a"), f.Del(ctx, "a", "none"), f.Unlink(ctx, "b"), f.Touch(ctx, "s", "none"),
-		f.Type(ctx, "s"), f.Type(ctx, "none"), f.Expire(ctx, "s", days), f.ExpireNX(ctx, "s", days), f.ExpireXX(ctx, "s", days),
-		f.ExpireGT(ctx, "s", 2*days), f.ExpireLT(ctx, "s", 3*days), f.TTL(ctx, "s"), f.Expire(ctx, "none", days),
-		f.ExpireAt(ctx, "s", late), f.ExpireTime(ctx, "s"), f.PExpireAt(ctx, "s", late), f.PExpireTime(ctx, "s"),
-		f.PExpire(ctx, "s", days), f.PTTL(ctx, "s"), f.Persist(ctx, "s"), f.Persist(ctx, "s"), f.TTL(ctx, "s"),
+		f.Type(ctx, "s"), f.Type(ctx, "none"), f.Expire(ctx, "s", twoDays), f.ExpireNX(ctx, "s", twoDays), f.ExpireXX(ctx, "s", twoDays),
+		f.ExpireGT(ctx, "s", 2*twoDays), f.ExpireLT(ctx, "s", 3*twoDays), f.TTL(ctx, "s"), f.Expire(ctx, "none", twoDays),
+		f.ExpireAt(ctx, "s", farFuture), f.ExpireTime(ctx, "s"), f.PExpireAt(ctx, "s", farFuture), f.PExpireTime(ctx, "s"),
+		f.PExpire(ctx, "s", twoDays), f.PTTL(ctx, "s"), f.Persist(ctx, "s"), f.Persist(ctx, "s"), f.TTL(ctx, "s"),
 		f.PTTL(ctx, "none"), f.ExpireTime(ctx, "s"), f.Keys(ctx, "s*"), f.Scan(ctx, 0, "s*", 1000),
 		f.ScanType(ctx, 0, "s*", 1000, "hash"), f.DBSize(ctx), f.ObjectEncoding(ctx, "n"), f.ObjectEncoding(ctx, "none"),
 		f.ObjectRefCount(ctx, "none"), f.MemoryUsage(ctx, "none"), f.FlushDB(ctx), f.RandomKey(ctx), f.DBSize(ctx),
 	)
 }
 
-func hashes(f family) {
+func callHashes(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.HSet(ctx, "h", "f", "v", "g", 1), f.HSet(ctx, "h", map[string]any{"i": "2.5"}), f.HMSet(ctx, "h", "j", "x"),
 		f.HGet(ctx, "h", "f"), f.HGet(ctx, "h", "none"), f.HGet(ctx, "none", "f"), f.HGetAll(ctx, "h"), f.HGetAll(ctx, "none"),
 		f.HMGet(ctx, "h", "f", "none", "g"), f.HKeys(ctx, "h"), f.HVals(ctx, "h"), f.HLen(ctx, "h"), f.HExists(ctx, "h", "f"),
@@ -84,9 +84,9 @@ func hashes(f family) {
 	)
 }
 
-func sets(f family) {
+func callSets(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.SAdd(ctx, "t", "a", "b", "c", "a"), f.SAdd(ctx, "u", "b", "c", "d"), f.SCard(ctx, "t"), f.SIsMember(ctx, "t", "a"),
 		f.SIsMember(ctx, "t", "z"), f.SMIsMember(ctx, "t", "a", "z"), f.SMembers(ctx, "t"), f.SMembersMap(ctx, "t"),
 		f.SInter(ctx, "t", "u"), f.SUnion(ctx, "t", "u"), f.SDiff(ctx, "t", "u"), f.SInterCard(ctx, 1, "t", "u"),
@@ -96,10 +96,10 @@ func sets(f family) {
 	)
 }
 
-func zsets(f family) {
+func callZSets(f recorder) {
 	ctx := f.ctx
 	some := []redis.Z{{Score: 1, Member: "a"}, {Score: 2, Member: "b"}, {Score: 3.5, Member: "c"}}
-	f.note(
+	f.record(
 		f.ZAdd(ctx, "z", some...), f.ZAdd(ctx, "z", some...), f.ZAddNX(ctx, "z", redis.Z{Score: 9, Member: "a"}),
 		f.ZAddXX(ctx, "z", redis.Z{Score: 9, Member: "new"}), f.ZAddGT(ctx, "z", redis.Z{Score: 1, Member: "b"}),
 		f.ZAddLT(ctx, "z", redis.Z{Score: 1.5, Member: "b"}), f.ZAddArgs(ctx, "z", redis.ZAddArgs{Ch: true, Members: some}),
@@ -113,11 +113,11 @@ func zsets(f family) {
 	)
 }
 
-func zsetsByScore(f family) {
+func callZSetsByScore(f recorder) {
 	ctx := f.ctx
 	open, most := &redis.ZRangeBy{Min: "(1", Max: "+inf"}, &redis.ZRangeBy{Min: "-inf", Max: "+inf", Offset: 1, Count: 2}
 	ends := &redis.ZRangeBy{Min: "inf", Max: "inf"}
-	f.note(
+	f.record(
 		f.ZAdd(ctx, "s", redis.Z{Score: 1, Member: "a"}, redis.Z{Score: -1e-7, Member: "b"}, redis.Z{Score: 1e300, Member: "c"},
 			redis.Z{Score: 1.7e18, Member: "time"}, redis.Z{Score: math.Inf(1), Member: "last"}, redis.Z{Score: math.Inf(-1), Member: "first"}),
 		f.ZRangeWithScores(ctx, "s", 0, -1), f.ZRangeByScore(ctx, "s", open), f.ZRangeByScoreWithScores(ctx, "s", most),
@@ -134,14 +134,14 @@ func zsetsByScore(f family) {
 	)
 }
 
-func zsetsByName(f family) {
+func callZSetsByLex(f recorder) {
 	ctx := f.ctx
 	part, some := &redis.ZRangeBy{Min: "[b", Max: "(e"}, &redis.ZRangeBy{Min: "-", Max: "+", Offset: 1, Count: 2}
 	all := make([]redis.Z, 0, 7)
 	for name := range strings.SplitSeq("abcdefg", "") {
 		all = append(all, redis.Z{Member: name})
 	}
-	f.note(
+	f.record(
 		f.ZAdd(ctx, "l", all...), f.ZLexCount(ctx, "l", "-", "+"), f.ZLexCount(ctx, "l", "[b", "(e"), f.ZRangeByLex(ctx, "l", part),
 		f.ZRangeByLex(ctx, "l", some), f.ZRevRangeByLex(ctx, "l", part), f.ZRevRangeByLex(ctx, "l", some),
 		f.ZRangeArgs(ctx, redis.ZRangeArgs{Key: "l", Start: "(e", Stop: "+", ByLex: true}),
@@ -149,11 +149,11 @@ func zsetsByName(f family) {
 	)
 }
 
-func zsetsTogether(f family) {
+func callZSetCombinations(f recorder) {
 	ctx := f.ctx
 	both := redis.ZStore{Keys: []string{"z1", "z2"}, Weights: []float64{2, 1}, Aggregate: "MAX"}
 	ends := redis.ZStore{Keys: []string{"z1", "z1"}, Weights: []float64{0, -1}}
-	f.note(
+	f.record(
 		f.ZAdd(ctx, "z1", redis.Z{Score: 1, Member: "a"}, redis.Z{Score: math.Inf(1), Member: "b"}),
 		f.ZAdd(ctx, "z2", redis.Z{Score: 3, Member: "a"}, redis.Z{Score: math.Inf(-1), Member: "b"}, redis.Z{Score: 0.5, Member: "c"}),
 		f.ZUnion(ctx, both), f.ZUnionWithScores(ctx, both), f.ZInter(ctx, &both), f.ZInterWithScores(ctx, &both),
@@ -163,10 +163,10 @@ func zsetsTogether(f family) {
 	)
 }
 
-func programs(f family) {
+func callScripts(f recorder) {
 	ctx := f.ctx
 	const incr = "return redis.call('incr', KEYS[1])"
-	f.note(
+	f.record(
 		f.Eval(ctx, "return {KEYS[1], ARGV[1], 1, 3.7, true, false, {1, 2}}", []string{"k"}, "x"), f.Eval(ctx, incr, []string{"k"}),
 		f.ScriptLoad(ctx, incr), f.EvalSha(ctx, redis.NewScript(incr).Hash(), []string{"k"}),
 		f.EvalRO(ctx, "return redis.call('get', KEYS[1])", []string{"k"}),
@@ -176,9 +176,9 @@ func programs(f family) {
 	)
 }
 
-func server(f family) {
+func callServer(f recorder) {
 	ctx := f.ctx
-	f.note(
+	f.record(
 		f.Ping(ctx), f.Echo(ctx, "tea"), f.Publish(ctx, "nobody", "hears"), f.PubSubChannels(ctx, "nobody*"),
 		f.PubSubNumSub(ctx, "nobody", "else"), f.PubSubNumPat(ctx), f.CommandGetKeys(ctx, "mset", "a", 1, "b", 2),
 		f.ClientGetName(ctx), f.ClientKillByFilter(ctx, "ID", "99999999"), f.ConfigGet(ctx, "maxmemory"), f.ConfigResetStat(ctx),

@@ -7,15 +7,15 @@ import (
 	"testing"
 )
 
-const apart = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
+const errNotOneGroup = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
 
 // Commands on several keys work if the keys are in one atomic group. In databases 0 to 7, the keys with the
 // same hash tag form a group. From database 8 on, all keys do.
 func TestSeveralKeys(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"SET KEY-a 1", "OK", ""},
-		{"RENAME KEY-a KEY-b", apart, ""},
+		{"RENAME KEY-a KEY-b", errNotOneGroup, ""},
 		{"SET {KEY}a 1 EX 1000", "OK", ""},
 		{"RENAME {KEY}a {KEY}b", "OK", ""},
 		{"GET {KEY}b", `"1"`, ""},
@@ -52,7 +52,7 @@ func TestSeveralKeys(t *testing.T) {
 }
 
 func TestTransactionOnSeveralKeys(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"SELECT 8", "OK", ""},
 		{"WATCH KEY-a KEY-b", "OK", ""},
 		{"WATCH KEY-c", "OK", ""},
@@ -81,9 +81,9 @@ func TestTransactionOnSeveralKeys(t *testing.T) {
 
 // A script's messages are published after its writes are stored.
 func TestPublishInScript(t *testing.T) {
-	listener, c := open(t), open(t)
-	listener.ask("SUBSCRIBE news")
-	if got := c.ask(`EVAL "redis.call('set', KEYS[1], 1) return redis.call('publish', 'news', ARGV[1])" 1 published hello`); got != "0" {
+	listener, c := connect(t), connect(t)
+	listener.doLine("SUBSCRIBE news")
+	if got := c.doLine(`EVAL "redis.call('set', KEYS[1], 1) return redis.call('publish', 'news', ARGV[1])" 1 published hello`); got != "0" {
 		t.Errorf("the script answers %s", got)
 	}
 	if got := listener.read(); got != `["message" "news" "hello"]` {
@@ -94,15 +94,15 @@ func TestPublishInScript(t *testing.T) {
 // A script publishes no message if its writes are discarded, either because the script fails or because a
 // watched key aborts its transaction.
 func TestNoMessageWithoutChanges(t *testing.T) {
-	c, other, listener := open(t), open(t), open(t)
-	listener.ask("SUBSCRIBE dropped")
+	c, other, listener := connect(t), connect(t), connect(t)
+	listener.doLine("SUBSCRIBE dropped")
 	c.expect(t, `EVAL "redis.call('publish', 'dropped', 'failed') error('no')" 1 dropped`, "ERR .*")
-	c.ask("WATCH dropped")
-	other.ask("SET dropped 1")
-	c.ask("MULTI")
-	c.ask(`EVAL "redis.call('publish', 'dropped', 'aborted')" 1 dropped`)
+	c.doLine("WATCH dropped")
+	other.doLine("SET dropped 1")
+	c.doLine("MULTI")
+	c.doLine(`EVAL "redis.call('publish', 'dropped', 'aborted')" 1 dropped`)
 	c.expect(t, "EXEC", "nil")
-	c.ask("PUBLISH dropped last")
+	c.doLine("PUBLISH dropped last")
 	if got := listener.read(); got != `["message" "dropped" "last"]` {
 		t.Error("the first message is", got)
 	}
@@ -110,12 +110,12 @@ func TestNoMessageWithoutChanges(t *testing.T) {
 
 // Every error about keys in different atomic groups points the user to database 8, where the command works.
 func TestRefusalsNameDatabase8(t *testing.T) {
-	c := open(t)
-	for _, ask := range []string{
+	c := connect(t)
+	for _, command := range []string{
 		"RENAME a b", "WATCH a b", `EVAL "return 1" 2 a b`,
 		`EVAL "return redis.call('get', 'b')" 1 a`, `EVAL "return redis.call('get', 'b')" 1 {tag}a`,
 	} {
-		c.expect(t, ask, "ERR .*redis://HOST:PORT/8.*")
+		c.expect(t, command, "ERR .*redis://HOST:PORT/8.*")
 	}
 }
 
@@ -125,10 +125,10 @@ func TestPipelinedScripts(t *testing.T) {
 	fill := func(items int) string {
 		return "for i = 1, " + strconv.Itoa(items) + " do redis.call('sadd', KEYS[1] .. ARGV[1], i) end " + count
 	}
-	c, listener := open(t), open(t)
-	listener.ask("SUBSCRIBE series")
-	c.ask("SELECT 8")
-	c.ask("DEL series")
+	c, listener := connect(t), connect(t)
+	listener.doLine("SUBSCRIBE series")
+	c.doLine("SELECT 8")
+	c.doLine("DEL series")
 	steps := slices.Repeat([]step{
 		{count, "", ""},
 		{"redis.call('incr', KEYS[1]) redis.call('publish', 'series', 'failed') error('no')", "ERR ", ""},
@@ -142,7 +142,7 @@ func TestPipelinedScripts(t *testing.T) {
 	}, 3)
 	pipeline := make([]byte, 0, 4096)
 	for i, s := range steps {
-		pipeline = append(pipeline, encode("EVAL", s.ask, "1", "series", strconv.Itoa(i))...)
+		pipeline = append(pipeline, encode("EVAL", s.command, "1", "series", strconv.Itoa(i))...)
 	}
 	if _, err := c.Write(pipeline); err != nil {
 		t.Fatal(err)
@@ -155,7 +155,7 @@ func TestPipelinedScripts(t *testing.T) {
 		if got := c.read(); s.want == "" && got != strconv.Itoa(stored) || !strings.HasPrefix(got, s.want) {
 			t.Errorf("script %d: %.100s, want %q or %d", i, got, s.want, stored)
 		}
-		if strings.Contains(s.ask, "'stored'") && listener.read() != `["message" "series" "stored"]` {
+		if strings.Contains(s.command, "'stored'") && listener.read() != `["message" "series" "stored"]` {
 			t.Errorf("script %d: another message was sent first", i)
 		}
 	}
@@ -163,9 +163,9 @@ func TestPipelinedScripts(t *testing.T) {
 
 // A pipeline writes a job and then pushes its ID onto a list. A worker that pops the ID must find the job.
 func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
-	producer, worker := open(t), open(t)
-	producer.ask("SELECT 8")
-	worker.ask("SELECT 8")
+	producer, worker := connect(t), connect(t)
+	producer.doLine("SELECT 8")
+	worker.doLine("SELECT 8")
 	const jobs = 100
 	var pipeline []byte
 	for i := range jobs {
@@ -191,8 +191,8 @@ func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
 
 // Commands that fail, or are too large for a batch, get the same replies in a pipeline as when they are sent
 // separately.
-func TestSeriesWithCommandsThatGoAlone(t *testing.T) {
-	bulky(t)
+func TestPipelineWithUnbatchableCommands(t *testing.T) {
+	skipIfShort(t)
 	many := append(make([]string, 0, 1202), "SADD", "set")
 	for i := range 1200 {
 		many = append(many, strconv.Itoa(i))
@@ -211,9 +211,9 @@ func TestSeriesWithCommandsThatGoAlone(t *testing.T) {
 	}
 	want := []string{"1200", "1", "WRONGTYPE", "OK", "1201", `"xxx`, "1", "1", "ERR", "2"}
 	for _, db := range []string{"0", "8"} {
-		c := open(t)
-		c.ask("SELECT " + db)
-		c.ask("DEL set other")
+		c := connect(t)
+		c.doLine("SELECT " + db)
+		c.doLine("DEL set other")
 		pipeline := make([]byte, 0, 128<<10)
 		for _, words := range commands {
 			pipeline = append(pipeline, encode(words...)...)

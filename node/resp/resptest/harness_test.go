@@ -24,7 +24,7 @@ import (
 )
 
 // redisAddress and adminURL are the Redis address and the admin URL of the node that the tests share.
-var address, operators string
+var redisAddress, adminURL string
 
 // TestMain starts one real node for all tests, and checks for leaked goroutines after stopping it.
 func TestMain(m *testing.M) {
@@ -46,7 +46,7 @@ func TestMain(m *testing.M) {
 
 // skipIfShort skips a test that writes 1,000 items at a time if -short is set. Short runs use the race
 // detector, under which such a write is so slow that the node rejects commands as overloaded.
-func bulky(t *testing.T) {
+func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
 		t.Skip("steps of 1000 items are left to runs without -short")
@@ -59,13 +59,13 @@ func testOnNode(m *testing.M) (code int, err error) {
 		return 1, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	n, err := node.Start(context.Background(), configIn(dir), zap.NewNop())
+	n, err := node.Start(context.Background(), nodeConfig(dir), zap.NewNop())
 	if err != nil {
 		return 1, err
 	}
 	defer func() { err = errors.Join(err, n.Close()) }()
-	address, operators = n.RedisAddress(), n.AdminURL()
-	if err := awaitReady(address); err != nil {
+	redisAddress, adminURL = n.RedisAddress(), n.AdminURL()
+	if err := awaitReady(redisAddress); err != nil {
 		return 1, err
 	}
 	return m.Run(), nil
@@ -73,7 +73,7 @@ func testOnNode(m *testing.M) (code int, err error) {
 
 var nodeSecret = bytes.Repeat([]byte{7}, 32)
 
-func configIn(dir string) node.Config {
+func nodeConfig(dir string) node.Config {
 	return node.Config{
 		Name: "n1", Dir: dir, Listen: "127.0.0.1:0", Admin: "127.0.0.1:0", Peer: "127.0.0.1:0", Gossip: "127.0.0.1:0",
 		Secrets: secret.Set{nodeSecret}, Bootstrap: true, Expect: 1, Partitions: 16, MinFree: 1 << 20, Async: true, MaxValue: 1 << 20,
@@ -83,17 +83,17 @@ func configIn(dir string) node.Config {
 
 // awaitReady polls until the node accepts writes.
 func awaitReady(address string) error {
-	for begun := time.Now(); ; <-time.After(20 * time.Millisecond) {
+	for start := time.Now(); ; <-time.After(20 * time.Millisecond) {
 		c, err := dial(address)
 		if err != nil {
 			return err
 		}
-		got := c.ask("SET ready yes")
+		got := c.doLine("SET ready yes")
 		c.Close()
 		if got == "OK" {
 			return nil
 		}
-		if time.Since(begun) > time.Minute {
+		if time.Since(start) > time.Minute {
 			return fmt.Errorf("the node does not become ready: %s", got)
 		}
 	}
@@ -103,8 +103,8 @@ func awaitReady(address string) error {
 type conn struct {
 	net.Conn
 
-	in    *bufio.Reader
-	waits bool // whether a MULTI is open, so that commands are queued until EXEC
+	in      *bufio.Reader
+	inMulti bool // whether a MULTI is open, so that commands are queued until EXEC
 }
 
 func dial(address string) (*conn, error) {
@@ -115,12 +115,12 @@ func dial(address string) (*conn, error) {
 	return &conn{Conn: c, in: bufio.NewReader(c)}, c.SetDeadline(time.Now().Add(2 * time.Minute))
 }
 
-func open(t *testing.T) *conn {
+func connect(t *testing.T) *conn {
 	t.Helper()
-	return openAt(t, address)
+	return connectTo(t, redisAddress)
 }
 
-func openAt(t *testing.T, address string) *conn {
+func connectTo(t *testing.T, address string) *conn {
 	t.Helper()
 	c, err := dial(address)
 	if err != nil {
@@ -132,7 +132,7 @@ func openAt(t *testing.T, address string) *conn {
 
 // doLine sends a command whose arguments are separated by spaces, and returns the reply. Quoted arguments are
 // parsed as Go string literals.
-func (c *conn) ask(line string) string { return c.do(words(line)...) }
+func (c *conn) doLine(line string) string { return c.do(splitArgs(line)...) }
 
 func (c *conn) do(args ...string) string {
 	if err := c.send(args...); err != nil {
@@ -154,7 +154,7 @@ func encode(args ...string) []byte {
 	return b
 }
 
-func words(line string) (all []string) {
+func splitArgs(line string) (all []string) {
 	for line = strings.TrimSpace(line); line != ""; line = strings.TrimSpace(line) {
 		word, rest, _ := strings.Cut(line, " ")
 		if quoted, err := strconv.QuotedPrefix(line); err == nil {
@@ -219,11 +219,11 @@ func (c *conn) readAll(n int) []string {
 
 // step is a command and its expected reply. resp3 is the expected reply in RESP3, or empty if that equals
 // want.
-type step struct{ ask, want, resp3 string }
+type step struct{ command, want, resp3 string }
 
 // replyMatches reports whether a reply is the expected one. An expected reply "~N" stands for a TTL that
 // started at N seconds and is counting down.
-func fits(got, want string) bool {
+func replyMatches(got, want string) bool {
 	most, err := strconv.Atoi(strings.TrimPrefix(want, "~"))
 	if !strings.HasPrefix(want, "~") || err != nil {
 		return got == want
@@ -234,20 +234,20 @@ func fits(got, want string) bool {
 
 // testBothProtocols sends the steps in order, once in RESP2 and once in RESP3. The word KEY in a step stands
 // for a key prefix that no other test uses.
-func testBoth(t *testing.T, steps []step) {
+func testBothProtocols(t *testing.T, steps []step) {
 	t.Helper()
 	for _, protocol := range []string{"2", "3"} {
 		t.Run("RESP"+protocol, func(t *testing.T) {
-			c := open(t)
-			c.ask("HELLO " + protocol)
+			c := connect(t)
+			c.doLine("HELLO " + protocol)
 			for _, s := range steps {
-				own := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
+				withKey := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
 				want := s.want
 				if protocol == "3" && s.resp3 != "" {
 					want = s.resp3
 				}
-				if got := c.ask(own(s.ask)); !fits(got, own(want)) {
-					t.Errorf("%s: %s, want %s", s.ask, got, want)
+				if got := c.doLine(withKey(s.command)); !replyMatches(got, withKey(want)) {
+					t.Errorf("%s: %s, want %s", s.command, got, want)
 				}
 			}
 		})
@@ -256,16 +256,16 @@ func testBoth(t *testing.T, steps []step) {
 
 // testAllModes is like testBothProtocols, but also sends each command from a script and inside a pipeline.
 // The replies must be the same in every mode.
-func testFamily(t *testing.T, steps []step) {
+func testAllModes(t *testing.T, steps []step) {
 	t.Helper()
-	testBoth(t, steps)
-	for name, ask := range map[string]func(*conn, string) string{"script": (*conn).asScript, "together": (*conn).askBeside} {
+	testBothProtocols(t, steps)
+	for name, send := range map[string]func(*conn, string) string{"script": (*conn).doInScript, "together": (*conn).doPipelined} {
 		t.Run(name, func(t *testing.T) {
-			c := open(t)
+			c := connect(t)
 			for _, s := range steps {
-				own := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
-				if got := ask(c, own(s.ask)); !fits(got, own(s.want)) {
-					t.Errorf("%s: %s, want %s", s.ask, got, s.want)
+				withKey := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
+				if got := send(c, withKey(s.command)); !replyMatches(got, withKey(s.want)) {
+					t.Errorf("%s: %s, want %s", s.command, got, s.want)
 				}
 			}
 		})
@@ -273,23 +273,23 @@ func testFamily(t *testing.T, steps []step) {
 }
 
 // doPipelined is like doLine, but pipelines the command between two reads of other keys.
-func (c *conn) askBeside(line string) string {
-	if _, err := c.Write(slices.Concat(encode("GET", "beside-1"), encode(words(line)...), encode("GET", "beside-2"))); err != nil {
+func (c *conn) doPipelined(line string) string {
+	if _, err := c.Write(slices.Concat(encode("GET", "beside-1"), encode(splitArgs(line)...), encode("GET", "beside-2"))); err != nil {
 		return err.Error()
 	}
-	before, answer, behind := c.read(), c.read(), c.read()
-	if before != "nil" || behind != "nil" {
-		return "the others were answered " + before + " and " + behind
+	before, reply, after := c.read(), c.read(), c.read()
+	if before != "nil" || after != "nil" {
+		return "the others were answered " + before + " and " + after
 	}
-	return answer
+	return reply
 }
 
 // testWrongType checks that each command fails with WRONGTYPE on a key that holds a string.
 func testWrongType(t *testing.T, commands ...string) {
 	t.Helper()
 	steps := append(make([]step, 0, 1+len(commands)), step{"SET KEY milk", "OK", ""})
-	for _, ask := range commands {
-		steps = append(steps, step{ask, "WRONGTYPE Operation against a key holding the wrong kind of value", ""})
+	for _, command := range commands {
+		steps = append(steps, step{command, "WRONGTYPE Operation against a key holding the wrong kind of value", ""})
 	}
-	testFamily(t, steps)
+	testAllModes(t, steps)
 }

@@ -7,7 +7,7 @@ import (
 )
 
 func TestHashes(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"HSET KEY name Ann age 7", "2", ""},
 		{"HSET KEY name Bob mail b@x", "1", ""},
 		{"HSET KEY a 1 a 2", "1", ""},
@@ -45,7 +45,7 @@ func TestHashes(t *testing.T) {
 }
 
 func TestNumbersInHashes(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"HINCRBY KEY n 5", "5", ""},
 		{"HINCRBY KEY n -7", "-2", ""},
 		{"HINCRBY KEY n 1.5", "ERR value is not an integer or out of range", ""},
@@ -60,8 +60,8 @@ func TestNumbersInHashes(t *testing.T) {
 	})
 }
 
-func TestFieldsAtRandom(t *testing.T) {
-	testFamily(t, []step{
+func TestRandomFields(t *testing.T) {
+	testAllModes(t, []step{
 		{"HRANDFIELD KEY", "nil", ""},
 		{"HRANDFIELD KEY 3", "[]", ""},
 		{"HSET KEY a 1", "1", ""},
@@ -87,9 +87,9 @@ func TestHashesWrongType(t *testing.T) {
 // A hash that is too large for one internal write or read is still returned in full, and HSCAN finds every
 // matching field.
 func TestLargeHash(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const fields = 2500
-	c := open(t)
+	c := connect(t)
 	args := make([]string, 0, 2+2*fields)
 	args = append(args, "HSET", t.Name())
 	for i := range fields {
@@ -98,17 +98,17 @@ func TestLargeHash(t *testing.T) {
 	if got := c.do(args...); got != "2500" {
 		t.Fatal(got)
 	}
-	if got := c.ask("HLEN " + t.Name()); got != "2500" {
+	if got := c.doLine("HLEN " + t.Name()); got != "2500" {
 		t.Error(got)
 	}
-	if got := strings.Count(c.ask("HGETALL "+t.Name()), "field-"); got != fields {
+	if got := strings.Count(c.doLine("HGETALL "+t.Name()), "field-"); got != fields {
 		t.Errorf("%d of %d fields", got, fields)
 	}
 	seen, cursor := map[string]bool{}, `"0"`
-	for begun := false; !begun || cursor != `"0"`; begun = true {
+	for start := false; !start || cursor != `"0"`; start = true {
 		var rest string
-		cursor, rest, _ = strings.Cut(strings.Trim(c.ask("HSCAN "+t.Name()+" "+cursor+" MATCH field-*[02468] COUNT 10"), "[]"), " ")
-		for _, word := range words(strings.Trim(rest, "[]")) {
+		cursor, rest, _ = strings.Cut(strings.Trim(c.doLine("HSCAN "+t.Name()+" "+cursor+" MATCH field-*[02468] COUNT 10"), "[]"), " ")
+		for _, word := range splitArgs(strings.Trim(rest, "[]")) {
 			if strings.HasPrefix(word, "field-") {
 				seen[word] = true
 			}

@@ -28,20 +28,20 @@ var hostileWords = strings.Split(` 0 -0 1 -1 2 -2 65 1001 2147483647 -2147483648
 
 // commandsFromTests extracts the commands on keys from the other tests of this package. It keeps their order,
 // so that each command finds a key of its type. It omits blocking commands.
-func pinnedCommands(t *testing.T) (all []string) {
+func commandsFromTests(t *testing.T) (all []string) {
 	t.Helper()
 	files, err := filepath.Glob("*_test.go")
 	if err != nil {
 		t.Fatal(err)
 	}
-	waits := regexp.MustCompile(`(?i)^(B[LRZ]|WAIT|WATCH|[PS]?SUBSCRIBE|CLIENT|HELLO|AUTH)|BLOCK`)
+	blocking := regexp.MustCompile(`(?i)^(B[LRZ]|WAIT|WATCH|[PS]?SUBSCRIBE|CLIENT|HELLO|AUTH)|BLOCK`)
 	for _, file := range files {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, m := range regexp.MustCompile(`\{"([A-Z]+ [^"\\]*KEY[^"\\]*)",`).FindAllStringSubmatch(string(text), -1) {
-			if !waits.MatchString(m[1]) {
+			if !blocking.MatchString(m[1]) {
 				all = append(all, strings.ReplaceAll(m[1], "KEY", file+"KEY"))
 			}
 		}
@@ -53,7 +53,7 @@ func pinnedCommands(t *testing.T) (all []string) {
 }
 
 // corruptArgs returns a copy of args in which random arguments are replaced, added or removed.
-func spoil(args []string, random *rand.Rand) []string {
+func corruptArgs(args []string, random *rand.Rand) []string {
 	args = slices.Clone(args)
 	for range 1 + random.IntN(2) {
 		word, at := hostileWords[random.IntN(len(hostileWords))], len(args)-1-random.IntN(max(1, len(args)-2))
@@ -73,7 +73,7 @@ func spoil(args []string, random *rand.Rand) []string {
 // reply and must not panic.
 func TestHostileArguments(t *testing.T) {
 	core, logged := observer.New(zap.ErrorLevel)
-	n, err := node.Start(t.Context(), configIn(t.TempDir()), zap.New(core))
+	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.New(core))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,21 +81,21 @@ func TestHostileArguments(t *testing.T) {
 	if err := awaitReady(n.RedisAddress()); err != nil {
 		t.Fatal(err)
 	}
-	c, commands := openAt(t, n.RedisAddress()), pinnedCommands(t)
+	c, commands := connectTo(t, n.RedisAddress()), commandsFromTests(t)
 	for round := range *hostileRounds {
 		random := rand.New(rand.NewPCG(uint64(round), 0))
 		_ = c.SetDeadline(time.Now().Add(2 * time.Minute))
 		for _, line := range commands {
-			args := words(strings.ReplaceAll(line, "KEY", fmt.Sprintf("/%d/", round)))
-			for _, sent := range [][]string{spoil(args, random), args} {
-				answer := c.do(sent...)
+			args := splitArgs(strings.ReplaceAll(line, "KEY", fmt.Sprintf("/%d/", round)))
+			for _, sent := range [][]string{corruptArgs(args, random), args} {
+				reply := c.do(sent...)
 				for _, l := range logged.TakeAll() {
 					if panicked, ok := l.ContextMap()["panic"]; ok {
 						t.Errorf("round %d: %q: %v\n%.1500s", round, sent, panicked, l.ContextMap()["stack"])
 					}
 				}
-				if strings.Contains(answer, "the connection has ended") {
-					t.Fatalf("round %d: %q: %.200s", round, sent, answer)
+				if strings.Contains(reply, "the connection has ended") {
+					t.Fatalf("round %d: %q: %.200s", round, sent, reply)
 				}
 			}
 		}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestKeys(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"TYPE KEY", "none", ""},
 		{"SET KEY milk", "OK", ""},
 		{"HSET KEY-hash name Ann", "1", ""},
@@ -25,7 +25,7 @@ func TestKeys(t *testing.T) {
 }
 
 func TestExpiry(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"TTL KEY", "-2", ""},
 		{"EXPIRE KEY 10000", "0", ""},
 		{"SET KEY milk", "OK", ""},
@@ -80,31 +80,31 @@ func TestExpiry(t *testing.T) {
 }
 
 // A string or a hash with a TTL of a few milliseconds expires, and a later write does not inherit the expiry.
-func TestShortLife(t *testing.T) {
-	c := open(t)
+func TestShortExpiry(t *testing.T) {
+	c := connect(t)
 	for _, set := range []string{"SET %s milk PX 30", "HSET %s name Ann"} {
-		c.ask(fmt.Sprintf(set, t.Name()))
-		c.ask("PEXPIRE " + t.Name() + " 30")
-		for begun := time.Now(); c.ask("EXISTS "+t.Name()) != "0"; {
-			if time.Since(begun) > 10*time.Second {
-				t.Fatal("it has not ended: ", c.ask("PTTL "+t.Name()))
+		c.doLine(fmt.Sprintf(set, t.Name()))
+		c.doLine("PEXPIRE " + t.Name() + " 30")
+		for start := time.Now(); c.doLine("EXISTS "+t.Name()) != "0"; {
+			if time.Since(start) > 10*time.Second {
+				t.Fatal("it has not ended: ", c.doLine("PTTL "+t.Name()))
 			}
 		}
 	}
-	if got := c.ask("HSET " + t.Name() + " mail x"); got != "1" {
+	if got := c.doLine("HSET " + t.Name() + " mail x"); got != "1" {
 		t.Error(got)
 	}
-	if got := c.ask("TTL " + t.Name()); got != "-1" {
+	if got := c.doLine("TTL " + t.Name()); got != "-1" {
 		t.Errorf("what was written after the end ends in %s", got)
 	}
 }
 
 func TestScan(t *testing.T) {
-	c := open(t)
-	c.ask("SELECT 3")
+	c := connect(t)
+	c.doLine("SELECT 3")
 	const keys = 250
 	for i := range keys {
-		c.ask(fmt.Sprintf("SET %s:%d x", []string{"user", "cart"}[i%2], i))
+		c.doLine(fmt.Sprintf("SET %s:%d x", []string{"user", "cart"}[i%2], i))
 	}
 	for _, tt := range []struct {
 		options string
@@ -113,13 +113,13 @@ func TestScan(t *testing.T) {
 		var found []string
 		steps := 0
 		for cursor := "0"; steps == 0 || cursor != "0"; steps++ {
-			other := open(t) // any connection can continue a scan
-			other.ask("SELECT 3")
-			answer := other.ask("SCAN " + cursor + tt.options)
-			list := strings.Fields(strings.Trim(answer, "[]"))
+			other := connect(t) // any connection can continue a scan
+			other.doLine("SELECT 3")
+			reply := other.doLine("SCAN " + cursor + tt.options)
+			list := strings.Fields(strings.Trim(reply, "[]"))
 			cursor, _ = strconv.Unquote(list[0])
 			if _, err := strconv.ParseUint(cursor, 10, 53); err != nil {
-				t.Fatal(answer)
+				t.Fatal(reply)
 			}
 			for _, name := range list[1:] {
 				if name = strings.Trim(name, "[]"); name != "" {
@@ -132,7 +132,7 @@ func TestScan(t *testing.T) {
 			t.Errorf("SCAN%s found %d keys in %d steps, want %d", tt.options, n, steps, tt.want)
 		}
 	}
-	if got := c.ask("SCAN 12345"); !strings.HasPrefix(got, "ERR invalid cursor") {
+	if got := c.doLine("SCAN 12345"); !strings.HasPrefix(got, "ERR invalid cursor") {
 		t.Error(got)
 	}
 	for _, s := range []step{
@@ -142,8 +142,8 @@ func TestScan(t *testing.T) {
 		{"RANDOMKEY", "nil", ""},
 		{"DBSIZE", "0", ""},
 	} {
-		if got := c.ask(s.ask); got != s.want {
-			t.Errorf("%s: %s, want %s", s.ask, got, s.want)
+		if got := c.doLine(s.command); got != s.want {
+			t.Errorf("%s: %s, want %s", s.command, got, s.want)
 		}
 	}
 }

@@ -31,7 +31,7 @@ func quotedList(names ...string) string {
 	return "[" + strings.Join(quoted, " ") + "]"
 }
 
-func reversed(names []string) []string {
+func reversedCopy(names []string) []string {
 	names = slices.Clone(names)
 	slices.Reverse(names)
 	return names
@@ -61,8 +61,8 @@ func directlyAndInScripts(t *testing.T, test func(c checker, key string)) {
 	t.Helper()
 	for name, inScript := range map[string]bool{"direct": false, "script": true} {
 		t.Run(name, func(t *testing.T) {
-			c := checker{open(t), t, inScript}
-			c.ask("SELECT 8")
+			c := checker{connect(t), t, inScript}
+			c.doLine("SELECT 8")
 			test(c, t.Name())
 		})
 	}
@@ -76,15 +76,15 @@ func TestLongMembersKeepRedisOrder(t *testing.T) {
 		}
 		c.want(quotedList(names...), "ZRANGE", key, "0", "-1")
 		for i, name := range names {
-			at, next, behind := strconv.Itoa(i), names[i:min(i+2, len(names))], names[i+1:min(i+3, len(names))]
+			at, next, after := strconv.Itoa(i), names[i:min(i+2, len(names))], names[i+1:min(i+3, len(names))]
 			c.want(at, "ZRANK", key, name)
 			c.want(strconv.Itoa(len(names)-1-i), "ZREVRANK", key, name)
 			c.want(quotedList(name), "ZRANGE", key, at, at)
-			c.want(quotedList(reversed(names)[i]), "ZREVRANGE", key, at, at)
+			c.want(quotedList(reversedCopy(names)[i]), "ZREVRANGE", key, at, at)
 			c.want(quotedList(next...), "ZRANGEBYSCORE", key, "0", "0", "LIMIT", at, "2")
-			c.want(quotedList(behind...), "ZRANGEBYLEX", key, "("+name, "+", "LIMIT", "0", "2")
+			c.want(quotedList(after...), "ZRANGEBYLEX", key, "("+name, "+", "LIMIT", "0", "2")
 			c.want(quotedList(next...), "ZRANGEBYLEX", key, "["+name, "["+next[len(next)-1])
-			c.want(quotedList(reversed(names[:i])...), "ZREVRANGEBYLEX", key, "("+name, "-")
+			c.want(quotedList(reversedCopy(names[:i])...), "ZREVRANGEBYLEX", key, "("+name, "-")
 		}
 		c.want("OK", "RENAME", key, key+"-renamed")
 		for _, name := range names {
@@ -96,7 +96,7 @@ func TestLongMembersKeepRedisOrder(t *testing.T) {
 
 // A script sees the long members that it has added in the right order among the existing members.
 func TestScriptSeesItsLongMembers(t *testing.T) {
-	c, names := checker{conn: open(t), t: t}, longNames()
+	c, names := checker{conn: connect(t), t: t}, longNames()
 	var added []string
 	for i, name := range names {
 		if i%2 == 0 {
@@ -138,7 +138,7 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 
 // numberedCommand returns a command with n items. Each item consists of its index, repeated as times
 // arguments.
-func numbered(command, key string, n, times int) []string {
+func numberedCommand(command, key string, n, times int) []string {
 	args := append(make([]string, 0, 2+n*times), command, key)
 	for i := range n {
 		args = append(args, slices.Repeat([]string{strconv.Itoa(i)}, times)...)
@@ -147,11 +147,11 @@ func numbered(command, key string, n, times int) []string {
 }
 
 func TestOneCommandChangesManyItems(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const n = kv.MaxPendingWritesOld + 1000
-	c, key, all := checker{conn: open(t), t: t}, t.Name(), strconv.Itoa(n)
-	c.ask("SELECT 8")
-	c.want(all, numbered("ZADD", key, n, 2)...)
+	c, key, all := checker{conn: connect(t), t: t}, t.Name(), strconv.Itoa(n)
+	c.doLine("SELECT 8")
+	c.want(all, numberedCommand("ZADD", key, n, 2)...)
 	c.want("OK", "RENAME", key, key+"-2")
 	c.want("0", "ZCARD", key)
 	for _, c.inScript = range []bool{false, true} {
@@ -166,14 +166,14 @@ func TestOneCommandChangesManyItems(t *testing.T) {
 	}
 
 	c.inScript = false
-	c.want("100000", numbered("RPUSH", key, 100_000, 1)...)
+	c.want("100000", numberedCommand("RPUSH", key, 100_000, 1)...)
 	c.want("OK", "RENAME", key, key+"-3")
 	c.want(`"99999"`, "LINDEX", key+"-3", "-1")
 	c.want("2", "DEL", key+"-2", key+"-3")
 }
 
 func TestTooLargeCommandChangesNothing(t *testing.T) {
-	c := checker{conn: open(t), t: t}
+	c := checker{conn: connect(t), t: t}
 	for _, command := range []string{"SADD", "RPUSH", "HSET"} {
 		args := append(make([]string, 0, 20), command, t.Name())
 		for i := range 18 {

@@ -7,7 +7,7 @@ import (
 )
 
 func TestLists(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"RPUSH KEY b c", "2", ""},
 		{"LPUSH KEY a z", "4", ""},
 		{"LRANGE KEY 0 -1", `["z" "a" "b" "c"]`, ""},
@@ -53,8 +53,8 @@ func TestLists(t *testing.T) {
 	})
 }
 
-func TestPlacesInLists(t *testing.T) {
-	testFamily(t, []step{
+func TestListIndexes(t *testing.T) {
+	testAllModes(t, []step{
 		{"RPUSH KEY a b c 1 2 3 c c", "8", ""},
 		{"LINDEX KEY 0", `"a"`, ""},
 		{"LINDEX KEY -1", `"c"`, ""},
@@ -84,8 +84,8 @@ func TestPlacesInLists(t *testing.T) {
 	})
 }
 
-func TestMovesInLists(t *testing.T) {
-	testFamily(t, []step{
+func TestListMoves(t *testing.T) {
+	testAllModes(t, []step{
 		{"RPOPLPUSH KEY KEY", "nil", ""},
 		{"RPUSH KEY a b c", "3", ""},
 		{"RPOPLPUSH KEY KEY", `"c"`, ""},
@@ -108,8 +108,8 @@ func TestMovesInLists(t *testing.T) {
 // Large elements and very long lists can be added, trimmed and deleted, even if that takes several internal
 // writes.
 func TestLongLists(t *testing.T) {
-	bulky(t)
-	c := open(t)
+	skipIfShort(t)
+	c := connect(t)
 	check := func(want string, args ...string) {
 		t.Helper()
 		if got := c.do(args...); got != want {
@@ -145,8 +145,8 @@ func TestLongLists(t *testing.T) {
 
 // A list element, a stream entry and a hash value may each be as large as a string value.
 func TestLargeElements(t *testing.T) {
-	bulky(t)
-	c, large := open(t), strings.Repeat("j", 1<<20)
+	skipIfShort(t)
+	c, large := connect(t), strings.Repeat("j", 1<<20)
 	c.do("SELECT", "8")
 	for _, s := range []struct{ write, read []string }{
 		{[]string{"RPUSH", t.Name() + "list", large}, []string{"LMOVE", t.Name() + "list", t.Name() + "active", "LEFT", "LEFT"}},

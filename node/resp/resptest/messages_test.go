@@ -5,12 +5,12 @@ import (
 	"testing"
 )
 
-func TestMessages(t *testing.T) {
+func TestPubSub(t *testing.T) {
 	for _, protocol := range []string{"2", "3"} {
 		t.Run("RESP"+protocol, func(t *testing.T) {
 			news, talk := t.Name()+"-news", t.Name()+"-talk"
-			c, other := open(t), open(t)
-			c.ask("HELLO " + protocol)
+			c, other := connect(t), connect(t)
+			c.doLine("HELLO " + protocol)
 			check := func(got, want string) {
 				t.Helper()
 				if got != strings.ReplaceAll(want, "KEY", t.Name()) {
@@ -27,26 +27,26 @@ func TestMessages(t *testing.T) {
 			check(other.do("PUBSUB", "CHANNELS", t.Name()+"*"), `["KEY-news" "KEY-talk"]`)
 			check(other.do("PUBSUB", "NUMSUB", news), `["KEY-news" 1]`)
 			if protocol == "2" {
-				check(c.ask("PING"), `["pong" ""]`)
-				check(c.ask("GET x"), "ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "+
+				check(c.doLine("PING"), `["pong" ""]`)
+				check(c.doLine("GET x"), "ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "+
 					"are allowed in this context")
 			} else {
-				check(c.ask("GET "+t.Name()), "nil")
+				check(c.doLine("GET "+t.Name()), "nil")
 			}
-			check(c.ask("PUNSUBSCRIBE"), `["punsubscribe" "KEY-n*" 2]`)
-			check(c.ask("UNSUBSCRIBE"), `["unsubscribe" "KEY-news" 1]`)
+			check(c.doLine("PUNSUBSCRIBE"), `["punsubscribe" "KEY-n*" 2]`)
+			check(c.doLine("UNSUBSCRIBE"), `["unsubscribe" "KEY-news" 1]`)
 			check(c.read(), `["unsubscribe" "KEY-talk" 0]`)
-			check(c.ask("UNSUBSCRIBE"), `["unsubscribe" nil 0]`)
+			check(c.doLine("UNSUBSCRIBE"), `["unsubscribe" nil 0]`)
 			check(other.do("PUBLISH", news, "milk"), "0")
-			check(c.ask("GET "+t.Name()), "nil")
+			check(c.doLine("GET "+t.Name()), "nil")
 		})
 	}
 }
 
 // A subscriber that does not read its messages is disconnected, and does not block publishers.
-func TestDeafClient(t *testing.T) {
-	c, other := open(t), open(t)
-	c.ask("SUBSCRIBE " + t.Name())
+func TestSlowSubscriberIsDisconnected(t *testing.T) {
+	c, other := connect(t), connect(t)
+	c.doLine("SUBSCRIBE " + t.Name())
 	message := strings.Repeat("x", 1<<19)
 	for range 1000 {
 		if other.do("PUBLISH", t.Name(), message) == "0" {

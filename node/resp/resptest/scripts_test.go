@@ -17,21 +17,21 @@ var notInScripts = []string{
 
 // doInScript sends a command from a script. It falls back to sending the command directly if a script cannot
 // run it.
-func (c *conn) asScript(line string) string {
-	waits := c.waits
-	switch strings.ToUpper(words(line)[0]) {
+func (c *conn) doInScript(line string) string {
+	waits := c.inMulti
+	switch strings.ToUpper(splitArgs(line)[0]) {
 	case "MULTI":
-		c.waits = true
+		c.inMulti = true
 	case "EXEC", "DISCARD", "RESET":
-		c.waits = false
+		c.inMulti = false
 	}
-	if waits || c.waits {
-		return c.ask(line)
+	if waits || c.inMulti {
+		return c.doLine(line)
 	}
-	got := c.do(append([]string{"EVAL", "return redis.call(unpack(ARGV))", "0"}, words(line)...)...)
+	got := c.do(append([]string{"EVAL", "return redis.call(unpack(ARGV))", "0"}, splitArgs(line)...)...)
 	if slices.ContainsFunc(notInScripts, func(refusal string) bool { return strings.HasPrefix(got, refusal) }) ||
 		strings.Contains(got, "is in another group than the first key") {
-		return c.ask(line)
+		return c.doLine(line)
 	}
 	got, _, _ = strings.Cut(got, " script: ")
 	return got
@@ -39,8 +39,8 @@ func (c *conn) asScript(line string) string {
 
 func TestScripts(t *testing.T) {
 	for _, protocol := range []string{"2", "3"} {
-		c := open(t)
-		c.ask("HELLO " + protocol)
+		c := connect(t)
+		c.doLine("HELLO " + protocol)
 		for _, s := range []struct{ ask, want string }{ // for an error, want is a prefix of the reply
 			{"DEL s:a s:h s:u", ""},
 			{`EVAL "return 1" 0`, "1"},
@@ -79,7 +79,7 @@ func TestScripts(t *testing.T) {
 			{"SCRIPT KILL", "NOTBUSY No scripts in execution right now."},
 		} {
 			isError := strings.Contains(s.want, " ") && s.want[0] != '['
-			if got := c.ask(s.ask); got != s.want && s.want != "" && (!isError || !strings.HasPrefix(got, s.want)) {
+			if got := c.doLine(s.ask); got != s.want && s.want != "" && (!isError || !strings.HasPrefix(got, s.want)) {
 				t.Errorf("RESP%s: %s: %s, want %s", protocol, s.ask, got, s.want)
 			}
 		}
@@ -88,7 +88,7 @@ func TestScripts(t *testing.T) {
 
 // TestLockScripts runs the commands and the release script of redis-py's lock.
 func TestLockScripts(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	release := `local token = redis.call('get', KEYS[1])
 		if not token or token ~= ARGV[1] then return 0 end
 		redis.call('del', KEYS[1]) return 1`
@@ -111,7 +111,7 @@ func TestLockScripts(t *testing.T) {
 // A script's write buffer is not safe for concurrent use, so a command that names one key many times must not
 // read it in parallel.
 func TestScriptNamesItsKeyOften(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	for _, command := range []string{"EXISTS", "MGET"} {
 		source := "local k = {} for i = 1, 100 do k[i] = KEYS[1] end redis.call('" + command + "', unpack(k)) return 1"
 		for range 50 {
@@ -123,8 +123,8 @@ func TestScriptNamesItsKeyOften(t *testing.T) {
 }
 
 func TestScriptScans(t *testing.T) {
-	bulky(t)
-	c := open(t)
+	skipIfShort(t)
+	c := connect(t)
 	fill := append(make([]string, 0, 3002), "HSET", t.Name())
 	for i := range 1500 {
 		fill = append(fill, strconv.Itoa(i), "x")
@@ -140,7 +140,7 @@ func TestScriptScans(t *testing.T) {
 }
 
 func TestScriptCatchesWrongType(t *testing.T) {
-	c := open(t)
+	c := connect(t)
 	c.do("SET", t.Name(), "milk")
 	for _, command := range []string{"'HGET', KEYS[1], 'a'", "'HSET', KEYS[1], 'a', 'b'", "'SADD', KEYS[1], 'a'"} {
 		if got := c.do("EVAL", "return 'caught '..redis.pcall("+command+").err", "1", t.Name()); !strings.HasPrefix(got, `"caught WRONGTYPE `) {
@@ -150,8 +150,8 @@ func TestScriptCatchesWrongType(t *testing.T) {
 }
 
 // A client may pipeline EVALSHA right after the EVAL that loads the script.
-func TestScriptIsKnownToWhatFollows(t *testing.T) {
-	c := open(t)
+func TestPipelinedEvalThenEvalSHA(t *testing.T) {
+	c := connect(t)
 	for i := range 50 {
 		source := "return " + strconv.Itoa(i) + " + 0"
 		if _, err := c.Write(append(encode("EVAL", source, "1", "a"), encode("EVALSHA", lua.SHA(source), "1", "b")...)); err != nil {

@@ -6,7 +6,7 @@ import (
 )
 
 func TestServer(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{
 			"CONFIG GET databases maxmemory-*", `["databases" "16" "maxmemory-policy" "noeviction"]`,
 			`{"databases":"16" "maxmemory-policy":"noeviction"}`,
@@ -37,8 +37,8 @@ func TestServer(t *testing.T) {
 		{"CLUSTER INFO", "ERR This instance has cluster support disabled", ""},
 		{"PFCOUNT KEY-bits", "ERR unknown command 'pfcount': store the items in a set and count them with SCARD", ""},
 	})
-	c := open(t)
-	for ask, want := range map[string]string{
+	c := connect(t)
+	for command, want := range map[string]string{
 		"INFO": "redis_version:", "INFO keyspace": "# Keyspace",
 		"MEMORY USAGE TestServer/RESP2-hash": "", "COMMAND DOCS get": `"summary" "Returns the value of a key"`,
 		"COMMAND INFO get": `["get" 2 [readonly fast] 1 1 1 [@string @fast @read] [] [] []]`,
@@ -46,37 +46,37 @@ func TestServer(t *testing.T) {
 		"CLIENT LIST":                  "id=",
 		"COMMAND GETKEYS MSET a 1 b 2": `["a" "b"]`, "COMMAND GETKEYS EVAL x 1 a b": `["a"]`, "COMMAND": `["append"`,
 	} {
-		if got := c.ask(ask); !strings.Contains(got, want) || strings.HasPrefix(got, "ERR") {
-			t.Errorf("%s: %.300s, want %s", ask, got, want)
+		if got := c.doLine(command); !strings.Contains(got, want) || strings.HasPrefix(got, "ERR") {
+			t.Errorf("%s: %.300s, want %s", command, got, want)
 		}
 	}
 }
 
-func TestSilence(t *testing.T) {
-	c := open(t)
+func TestClientReplyOff(t *testing.T) {
+	c := connect(t)
 	for _, quiet := range []string{"CLIENT REPLY SKIP", "SET a 1", "CLIENT REPLY OFF", "SET a 2", "SET a 3"} {
 		if err := c.send(strings.Fields(quiet)...); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got := c.ask("CLIENT REPLY ON"); got != "OK" {
+	if got := c.doLine("CLIENT REPLY ON"); got != "OK" {
 		t.Error(got)
 	}
-	if got := c.ask("GET a"); got != `"3"` {
+	if got := c.doLine("GET a"); got != `"3"` {
 		t.Error(got)
 	}
 }
 
 func TestKill(t *testing.T) {
-	c, other := open(t), open(t)
-	id := other.ask("CLIENT ID")
-	if got := c.ask("CLIENT KILL ID " + id); got != "1" {
+	c, other := connect(t), connect(t)
+	id := other.doLine("CLIENT ID")
+	if got := c.doLine("CLIENT KILL ID " + id); got != "1" {
 		t.Error(got)
 	}
 	if got := other.read(); !strings.HasPrefix(got, "the connection has ended") {
 		t.Error(got)
 	}
-	if got := c.ask("CLIENT KILL 127.0.0.1:1"); got != "ERR No such client" {
+	if got := c.doLine("CLIENT KILL 127.0.0.1:1"); got != "ERR No such client" {
 		t.Error(got)
 	}
 }

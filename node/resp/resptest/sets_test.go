@@ -3,7 +3,7 @@ package resptest
 import "testing"
 
 func TestSets(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"SADD KEY milk tea egg", "3", ""},
 		{"SADD KEY bread milk bread", "1", ""},
 		{"SCARD KEY", "4", ""},
@@ -35,7 +35,7 @@ func TestSets(t *testing.T) {
 }
 
 func TestSeveralSets(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"SADD KEY-a a b c d", "4", ""},
 		{"SADD KEY-b c b e", "3", ""},
 		{"SADD KEY-c c", "1", ""},

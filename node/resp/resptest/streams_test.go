@@ -3,7 +3,7 @@ package resptest
 import "testing"
 
 func TestStreams(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"XADD KEY 1-1 name Ann", `"1-1"`, ""},
 		{"XADD KEY 1-* name Bob age 7", `"1-2"`, ""},
 		{"XADD KEY 2 a b", `"2-0"`, ""},

@@ -7,7 +7,7 @@ import (
 )
 
 func TestStrings(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"GET KEY", "nil", ""},
 		{"SET KEY milk", "OK", ""},
 		{"GET KEY", `"milk"`, ""},
@@ -44,7 +44,7 @@ func TestStrings(t *testing.T) {
 }
 
 func TestNumbers(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"INCR KEY", "1", ""},
 		{"INCRBY KEY 10", "11", ""},
 		{"DECR KEY", "10", ""},
@@ -62,8 +62,8 @@ func TestNumbers(t *testing.T) {
 	})
 }
 
-func TestParts(t *testing.T) {
-	testFamily(t, []step{
+func TestSubstrings(t *testing.T) {
+	testAllModes(t, []step{
 		{`APPEND KEY ""`, "0", ""},
 		{"EXISTS KEY", "1", ""},
 		{"APPEND KEY Hello", "5", ""},
@@ -108,7 +108,7 @@ func TestNumbersInOtherForms(t *testing.T) {
 			step{"HINCRBYFLOAT KEY-hash f 1.5", strconv.Quote(want), ""},
 			step{"HDEL KEY-hash f", "1", ""})
 	}
-	testFamily(t, append(steps, []step{
+	testAllModes(t, append(steps, []step{
 		{"SET KEY 10.0", "OK", ""},
 		{"INCRBYFLOAT KEY 5", `"15"`, ""},
 		{"INCR KEY", "16", ""},
@@ -122,8 +122,8 @@ func TestNumbersInOtherForms(t *testing.T) {
 }
 
 // Values up to the size limit are accepted, and larger values are rejected.
-func TestLarge(t *testing.T) {
-	c := open(t)
+func TestLargeValues(t *testing.T) {
+	c := connect(t)
 	large := strings.Repeat("x", 1<<20)
 	if got := c.do("SET", t.Name(), large); got != "OK" {
 		t.Fatal(got)

@@ -7,7 +7,7 @@ import (
 )
 
 func TestTransactions(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"EXEC", "ERR EXEC without MULTI", ""},
 		{"DISCARD", "ERR DISCARD without MULTI", ""},
 		{"MULTI", "OK", ""},
@@ -53,7 +53,7 @@ func TestTransactions(t *testing.T) {
 
 // Each command in a single-key transaction sees the effects of the earlier commands, including the expiry.
 func TestTransactionOnOneKey(t *testing.T) {
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"MULTI", "OK", ""},
 		{"SET KEY 0 EX 1000 NX", "QUEUED", ""},
 		{"INCR KEY", "QUEUED", ""},
@@ -80,7 +80,7 @@ func TestWatch(t *testing.T) {
 		none = "ERR nothing was done: after WATCH, a transaction may use only the watched key or other keys in its group. " +
 			"Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC"
 	)
-	testBoth(t, []step{
+	testBothProtocols(t, []step{
 		{"WATCH KEY", "OK", ""},
 		{`WATCH KEY "KEY"`, "OK", ""},
 		{"WATCH KEY other", one, ""},
@@ -125,7 +125,7 @@ func TestWatch(t *testing.T) {
 
 // Any change to a watched key aborts the transaction, and a command that changes nothing does not.
 func TestWatchNoticesChanges(t *testing.T) {
-	c, other := open(t), open(t)
+	c, other := connect(t), connect(t)
 	for _, s := range []struct{ before, then, want string }{
 		{"DEL KEY", "SET KEY 1", "nil"},
 		{"DEL KEY", "SADD KEY a", "nil"},
@@ -144,14 +144,14 @@ func TestWatchNoticesChanges(t *testing.T) {
 		{"DEL KEY", "DEL KEY", "[PONG]"},
 		{"DEL KEY", "SET other 1", "[PONG]"},
 	} {
-		own := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
-		other.ask(own("DEL KEY"))
-		other.ask(own(s.before))
-		c.ask(own("WATCH KEY"))
-		other.ask(own(s.then))
-		c.ask("MULTI")
-		c.ask("PING")
-		if got := c.ask("EXEC"); got != s.want {
+		withKey := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
+		other.doLine(withKey("DEL KEY"))
+		other.doLine(withKey(s.before))
+		c.doLine(withKey("WATCH KEY"))
+		other.doLine(withKey(s.then))
+		c.doLine("MULTI")
+		c.doLine("PING")
+		if got := c.doLine("EXEC"); got != s.want {
 			t.Errorf("%s, then %s: %s, want %s", s.before, s.then, got, s.want)
 		}
 	}
@@ -160,8 +160,8 @@ func TestWatchNoticesChanges(t *testing.T) {
 // A transaction that is too large for one atomic write runs command by command. After WATCH, it is rejected
 // instead.
 func TestLongTransaction(t *testing.T) {
-	bulky(t)
-	c := open(t)
+	skipIfShort(t)
+	c := connect(t)
 	fill := func(key string, commands int, padding string) string {
 		c.do("MULTI")
 		for i := range commands {
@@ -191,8 +191,8 @@ func TestLongTransaction(t *testing.T) {
 }
 
 // If the parser rejects one command of a transaction, EXEC must fail and not run the other commands.
-func TestTransactionLacksNothing(t *testing.T) {
-	c := open(t)
+func TestOversizedArgumentAbortsTransaction(t *testing.T) {
+	c := connect(t)
 	c.do("MULTI")
 	c.do("SET", t.Name(), "1")
 	if got := c.do("SET", t.Name(), strings.Repeat("x", 2<<20)); !strings.HasPrefix(got, "ERR an argument may have at most") {

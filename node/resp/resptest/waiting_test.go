@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-func TestNobodyWaits(t *testing.T) {
-	testBoth(t, []step{
+func TestSortedSetPopsWithoutProducer(t *testing.T) {
+	testBothProtocols(t, []step{
 		{"BZPOPMIN KEY 0.01", "nil", ""},
 		{"BZPOPMIN KEY none 0.01", "nil", ""},
 		{"BZPOPMIN KEY", "ERR wrong number of arguments for 'bzpopmin' command", ""},
@@ -46,8 +46,8 @@ func TestNobodyWaits(t *testing.T) {
 	})
 }
 
-func TestNobodyWaitsForLists(t *testing.T) {
-	testBoth(t, []step{
+func TestListPopsWithoutProducer(t *testing.T) {
+	testBothProtocols(t, []step{
 		{"BLPOP KEY 0.01", "nil", ""},
 		{"BLMOVE KEY KEY LEFT RIGHT 0.01", "nil", ""},
 		{"BLMPOP 0.01 1 KEY LEFT", "nil", ""},
@@ -70,8 +70,8 @@ func TestNobodyWaitsForLists(t *testing.T) {
 	})
 }
 
-func TestReadsStreamsAtOnce(t *testing.T) {
-	testBoth(t, []step{
+func TestStreamReadsWithoutProducer(t *testing.T) {
+	testBothProtocols(t, []step{
 		{"XREAD BLOCK 10 STREAMS KEY 0", "nil", ""},
 		{"XREAD BLOCK x STREAMS KEY 0", "ERR timeout is not an integer or out of range", ""},
 		{"XREAD BLOCK -1 STREAMS KEY 0", "ERR timeout is negative", ""},
@@ -90,28 +90,28 @@ func TestReadsStreamsAtOnce(t *testing.T) {
 }
 
 // startBlocking sends a blocking command, and returns once the node lists the client as blocked.
-func (c *conn) begin(t *testing.T, line string) {
+func (c *conn) startBlocking(t *testing.T, line string) {
 	t.Helper()
-	other := open(t)
-	c.ask("CLIENT SETNAME waits")
-	id := c.ask("CLIENT ID")
-	if err := c.send(words(line)...); err != nil {
+	other := connect(t)
+	c.doLine("CLIENT SETNAME waits")
+	id := c.doLine("CLIENT ID")
+	if err := c.send(splitArgs(line)...); err != nil {
 		t.Fatal(err)
 	}
-	await(t, func() bool { return strings.Contains(other.ask("CLIENT LIST ID "+id), "flags=b") })
+	waitUntil(t, func() bool { return strings.Contains(other.doLine("CLIENT LIST ID "+id), "flags=b") })
 }
 
 // waitUntil polls until cond returns true, and fails the test after a minute.
-func await(t *testing.T, is func() bool) {
+func waitUntil(t *testing.T, cond func() bool) {
 	t.Helper()
-	for begun := time.Now(); !is(); <-time.After(time.Millisecond) {
-		if time.Since(begun) > time.Minute {
+	for start := time.Now(); !cond(); <-time.After(time.Millisecond) {
+		if time.Since(start) > time.Minute {
 			t.Fatal("it does not happen")
 		}
 	}
 }
 
-func TestWait(t *testing.T) {
+func TestBlockedClientIsWoken(t *testing.T) {
 	for _, s := range []struct{ ask, then, want string }{
 		{"BZPOPMIN KEY 0", "ZADD KEY 1 a", `["KEY" "a" "1"]`},
 		{"BZPOPMIN none KEY 0", "ZADD KEY 1 a", `["KEY" "a" "1"]`},
@@ -129,31 +129,31 @@ func TestWait(t *testing.T) {
 		{"XREAD BLOCK 0 STREAMS KEY-s $", "XADD KEY-s 1-2 f v", `[["KEY-s" [["1-2" ["f" "v"]]]]]`},
 		{"BLPOP {KEY}-3 0", "LMOVE {KEY}-2 {KEY}-3 LEFT RIGHT", `["{KEY}-3" "b"]`},
 	} {
-		c, other := open(t), open(t)
-		own := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
-		other.ask(own("DEL KEY"))
-		c.begin(t, own(s.ask))
-		if got := other.ask(own(s.then)); strings.Contains(got, "ERR") {
+		c, other := connect(t), connect(t)
+		withKey := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
+		other.doLine(withKey("DEL KEY"))
+		c.startBlocking(t, withKey(s.ask))
+		if got := other.doLine(withKey(s.then)); strings.Contains(got, "ERR") {
 			t.Fatal(got)
 		}
-		if got := c.read(); got != own(s.want) {
+		if got := c.read(); got != withKey(s.want) {
 			t.Errorf("%s, then %s: %s, want %s", s.ask, s.then, got, s.want)
 		}
 	}
 }
 
 // One command that adds five items serves five blocked clients, each with a different item.
-func TestManyWait(t *testing.T) {
+func TestManyBlockedClients(t *testing.T) {
 	for _, s := range []struct{ ask, then string }{
 		{"BZPOPMIN many-z 0", "ZADD many-z 1 a 2 b 3 c 4 d 5 e"},
 		{"BLPOP many-l 0", "RPUSH many-l a b c d e"},
 	} {
 		all := make([]*conn, 5)
 		for i := range all {
-			all[i] = open(t)
-			all[i].begin(t, s.ask)
+			all[i] = connect(t)
+			all[i].startBlocking(t, s.ask)
 		}
-		open(t).ask(s.then)
+		connect(t).doLine(s.then)
 		got := map[string]bool{}
 		for _, c := range all {
 			got[c.read()] = true
@@ -165,13 +165,13 @@ func TestManyWait(t *testing.T) {
 }
 
 // Every client that is blocked on a stream receives a new entry.
-func TestManyRead(t *testing.T) {
+func TestManyBlockedStreamReaders(t *testing.T) {
 	all := make([]*conn, 40)
 	for i := range all {
-		all[i] = open(t)
-		all[i].begin(t, "XREAD BLOCK 0 STREAMS news $")
+		all[i] = connect(t)
+		all[i].startBlocking(t, "XREAD BLOCK 0 STREAMS news $")
 	}
-	open(t).ask("XADD news 1-1 f v")
+	connect(t).doLine("XADD news 1-1 f v")
 	for _, c := range all {
 		if got := c.read(); got != `[["news" [["1-1" ["f" "v"]]]]]` {
 			t.Error(got)
@@ -181,72 +181,72 @@ func TestManyRead(t *testing.T) {
 
 // A client whose command timed out briefly keeps its place in the queue, but that place must not keep items
 // from clients that are blocked.
-func TestWaitAgain(t *testing.T) {
-	c, other := open(t), open(t)
+func TestBlockAgainAfterTimeout(t *testing.T) {
+	c, other := connect(t), connect(t)
 	again := func(want string) {
 		t.Helper()
-		if got := c.ask("BLPOP again-1 again-2 0.02"); got != want {
+		if got := c.doLine("BLPOP again-1 again-2 0.02"); got != want {
 			t.Errorf("%s, want %s", got, want)
 		}
 	}
 	again("nil")
 	again("nil")
-	other.ask("RPUSH again-2 a")
+	other.doLine("RPUSH again-2 a")
 	again(`["again-2" "a"]`)
 	again("nil")
-	other.begin(t, "BLPOP again-1 0")
-	open(t).ask("RPUSH again-1 b")
+	other.startBlocking(t, "BLPOP again-1 0")
+	connect(t).doLine("RPUSH again-1 b")
 	if got := other.read(); got != `["again-1" "b"]` {
 		t.Error(got)
 	}
 	again("nil")
-	if got := c.ask("BLPOP again-2 0.02"); got != "nil" {
+	if got := c.doLine("BLPOP again-2 0.02"); got != "nil" {
 		t.Error(got)
 	}
-	other.ask("RPUSH again-1 c")
+	other.doLine("RPUSH again-1 c")
 	again(`["again-1" "c"]`)
 }
 
 // CLIENT UNBLOCK ends a blocking command, with either a nil reply or an error.
 func TestUnblock(t *testing.T) {
-	c, other := open(t), open(t)
-	id := c.ask("CLIENT ID")
-	if got := other.ask("CLIENT UNBLOCK " + id); got != "0" {
+	c, other := connect(t), connect(t)
+	id := c.doLine("CLIENT ID")
+	if got := other.doLine("CLIENT UNBLOCK " + id); got != "0" {
 		t.Error(got)
 	}
 	for reason, want := range map[string]string{"": "nil", " TIMEOUT": "nil", " ERROR": "UNBLOCKED client unblocked via CLIENT UNBLOCK"} {
-		c.begin(t, "BLPOP unblocked 0")
-		if got := other.ask("CLIENT UNBLOCK " + id + reason); got != "1" {
+		c.startBlocking(t, "BLPOP unblocked 0")
+		if got := other.doLine("CLIENT UNBLOCK " + id + reason); got != "1" {
 			t.Error(got)
 		}
 		if got := c.read(); got != want {
 			t.Errorf("%s: %s", reason, got)
 		}
 	}
-	if got := other.ask("CLIENT UNBLOCK " + id + " NOW"); got != "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR" {
+	if got := other.doLine("CLIENT UNBLOCK " + id + " NOW"); got != "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR" {
 		t.Error(got)
 	}
 }
 
 // CLIENT KILL closes a blocked connection, which then consumes no item.
-func TestKillWaiting(t *testing.T) {
-	c, other := open(t), open(t)
-	id := c.ask("CLIENT ID")
-	c.begin(t, "BLPOP killed 0")
-	if got := other.ask("CLIENT KILL ID " + id); got != "1" {
+func TestKillBlockedClient(t *testing.T) {
+	c, other := connect(t), connect(t)
+	id := c.doLine("CLIENT ID")
+	c.startBlocking(t, "BLPOP killed 0")
+	if got := other.doLine("CLIENT KILL ID " + id); got != "1" {
 		t.Error(got)
 	}
 	if got := c.read(); !strings.Contains(got, "ended") {
 		t.Error(got)
 	}
-	other.ask("RPUSH killed a")
-	if got := other.ask("LPOP killed"); got != `"a"` {
+	other.doLine("RPUSH killed a")
+	if got := other.doLine("LPOP killed"); got != `"a"` {
 		t.Error("the client that was killed has taken something: ", got)
 	}
 }
 
 // A blocked client uses little more memory than an idle client.
-func TestMemoryOfWaiting(t *testing.T) {
+func TestBlockedClientMemory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("short runs use the race detector, which doubles the size of stacks")
 	}
@@ -258,9 +258,9 @@ func TestMemoryOfWaiting(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc + m.StackInuse)
 	}
-	all, other := make([]net.Conn, clients), open(t)
+	all, other := make([]net.Conn, clients), connect(t)
 	for i := range all {
-		all[i] = open(t).Conn
+		all[i] = connect(t).Conn
 	}
 	before := used()
 	for _, c := range all {
@@ -268,7 +268,7 @@ func TestMemoryOfWaiting(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	await(t, func() bool { return strings.Count(other.ask("CLIENT LIST"), "flags=b") >= clients })
+	waitUntil(t, func() bool { return strings.Count(other.doLine("CLIENT LIST"), "flags=b") >= clients })
 	each := (used() - before) / clients
 	t.Log(each, "bytes for each client that waits")
 	if each > 16<<10 {
@@ -278,21 +278,21 @@ func TestMemoryOfWaiting(t *testing.T) {
 
 // In a pipeline, the commands before a blocking command get their replies immediately, and the commands after
 // it wait for it.
-func TestCommandsBesideWaiting(t *testing.T) {
-	c, other := open(t), open(t)
-	id := c.ask("CLIENT ID")
+func TestPipelineAroundBlockingCommand(t *testing.T) {
+	c, other := connect(t), connect(t)
+	id := c.doLine("CLIENT ID")
 	if _, err := c.Write(slices.Concat(encode("ECHO", "before"), encode("BLPOP", "beside", "0"), encode("ECHO", "behind"))); err != nil {
 		t.Fatal(err)
 	}
 	if got := c.read(); got != `"before"` {
 		t.Error(got)
 	}
-	await(t, func() bool { return strings.Contains(other.ask("CLIENT LIST ID "+id), "flags=b") })
+	waitUntil(t, func() bool { return strings.Contains(other.doLine("CLIENT LIST ID "+id), "flags=b") })
 	long := strings.Repeat("x", 100_000)
 	if err := c.send("ECHO", long); err != nil {
 		t.Fatal(err)
 	}
-	other.ask("RPUSH beside a")
+	other.doLine("RPUSH beside a")
 	for _, want := range []string{`["beside" "a"]`, `"behind"`, `"` + long + `"`} {
 		if got := c.read(); got != want {
 			t.Errorf("%.50s, want %.50s", got, want)
@@ -301,11 +301,11 @@ func TestCommandsBesideWaiting(t *testing.T) {
 }
 
 // A client stays blocked when its key is written with a different data type.
-func TestWaitThroughOtherKinds(t *testing.T) {
-	c, other := open(t), open(t)
-	c.begin(t, "BZPOPMIN through 0")
+func TestStaysBlockedOnOtherTypes(t *testing.T) {
+	c, other := connect(t), connect(t)
+	c.startBlocking(t, "BZPOPMIN through 0")
 	for _, s := range []string{"SET through x", "DEL through", "SADD through x", "DEL through", "ZADD through 1 a"} {
-		other.ask(s)
+		other.doLine(s)
 	}
 	if got := c.read(); got != `["through" "a" "1"]` {
 		t.Error(got)

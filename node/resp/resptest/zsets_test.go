@@ -8,7 +8,7 @@ import (
 )
 
 func TestSortedSets(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"ZADD KEY 1 ann 2 bob 3.5 cid", "3", ""},
 		{"ZADD KEY 1 ann 5 dan", "1", ""},
 		{"ZADD KEY CH 1 ann 6 dan 7 eve", "2", ""},
@@ -51,7 +51,7 @@ func TestSortedSets(t *testing.T) {
 }
 
 func TestRanges(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"ZADD KEY 1 a 2 b 2 c 3 d 4.5 e", "5", ""},
 		{"ZRANGE KEY 0 -1", `["a" "b" "c" "d" "e"]`, ""},
 		{"ZRANGE KEY 1 2 WITHSCORES", `["b" "2" "c" "2"]`, `[["b" 2] ["c" 2]]`},
@@ -84,8 +84,8 @@ func TestRanges(t *testing.T) {
 	})
 }
 
-func TestRangesOfNames(t *testing.T) {
-	testFamily(t, []step{
+func TestLexRanges(t *testing.T) {
+	testAllModes(t, []step{
 		{"ZADD KEY 0 a 0 b 0 bb 0 c 0 d", "5", ""},
 		{"ZRANGE KEY [b (d BYLEX", `["b" "bb" "c"]`, ""},
 		{"ZRANGE KEY + - BYLEX REV LIMIT 1 2", `["c" "bb"]`, ""},
@@ -107,8 +107,8 @@ func TestRangesOfNames(t *testing.T) {
 	})
 }
 
-func TestTakenOut(t *testing.T) {
-	testFamily(t, []step{
+func TestPopAndRemoveRange(t *testing.T) {
+	testAllModes(t, []step{
 		{"ZADD KEY 1 a 2 b 3 c 4 d 5 e 6 f 7 g 8 h", "8", ""},
 		{"ZPOPMIN KEY", `["a" "1"]`, `["a" 1]`},
 		{"ZPOPMAX KEY", `["h" "8"]`, `["h" 8]`},
@@ -128,7 +128,7 @@ func TestTakenOut(t *testing.T) {
 }
 
 func TestSeveralSortedSets(t *testing.T) {
-	testFamily(t, []step{
+	testAllModes(t, []step{
 		{"ZADD KEY-a 1 a 2 b 3 c", "3", ""},
 		{"ZADD KEY-b 10 b 20 c 30 d", "3", ""},
 		{"SADD KEY-s a d", "2", ""},
@@ -157,9 +157,9 @@ func TestSeveralSortedSets(t *testing.T) {
 
 // Ranks, ranges and random members work for collections that are larger than one page.
 func TestLargeCollections(t *testing.T) {
-	bulky(t)
+	skipIfShort(t)
 	const members = 1500
-	c := open(t)
+	c := connect(t)
 	zadd, sadd := make([]string, 0, 2+2*members), make([]string, 0, 2+members)
 	zadd, sadd = append(zadd, "ZADD", t.Name()), append(sadd, "SADD", t.Name()+"-set")
 	for i := range members {
@@ -171,12 +171,12 @@ func TestLargeCollections(t *testing.T) {
 	}{
 		{zadd, "1500"},
 		{sadd, "1500"},
-		{words("ZRANK KEY m1400"), "1400"},
-		{words("ZREVRANK KEY m1400"), "99"},
-		{words("ZCOUNT KEY 100 (1400"), "1300"},
-		{words("ZRANGE KEY 1400 1401"), `["m1400" "m1401"]`},
-		{words("ZRANGE KEY 1499 1600"), `["m1499"]`},
-		{words("ZRANGE KEY 1500 1600"), "[]"},
+		{splitArgs("ZRANK KEY m1400"), "1400"},
+		{splitArgs("ZREVRANK KEY m1400"), "99"},
+		{splitArgs("ZCOUNT KEY 100 (1400"), "1300"},
+		{splitArgs("ZRANGE KEY 1400 1401"), `["m1400" "m1401"]`},
+		{splitArgs("ZRANGE KEY 1499 1600"), `["m1499"]`},
+		{splitArgs("ZRANGE KEY 1500 1600"), "[]"},
 	} {
 		if s.ask[1] == "KEY" {
 			s.ask[1] = t.Name()
@@ -186,13 +186,13 @@ func TestLargeCollections(t *testing.T) {
 		}
 	}
 	met := map[string]bool{}
-	for _, name := range words(strings.Trim(c.ask("SPOP "+t.Name()+"-set 50"), "[]")) {
+	for _, name := range splitArgs(strings.Trim(c.doLine("SPOP "+t.Name()+"-set 50"), "[]")) {
 		met[name] = true
 	}
 	if len(met) != 50 {
 		t.Errorf("%d different members of 50", len(met))
 	}
-	if got := c.ask("SCARD " + t.Name() + "-set"); got != "1450" {
+	if got := c.doLine("SCARD " + t.Name() + "-set"); got != "1450" {
 		t.Error(got)
 	}
 }
@@ -206,8 +206,8 @@ func TestSortedSetsWrongType(t *testing.T) {
 
 // ZREMRANGEBYSCORE removes a range even if it is too large for one atomic write.
 func TestLargeRangesAreRemoved(t *testing.T) {
-	bulky(t)
-	c := open(t)
+	skipIfShort(t)
+	c := connect(t)
 	add := append(make([]string, 0, 5002), "ZADD", t.Name())
 	for i := range 2500 {
 		add = append(add, strconv.Itoa(i), "m"+strconv.Itoa(i))

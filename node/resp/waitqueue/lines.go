@@ -26,48 +26,48 @@ type Ticket struct {
 type Wakeup struct {
 	Ticket
 
-	Turn uint32 // counts the wakeups of this ticket, starting at 1
+	Seq uint32 // counts the wakeups of this ticket, starting at 1
 }
 
 // Queues holds the wait queues for the keys that one node serves. The zero value is ready to use. It is not
 // safe for concurrent use.
 type Queues struct {
-	lines  map[kv.Key]*line
-	under  map[kv.Key][]*line // the queues of consumer groups, by their stream's key without the item name
-	places map[Ticket]*place
-	visits map[kv.NodeID]*visit
-	calls  []Wakeup
+	byKey       map[kv.Key]*queue
+	groupQueues map[kv.Key][]*queue // the queues of consumer groups, by their stream's key without the item name
+	waiters     map[Ticket]*waiter
+	visits      map[kv.NodeID]*visit
+	wakeups     []Wakeup
 }
 
 const (
 	// MaxTickets limits the total number of tickets in all queues.
 	MaxTickets = 1 << 17
 	// maxWoken limits the number of tickets in one queue that are woken at the same time.
-	calledAtOnce = 16
+	maxWoken = 16
 )
 
-type line struct {
-	at     kv.Key
-	places []*place
-	called int
-	stored int // upper estimate of the available items for which no ticket has been woken yet
+type queue struct {
+	key       kv.Key
+	waiters   []*waiter
+	woken     int
+	available int // upper estimate of the available items for which no ticket has been woken yet
 }
 
-type place struct {
+type waiter struct {
 	Ticket
 
-	line  *line
-	since kv.HLC
-	turn  uint32
-	state state
+	queue   *queue
+	since   kv.HLC
+	wakeSeq uint32
+	state   state
 }
 
 type state uint8
 
 const (
-	looking state = iota // the client is trying its command without having been woken
-	resting
-	called
+	stateAttempting state = iota // the client is trying its command without having been woken
+	stateWaiting
+	stateWoken
 )
 
 // visit is an uninterrupted period during which a node has tickets in the queues.
@@ -76,7 +76,7 @@ type visit struct {
 	tickets int
 }
 
-func (p *place) compare(o *place) int {
+func (p *waiter) compare(o *waiter) int {
 	return cmp.Or(cmp.Compare(p.since, o.since), cmp.Compare(p.Node, o.Node), cmp.Compare(p.Number, o.Number))
 }
 
@@ -85,40 +85,40 @@ func (p *place) compare(o *place) int {
 //
 // A new ticket is queued by its arrival time, since. ok is false if there are too many tickets to add it. now
 // must increase with every call.
-func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok bool) {
-	p := l.places[t]
+func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (ahead int, ok bool) {
+	p := l.waiters[t]
 	if p == nil {
-		if len(l.places) >= MaxTickets {
+		if len(l.waiters) >= MaxTickets {
 			return 0, false
 		}
-		p = l.join(t, at, since, now)
+		p = l.addWaiter(t, at, since, now)
 	}
-	if p.state == called {
+	if p.state == stateWoken {
 		return 0, true
 	}
-	p.state = looking
-	before, _ = p.line.find(p)
-	return before, true
+	p.state = stateAttempting
+	ahead, _ = p.queue.indexOf(p)
+	return ahead, true
 }
 
-func (l *Queues) join(t Ticket, at kv.Key, since, now kv.HLC) *place {
-	if l.places == nil {
-		l.lines, l.places, l.visits = map[kv.Key]*line{}, map[Ticket]*place{}, map[kv.NodeID]*visit{}
-		l.under = map[kv.Key][]*line{}
+func (l *Queues) addWaiter(t Ticket, at kv.Key, since, now kv.HLC) *waiter {
+	if l.waiters == nil {
+		l.byKey, l.waiters, l.visits = map[kv.Key]*queue{}, map[Ticket]*waiter{}, map[kv.NodeID]*visit{}
+		l.groupQueues = map[kv.Key][]*queue{}
 	}
-	to := l.lines[at]
-	if to == nil {
-		to = &line{at: at}
-		l.lines[at] = to
+	q := l.byKey[at]
+	if q == nil {
+		q = &queue{key: at}
+		l.byKey[at] = q
 		if at.Item != "" {
 			at.Item = ""
-			l.under[at] = append(l.under[at], to)
+			l.groupQueues[at] = append(l.groupQueues[at], q)
 		}
 	}
-	p := &place{Ticket: t, line: to, since: since}
-	i, _ := to.find(p)
-	to.places = slices.Insert(to.places, i, p)
-	l.places[t] = p
+	p := &waiter{Ticket: t, queue: q, since: since}
+	i, _ := q.indexOf(p)
+	q.waiters = slices.Insert(q.waiters, i, p)
+	l.waiters[t] = p
 	if l.visits[t.Node] == nil {
 		l.visits[t.Node] = &visit{number: now}
 	}
@@ -126,83 +126,83 @@ func (l *Queues) join(t Ticket, at kv.Key, since, now kv.HLC) *place {
 	return p
 }
 
-func (l *line) find(p *place) (int, bool) {
-	return slices.BinarySearchFunc(l.places, p, (*place).compare)
+func (l *queue) indexOf(p *waiter) (int, bool) {
+	return slices.BinarySearchFunc(l.waiters, p, (*waiter).compare)
 }
 
 // Wait puts a ticket to sleep after an attempt that got nothing. itemsLeft reports that items are available
 // for the tickets ahead of it.
-func (l *Queues) Wait(t Ticket, left bool) {
-	p := l.places[t]
+func (l *Queues) Wait(t Ticket, itemsLeft bool) {
+	p := l.waiters[t]
 	if p == nil {
 		return
 	}
-	if p.state == called {
-		p.line.called--
+	if p.state == stateWoken {
+		p.queue.woken--
 	}
-	p.state = resting
-	p.line.note(left)
-	l.callNext(p.line)
+	p.state = stateWaiting
+	p.queue.noteItemsLeft(itemsLeft)
+	l.wakeNext(p.queue)
 }
 
 // Complete removes a ticket whose client got an item. itemsLeft reports that more items are available.
-func (l *Queues) Complete(t Ticket, left bool) {
-	if p := l.places[t]; p != nil {
-		l.remove(p)
-		p.line.note(left)
-		l.callNext(p.line)
+func (l *Queues) Complete(t Ticket, itemsLeft bool) {
+	if p := l.waiters[t]; p != nil {
+		l.removeWaiter(p)
+		p.queue.noteItemsLeft(itemsLeft)
+		l.wakeNext(p.queue)
 	}
 }
 
 // Leave removes a ticket whose client got nothing. If the ticket was woken for an item, the next ticket is
 // woken instead.
 func (l *Queues) Leave(t Ticket) {
-	if p := l.places[t]; p != nil {
-		l.drop(p)
-		l.callNext(p.line)
+	if p := l.waiters[t]; p != nil {
+		l.removeUnserved(p)
+		l.wakeNext(p.queue)
 	}
 }
 
-func (l *Queues) drop(p *place) {
-	l.remove(p)
-	if p.state == called {
-		p.line.stored++
+func (l *Queues) removeUnserved(p *waiter) {
+	l.removeWaiter(p)
+	if p.state == stateWoken {
+		p.queue.available++
 	}
 }
 
 // AckWakeup records that a ticket's node has replied to a wakeup. If the ticket is still in the woken state,
 // its client is waiting elsewhere or not at all, so the ticket is removed.
 func (l *Queues) AckWakeup(c Wakeup) {
-	if p := l.places[c.Ticket]; p != nil && p.state == called && p.turn == c.Turn {
+	if p := l.waiters[c.Ticket]; p != nil && p.state == stateWoken && p.wakeSeq == c.Seq {
 		l.Leave(c.Ticket)
 	}
 }
 
 // RemoveNode removes all tickets of a node from their queues.
 func (l *Queues) RemoveNode(node kv.NodeID) {
-	left := map[*line]bool{}
-	for t, p := range l.places {
+	affected := map[*queue]bool{}
+	for t, p := range l.waiters {
 		if t.Node == node {
-			l.drop(p)
-			left[p.line] = true
+			l.removeUnserved(p)
+			affected[p.queue] = true
 		}
 	}
-	for at := range left {
-		l.callNext(at)
+	for q := range affected {
+		l.wakeNext(q)
 	}
 }
 
-func (l *Queues) remove(p *place) {
-	if i, there := p.line.find(p); there {
-		p.line.places = slices.Delete(p.line.places, i, i+1)
+func (l *Queues) removeWaiter(p *waiter) {
+	if i, found := p.queue.indexOf(p); found {
+		p.queue.waiters = slices.Delete(p.queue.waiters, i, i+1)
 	}
-	if p.state == called {
-		p.line.called--
+	if p.state == stateWoken {
+		p.queue.woken--
 	}
-	if len(p.line.places) == 0 {
-		l.close(p.line)
+	if len(p.queue.waiters) == 0 {
+		l.removeQueue(p.queue)
 	}
-	delete(l.places, p.Ticket)
+	delete(l.waiters, p.Ticket)
 	if v := l.visits[p.Node]; v.tickets > 1 {
 		v.tickets--
 	} else {
@@ -210,14 +210,14 @@ func (l *Queues) remove(p *place) {
 	}
 }
 
-func (l *Queues) close(empty *line) {
-	at := empty.at
-	delete(l.lines, at)
+func (l *Queues) removeQueue(empty *queue) {
+	at := empty.key
+	delete(l.byKey, at)
 	at.Item = ""
-	if rest := slices.DeleteFunc(l.under[at], func(o *line) bool { return o == empty }); len(rest) > 0 {
-		l.under[at] = rest
+	if rest := slices.DeleteFunc(l.groupQueues[at], func(o *queue) bool { return o == empty }); len(rest) > 0 {
+		l.groupQueues[at] = rest
 	} else {
-		delete(l.under, at)
+		delete(l.groupQueues, at)
 	}
 }
 
@@ -231,21 +231,21 @@ func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 }
 
 // Len returns the number of tickets in all queues.
-func (l *Queues) Len() int { return len(l.places) }
+func (l *Queues) Len() int { return len(l.waiters) }
 
 // ItemStored records that one item was stored under a key, and wakes a waiting ticket.
 func (l *Queues) ItemStored(at kv.Key) {
-	if to := l.lines[at]; to != nil {
-		to.stored++
-		l.callNext(to)
+	if q := l.byKey[at]; q != nil {
+		q.available++
+		l.wakeNext(q)
 	}
 }
 
 // LengthChanged records that the collection at a key now has n items, and wakes up to that many tickets.
 func (l *Queues) LengthChanged(at kv.Key, n int) {
-	if to := l.lines[at]; to != nil {
-		to.stored = max(0, n-to.called)
-		l.callNext(to)
+	if q := l.byKey[at]; q != nil {
+		q.available = max(0, n-q.woken)
+		l.wakeNext(q)
 	}
 }
 
@@ -253,45 +253,45 @@ func (l *Queues) LengthChanged(at kv.Key, n int) {
 // members of a group share the entries, so waking all of them would cost one request per member for a single
 // entry.
 func (l *Queues) StreamChanged(at kv.Key) {
-	for _, to := range l.under[at] {
-		if to.stored = 1; to.called == 0 { // two consumers that are woken together could be served out of order
-			l.callNext(to)
+	for _, q := range l.groupQueues[at] {
+		if q.available = 1; q.woken == 0 { // two consumers that are woken together could be served out of order
+			l.wakeNext(q)
 		}
 	}
-	if to := l.lines[at]; to != nil {
-		to.stored = len(to.places)
-		l.callNext(to)
+	if q := l.byKey[at]; q != nil {
+		q.available = len(q.waiters)
+		l.wakeNext(q)
 	}
 }
 
 // noteItemsLeft makes sure that a ticket will be woken if items are left and no ticket is awake.
-func (l *line) note(left bool) {
-	if left && l.called == 0 {
-		l.stored = max(l.stored, 1)
+func (l *queue) noteItemsLeft(itemsLeft bool) {
+	if itemsLeft && l.woken == 0 {
+		l.available = max(l.available, 1)
 	}
 }
 
 // wakeNext wakes waiting tickets in queue order, one for each item that may be available.
-func (l *Queues) callNext(at *line) {
-	for _, p := range at.places {
-		if at.stored == 0 || at.called == calledAtOnce {
+func (l *Queues) wakeNext(q *queue) {
+	for _, p := range q.waiters {
+		if q.available == 0 || q.woken == maxWoken {
 			break
 		}
-		if p.state != resting {
+		if p.state != stateWaiting {
 			continue
 		}
-		p.state = called
-		p.turn++
-		at.called++
-		at.stored--
-		l.calls = append(l.calls, Wakeup{p.Ticket, p.turn})
+		p.state = stateWoken
+		p.wakeSeq++
+		q.woken++
+		q.available--
+		l.wakeups = append(l.wakeups, Wakeup{p.Ticket, p.wakeSeq})
 	}
-	at.stored = min(at.stored, len(at.places))
+	q.available = min(q.available, len(q.waiters))
 }
 
 // TakeWakeups returns and clears the wakeups that the caller has yet to deliver.
 func (l *Queues) TakeWakeups() []Wakeup {
-	calls := l.calls
-	l.calls = nil
-	return calls
+	wakeups := l.wakeups
+	l.wakeups = nil
+	return wakeups
 }

@@ -11,7 +11,7 @@ import (
 
 // TestQueues runs scripts of clients that wait at one key. Each step is a verb and a number, usually a
 // ticket's. The tickets that the step must wake follow a colon. A ticket's node is its number divided by 10.
-func TestLines(t *testing.T) {
+func TestQueues(t *testing.T) {
 	for name, steps := range map[string][]string{
 		"who came first is called first":                    {"look 2", "rest 2", "look 1", "rest 1", "store: 2", "store: 1"},
 		"nobody is called twice at once":                    {"look 1", "rest 1", "store: 1", "store", "look 1", "rest 1: 1", "look 1", "rest 1"},
@@ -35,49 +35,49 @@ func TestLines(t *testing.T) {
 			"look 3", "rest 3", "look-since 2", "rest 2", "look-since 1", "rest 1", "store: 1", "store: 2", "store: 3",
 		},
 	} {
-		l := &lineUnderTest{turns: map[uint64]uint32{}, now: 100}
+		l := &queueTester{wakeSeqs: map[uint64]uint32{}, now: 100}
 		for i, step := range steps {
 			do, want, _ := strings.Cut(step, ":")
-			if got := l.do(t, do); got != strings.TrimSpace(want) {
+			if got := l.runStep(t, do); got != strings.TrimSpace(want) {
 				t.Errorf("%s: step %d, %s: called %q", name, i+1, step, got)
 			}
 		}
 	}
 }
 
-type lineUnderTest struct {
+type queueTester struct {
 	Queues
 
-	turns map[uint64]uint32 // sequence number of each ticket's latest wakeup
-	now   kv.HLC
+	wakeSeqs map[uint64]uint32 // sequence number of each ticket's latest wakeup
+	now      kv.HLC
 }
 
 var jobs = kv.Key{Bucket: "b", Name: "jobs", Kind: kv.ItemZSet}
 
 // runStep executes one step, and returns the numbers of the tickets that it woke.
-func (l *lineUnderTest) do(t *testing.T, step string) string {
+func (l *queueTester) runStep(t *testing.T, step string) string {
 	t.Helper()
 	verb, number := step, uint64(0)
 	if _, err := fmt.Sscan(step, &verb, &number); err != nil && verb != "store" && verb != "concern" {
 		t.Fatal(step, err)
 	}
-	who := Ticket{Node: kv.NodeID(number / 10), Number: number}
+	ticket := Ticket{Node: kv.NodeID(number / 10), Number: number}
 	l.now++
 	switch verb {
 	case "look":
-		l.BeginAttempt(who, jobs, l.now, l.now)
+		l.BeginAttempt(ticket, jobs, l.now, l.now)
 	case "look-since":
-		l.BeginAttempt(who, jobs, kv.HLC(number), l.now)
+		l.BeginAttempt(ticket, jobs, kv.HLC(number), l.now)
 	case "rest", "rest-left":
-		l.Wait(who, verb == "rest-left")
+		l.Wait(ticket, verb == "rest-left")
 	case "serve", "serve-left":
-		l.Complete(who, verb == "serve-left")
+		l.Complete(ticket, verb == "serve-left")
 	case "leave":
-		l.Leave(who)
+		l.Leave(ticket)
 	case "answer":
-		l.AckWakeup(Wakeup{who, l.turns[number]})
+		l.AckWakeup(Wakeup{ticket, l.wakeSeqs[number]})
 	case "answer-earlier":
-		l.AckWakeup(Wakeup{who, l.turns[number] - 1})
+		l.AckWakeup(Wakeup{ticket, l.wakeSeqs[number] - 1})
 	case "forget":
 		l.RemoveNode(kv.NodeID(number))
 	case "hold":
@@ -92,19 +92,19 @@ func (l *lineUnderTest) do(t *testing.T, step string) string {
 	calls := l.TakeWakeups()
 	called := make([]uint64, len(calls))
 	for i, c := range calls {
-		l.turns[c.Number], called[i] = c.Turn, c.Number
+		l.wakeSeqs[c.Number], called[i] = c.Seq, c.Number
 	}
 	return strings.Trim(fmt.Sprint(called), "[]")
 }
 
 // A new stream entry wakes one consumer of each group, and all plain readers.
-func TestConcernsGroups(t *testing.T) {
+func TestStreamWakesOnePerGroup(t *testing.T) {
 	var l Queues
 	for number, group := range []string{"a", "a", "", "b", "", "b"} {
-		at, who := jobs, Ticket{1, uint64(number)}
+		at, ticket := jobs, Ticket{1, uint64(number)}
 		at.Item = group
-		l.BeginAttempt(who, at, kv.HLC(number+1), kv.HLC(number+1))
-		l.Wait(who, false)
+		l.BeginAttempt(ticket, at, kv.HLC(number+1), kv.HLC(number+1))
+		l.Wait(ticket, false)
 	}
 	l.StreamChanged(jobs)
 	l.StreamChanged(jobs) // the next consumer sleeps until the first has made its attempt
@@ -115,13 +115,13 @@ func TestConcernsGroups(t *testing.T) {
 	if !slices.Equal(called, []uint64{0, 3, 2, 4}) {
 		t.Error("called:", called)
 	}
-	if l.RemoveNode(1); len(l.under) > 0 {
-		t.Error("empty lines stay:", l.under)
+	if l.RemoveNode(1); len(l.groupQueues) > 0 {
+		t.Error("empty lines stay:", l.groupQueues)
 	}
 }
 
 // BeginAttempt returns the number of earlier tickets, which have priority for the items.
-func TestLook(t *testing.T) {
+func TestBeginAttempt(t *testing.T) {
 	var l Queues
 	look := func(number uint64) int {
 		before, ok := l.BeginAttempt(Ticket{1, number}, jobs, kv.HLC(number), kv.HLC(number))
@@ -153,7 +153,7 @@ func TestVisit(t *testing.T) {
 		t.Error("the visit is", got)
 	}
 	l.Leave(two)
-	if got := l.Visit(1); got != 0 || l.Len() != 0 || len(l.lines) != 0 {
+	if got := l.Visit(1); got != 0 || l.Len() != 0 || len(l.byKey) != 0 {
 		t.Error("the node has no tickets, and its visit is", got)
 	}
 	if l.BeginAttempt(one, jobs, 5, 30); l.Visit(1) != 30 {
@@ -162,24 +162,24 @@ func TestVisit(t *testing.T) {
 }
 
 // One ticket is woken for each stored item, but at most maxWoken at a time.
-func TestManyAreCalled(t *testing.T) {
+func TestWakeupLimit(t *testing.T) {
 	var l Queues
-	for i := range uint64(3 * calledAtOnce) {
+	for i := range uint64(3 * maxWoken) {
 		l.BeginAttempt(Ticket{1, i}, jobs, kv.HLC(i), kv.HLC(i))
 		l.Wait(Ticket{1, i}, false)
 	}
-	for range 2 * calledAtOnce {
+	for range 2 * maxWoken {
 		l.ItemStored(jobs)
 	}
 	called := l.TakeWakeups()
-	if len(called) != calledAtOnce {
+	if len(called) != maxWoken {
 		t.Fatal(len(called), "were called at once")
 	}
 	for len(called) > 0 {
 		l.Complete(called[0].Ticket, false)
 		called = append(called[1:], l.TakeWakeups()...)
 	}
-	if l.Len() != calledAtOnce {
+	if l.Len() != maxWoken {
 		t.Error(l.Len(), "were not served")
 	}
 }

@@ -83,7 +83,7 @@ const enlargeEvery = 1024
 func (c *Cache) enlargePages() {
 	n := c.fullSets.Add(1)
 	if at := n / enlargeEvery * hugepage.Size; n%enlargeEvery == 0 && at < int64(len(c.memory)) {
-		hugepage.Make(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // twice the page size contains a whole aligned page
+		hugepage.Collapse(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // twice the page size contains a whole aligned page
 	}
 }
 
