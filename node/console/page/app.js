@@ -1,12 +1,12 @@
 import { get, hasToken, setToken } from './api.js';
 import { h, morphChildren } from './dom.js';
 import { verdictOf } from './health.js';
-import { mark } from './mark.js';
+import { mark } from './icons.js';
 import * as cluster from './cluster.js';
 import * as load from './load.js';
 import * as key from './key.js';
 import * as siblings from './siblings.js';
-import * as healing from './healing.js';
+import * as healing from './repairs.js';
 
 const pages = { '': cluster, load, key, siblings, healing };
 const pause = 2000; // milliseconds between two looks

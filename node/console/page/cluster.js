@@ -1,9 +1,9 @@
 import { get, post } from './api.js';
-import { attempt, say } from './ask.js';
+import { attempt, say } from './dialog.js';
 import { bytes, count, h, plural, span, svg } from './dom.js';
 import { compareNames, conditionOf, copiesOf, findingsOf, verdictOf } from './health.js';
 import { ring } from './ring.js';
-import { mark } from './mark.js';
+import { mark } from './icons.js';
 
 let chosen = '';
 let processes = new Map(); // of starling dev, by node

@@ -1,7 +1,7 @@
 import { get, nameOf, pathOf } from './api.js';
 import { ago, bytes, h } from './dom.js';
 import { list } from './health.js';
-import { mark } from './mark.js';
+import { mark } from './icons.js';
 import { decode, preview } from './value.js';
 
 export const title = 'Key';

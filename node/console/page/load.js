@@ -1,7 +1,7 @@
 import { chart, roomFor } from './chart.js';
 import { h, latency, rate } from './dom.js';
 import { compareNames } from './health.js';
-import { bins, follow, names, quantile, total } from './past.js';
+import { bins, follow, names, quantile, total } from './history.js';
 
 export const title = 'Load';
 

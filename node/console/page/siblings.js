@@ -1,5 +1,5 @@
 import { get, nameOf, request } from './api.js';
-import { ask, attempt, say } from './ask.js';
+import { ask, attempt, say } from './dialog.js';
 import { ago, bytes, h, plural } from './dom.js';
 import { parseParts, preview, textOf } from './value.js';
 

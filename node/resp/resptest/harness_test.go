@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -292,4 +294,98 @@ func testWrongType(t *testing.T, commands ...string) {
 		steps = append(steps, step{command, "WRONGTYPE Operation against a key holding the wrong kind of value", ""})
 	}
 	testAllModes(t, steps)
+}
+
+// expect sends a command, and fails the test unless the whole reply matches the regular expression want.
+// Square brackets in want are literal.
+func (c *conn) expect(t *testing.T, command, want string) {
+	t.Helper()
+	got := c.doLine(command)
+	if !regexp.MustCompile("^" + strings.NewReplacer("[", `\[`, "]", `\]`).Replace(want) + "$").MatchString(got) {
+		t.Errorf("%.100s: %.200s, want %s", command, got, want)
+	}
+}
+
+func repeatArgs(command string, n int, word string) string {
+	var all strings.Builder
+	all.WriteString(command)
+	for i := range n {
+		fmt.Fprintf(&all, " "+word, i)
+	}
+	return all.String()
+}
+
+// startBlocking sends a blocking command, and returns once the node lists the client as blocked.
+func (c *conn) startBlocking(t *testing.T, line string) {
+	t.Helper()
+	other := connect(t)
+	c.doLine("CLIENT SETNAME waits")
+	id := c.doLine("CLIENT ID")
+	if err := c.send(splitArgs(line)...); err != nil {
+		t.Fatal(err)
+	}
+	waitUntil(t, func() bool { return strings.Contains(other.doLine("CLIENT LIST ID "+id), "flags=b") })
+}
+
+// waitUntil polls until cond returns true, and fails the test after a minute.
+func waitUntil(t *testing.T, cond func() bool) {
+	t.Helper()
+	for start := time.Now(); !cond(); <-time.After(time.Millisecond) {
+		if time.Since(start) > time.Minute {
+			t.Fatal("it does not happen")
+		}
+	}
+}
+
+// httpRequest sends a request to the node's admin port. The returned text consists of the response's content
+// type, author metadata and body.
+func httpRequest(t *testing.T, method, target, contentType, body string) (status int, reply string) {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), method, adminURL+target, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Close = true
+	if contentType != "" {
+		req.Header.Set("Content-Type", contentType)
+		req.Header.Set("X-Starling-Meta-Author", "ann")
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return resp.StatusCode, fmt.Sprint(resp.Header["Content-Type"], resp.Header["X-Starling-Meta-Author"], string(text))
+}
+
+// notInScripts lists the prefixes of the errors for commands that a script may not run.
+var notInScripts = []string{
+	"ERR a script uses one key", "ERR a script can list keys only", "ERR This Redis command is not allowed from script",
+	"ERR Unknown Redis command called from script", "ERR Wrong number of args calling Redis command from script",
+}
+
+// doInScript sends a command from a script. It falls back to sending the command directly if a script cannot
+// run it.
+func (c *conn) doInScript(line string) string {
+	waits := c.inMulti
+	switch strings.ToUpper(splitArgs(line)[0]) {
+	case "MULTI":
+		c.inMulti = true
+	case "EXEC", "DISCARD", "RESET":
+		c.inMulti = false
+	}
+	if waits || c.inMulti {
+		return c.doLine(line)
+	}
+	got := c.do(append([]string{"EVAL", "return redis.call(unpack(ARGV))", "0"}, splitArgs(line)...)...)
+	if slices.ContainsFunc(notInScripts, func(refusal string) bool { return strings.HasPrefix(got, refusal) }) ||
+		strings.Contains(got, "is in another group than the first key") {
+		return c.doLine(line)
+	}
+	got, _, _ = strings.Cut(got, " script: ")
+	return got
 }

@@ -1,41 +1,12 @@
 package resptest
 
 import (
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/node/resp/lua"
 )
-
-// notInScripts lists the prefixes of the errors for commands that a script may not run.
-var notInScripts = []string{
-	"ERR a script uses one key", "ERR a script can list keys only", "ERR This Redis command is not allowed from script",
-	"ERR Unknown Redis command called from script", "ERR Wrong number of args calling Redis command from script",
-}
-
-// doInScript sends a command from a script. It falls back to sending the command directly if a script cannot
-// run it.
-func (c *conn) doInScript(line string) string {
-	waits := c.inMulti
-	switch strings.ToUpper(splitArgs(line)[0]) {
-	case "MULTI":
-		c.inMulti = true
-	case "EXEC", "DISCARD", "RESET":
-		c.inMulti = false
-	}
-	if waits || c.inMulti {
-		return c.doLine(line)
-	}
-	got := c.do(append([]string{"EVAL", "return redis.call(unpack(ARGV))", "0"}, splitArgs(line)...)...)
-	if slices.ContainsFunc(notInScripts, func(refusal string) bool { return strings.HasPrefix(got, refusal) }) ||
-		strings.Contains(got, "is in another group than the first key") {
-		return c.doLine(line)
-	}
-	got, _, _ = strings.Cut(got, " script: ")
-	return got
-}
 
 func TestScripts(t *testing.T) {
 	for _, protocol := range []string{"2", "3"} {

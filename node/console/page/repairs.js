@@ -1,11 +1,11 @@
 import { get, post, nameOf } from './api.js';
-import { ask, attempt, say } from './ask.js';
+import { ask, attempt, say } from './dialog.js';
 import { chart, roomFor } from './chart.js';
 import { change } from './cluster.js';
 import { ago, bytes, count, h, plural, span } from './dom.js';
 import { compareNames, list } from './health.js';
-import { mark } from './mark.js';
-import { bins, follow } from './past.js';
+import { mark } from './icons.js';
+import { bins, follow } from './history.js';
 
 export const title = 'Healing';
 

@@ -3,38 +3,11 @@ package resptest
 import (
 	"encoding/json"
 	"fmt"
-	"io"
-	"net/http"
 	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/node/api/schema"
 )
-
-// httpRequest sends a request to the node's admin port. The returned text consists of the response's content
-// type, author metadata and body.
-func httpRequest(t *testing.T, method, target, contentType, body string) (status int, reply string) {
-	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), method, adminURL+target, strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
-	req.Close = true
-	if contentType != "" {
-		req.Header.Set("Content-Type", contentType)
-		req.Header.Set("X-Starling-Meta-Author", "ann")
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer resp.Body.Close()
-	text, err := io.ReadAll(resp.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return resp.StatusCode, fmt.Sprint(resp.Header["Content-Type"], resp.Header["X-Starling-Meta-Author"], string(text))
-}
 
 // copyBucket asks the node to copy a bucket. It returns the numbers of copied, unchanged and deleted keys,
 // separated by spaces.
@@ -57,15 +30,6 @@ func expectSameReplies(t *testing.T, a, b *conn, commands ...string) {
 			t.Errorf("%s: %.300s, and in the copy %.300s", command, was, is)
 		}
 	}
-}
-
-func repeatArgs(command string, n int, word string) string {
-	var all strings.Builder
-	all.WriteString(command)
-	for i := range n {
-		fmt.Fprintf(&all, " "+word, i)
-	}
-	return all.String()
 }
 
 func TestCopiedBuckets(t *testing.T) {

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 )
 
 func TestSortedSetPopsWithoutProducer(t *testing.T) {
@@ -87,28 +86,6 @@ func TestStreamReadsWithoutProducer(t *testing.T) {
 		{"XREAD BLOCK 0 STREAMS KEY $", "QUEUED", ""},
 		{"EXEC", "[nil]", ""},
 	})
-}
-
-// startBlocking sends a blocking command, and returns once the node lists the client as blocked.
-func (c *conn) startBlocking(t *testing.T, line string) {
-	t.Helper()
-	other := connect(t)
-	c.doLine("CLIENT SETNAME waits")
-	id := c.doLine("CLIENT ID")
-	if err := c.send(splitArgs(line)...); err != nil {
-		t.Fatal(err)
-	}
-	waitUntil(t, func() bool { return strings.Contains(other.doLine("CLIENT LIST ID "+id), "flags=b") })
-}
-
-// waitUntil polls until cond returns true, and fails the test after a minute.
-func waitUntil(t *testing.T, cond func() bool) {
-	t.Helper()
-	for start := time.Now(); !cond(); <-time.After(time.Millisecond) {
-		if time.Since(start) > time.Minute {
-			t.Fatal("it does not happen")
-		}
-	}
 }
 
 func TestBlockedClientIsWoken(t *testing.T) {
