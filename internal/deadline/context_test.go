@@ -17,12 +17,12 @@ func TestContextEnds(t *testing.T) {
 		want error
 	}{
 		{"never", func(*Context, context.CancelFunc, context.CancelFunc) {}, nil},
-		{"by itself", func(c *Context, _, _ context.CancelFunc) { c.Cancel() }, context.Canceled},
+		{"by Cancel", func(c *Context, _, _ context.CancelFunc) { c.Cancel() }, context.Canceled},
 		{"with its parent", func(_ *Context, parent, _ context.CancelFunc) { parent() }, context.Canceled},
-		{"with the other", func(_ *Context, _, also context.CancelFunc) { also() }, context.Canceled},
+		{"with Also", func(_ *Context, _, also context.CancelFunc) { also() }, context.Canceled},
 		{"at the deadline", func(*Context, context.CancelFunc, context.CancelFunc) { time.Sleep(time.Minute) }, context.DeadlineExceeded},
 	} {
-		for _, made := range []string{"early", "late", "only asked"} {
+		for _, made := range []string{"early", "late", "by Err"} {
 			synctest.Test(t, func(t *testing.T) {
 				c, parent, also := newTestContext(t)
 				if made == "early" {
@@ -34,7 +34,7 @@ func TestContextEnds(t *testing.T) {
 					_ = c.Done()
 				}
 				if err := c.Err(); !errors.Is(err, test.want) {
-					t.Errorf("ends %s, made %s: %v, want %v", test.name, made, err, test.want)
+					t.Errorf("canceled %s, standard context created %s: %v, want %v", test.name, made, err, test.want)
 				}
 				if test.want != nil {
 					<-c.Done()
@@ -89,7 +89,7 @@ func TestErrDoesNotChange(t *testing.T) {
 func TestErrCreatesNoTimer(t *testing.T) {
 	c, _, _ := newTestContext(t)
 	if err := c.Err(); err != nil || c.inner != nil {
-		t.Errorf("error %v, real context %v", err, c.inner)
+		t.Errorf("got error %v and standard context %v, want neither", err, c.inner)
 	}
 }
 
@@ -97,7 +97,7 @@ func BenchmarkContext(b *testing.B) {
 	parent, cancel := context.WithCancel(b.Context())
 	defer cancel()
 	at := time.Now().Add(time.Hour)
-	b.Run("asked", func(b *testing.B) {
+	b.Run("Err", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			c := &Context{Parent: parent, Also: parent, At: at}
@@ -105,7 +105,7 @@ func BenchmarkContext(b *testing.B) {
 			c.Cancel()
 		}
 	})
-	b.Run("waited for", func(b *testing.B) {
+	b.Run("Done", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			c := &Context{Parent: parent, Also: parent, At: at}

@@ -69,7 +69,7 @@ func TestConsole(t *testing.T) {
 	p.click(`.merge button`)
 	p.await("the page asks for confirmation", 5*time.Second, `document.querySelector("dialog[open]")?.textContent.includes("carts/ann")`)
 	p.click(`dialog .danger`)
-	p.await("no key has several values", 10*time.Second, `document.querySelector(".card .quiet")?.textContent === "There are none."`)
+	p.await("no key has several values", 10*time.Second, `document.querySelector(".card .quiet")?.textContent === "No keys have siblings."`)
 	if got := c.get(4, "carts/ann"); got != "milk and eggs" {
 		t.Errorf("the merged value is %q", got)
 	}

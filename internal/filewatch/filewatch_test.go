@@ -23,12 +23,12 @@ func TestHungMount(t *testing.T) {
 		}()
 		time.Sleep(time.Minute)
 		if f.Last() != 1 || f.PendingFor() != time.Minute {
-			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
+			t.Errorf("Last = %d, PendingFor = %v", f.Last(), f.PendingFor())
 		}
 		results <- 2
 		synctest.Wait()
 		if f.Last() != 2 || f.PendingFor() != 0 {
-			t.Errorf("%d, silent for %v", f.Last(), f.PendingFor())
+			t.Errorf("Last = %d, PendingFor = %v", f.Last(), f.PendingFor())
 		}
 		time.Sleep(2 * time.Second)
 		cancel()
@@ -36,7 +36,7 @@ func TestHungMount(t *testing.T) {
 		results <- 3 // completes the read after the cancellation
 		synctest.Wait()
 		if f.Last() != 2 {
-			t.Errorf("what came after the end counts: %d", f.Last())
+			t.Errorf("a read that finished after the cancellation changed the value to %d", f.Last())
 		}
 		if err := f.Read(ctx); !errors.Is(err, context.Canceled) {
 			t.Error(err)

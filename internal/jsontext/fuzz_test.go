@@ -12,7 +12,7 @@ func FuzzText(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		encoded, err := Text(b).MarshalJSON()
 		if encoded = bytes.TrimSuffix(encoded, []byte("\n")); err != nil || len(encoded) > Size(b) {
-			t.Fatalf("%q is encoded as %s (%v), but its size is given as %d", b, encoded, err, Size(b))
+			t.Fatalf("%q is encoded as %s (%v), but Size returns %d", b, encoded, err, Size(b))
 		}
 		var written bytes.Buffer
 		if err := Write(&written, b); err != nil || !bytes.Equal(written.Bytes(), encoded) {
@@ -20,11 +20,11 @@ func FuzzText(f *testing.F) {
 		}
 		var text Text
 		if err := text.UnmarshalJSON(encoded); err != nil || string(text) != string(b) {
-			t.Fatalf("%q returns as the text %q, %v", b, text, err)
+			t.Fatalf("%q came back from a Text round trip as %q, %v", b, text, err)
 		}
 		var name Name
 		if err := name.UnmarshalText([]byte(Name(b).JSON())); err != nil || string(name) != string(b) {
-			t.Fatalf("%q returns as the name %q, %v", b, name, err)
+			t.Fatalf("%q came back from a Name round trip as %q, %v", b, name, err)
 		}
 	})
 }

@@ -107,12 +107,12 @@ func (t *Text) UnmarshalJSON(b []byte) error {
 		d := json.NewDecoder(bytes.NewReader(b))
 		d.DisallowUnknownFields()
 		if err := d.Decode(&in); err != nil || in.Base64 == nil {
-			return fmt.Errorf(`%.100s is no text: write bytes that are no UTF-8 as {"base64": "/w=="}`, b)
+			return fmt.Errorf(`%.100s is not a valid string: write data that is not valid UTF-8 as {"base64": "/w=="}`, b)
 		}
 		*t = Text(*in.Base64)
 		return nil
 	}
-	return fmt.Errorf("%.100s is no text: put it in quotes", b)
+	return fmt.Errorf("%.100s is not a valid string: put it in quotes", b)
 }
 
 // Name is a byte string that serves as a field name in a JSON object, where only strings are allowed. A name
@@ -140,7 +140,7 @@ func (n *Name) UnmarshalText(b []byte) error {
 	}
 	decoded, err := base64.StdEncoding.AppendDecode(nil, encoded)
 	if err != nil {
-		return fmt.Errorf("the name %.100q is not in base64, which %q announces: write a name that begins so in base64, too", b, base64Prefix)
+		return fmt.Errorf("invalid base64 in the name %.100q: a name that itself starts with %q must be base64-encoded after that prefix", b, base64Prefix)
 	}
 	*n = Name(decoded)
 	return nil

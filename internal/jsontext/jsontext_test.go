@@ -24,7 +24,7 @@ func TestText(t *testing.T) {
 	})
 	for _, bad := range []string{"1", `{"base64":"?"}`, "[]"} {
 		if json.Unmarshal([]byte(bad), new(Text)) == nil {
-			t.Errorf("%s is a text", bad)
+			t.Errorf("%s was accepted as a Text", bad)
 		}
 	}
 }
@@ -52,10 +52,10 @@ func TestNames(t *testing.T) {
 func TestInvalidTextIsRejected(t *testing.T) {
 	for body, want := range map[string]string{
 		`{"items": [5]}`:               "put it in quotes",
-		`{"items": [{"base64": "?"}]}`: "is no text",
-		`{"items": [{"base32": "x"}]}`: "is no text",
-		`{"items": [{}]}`:              "is no text",
-		`{"named": {"base64:?": "x"}}`: "not in base64",
+		`{"items": [{"base64": "?"}]}`: "is not a valid string",
+		`{"items": [{"base32": "x"}]}`: "is not a valid string",
+		`{"items": [{}]}`:              "is not a valid string",
+		`{"named": {"base64:?": "x"}}`: "invalid base64",
 	} {
 		if err := json.Unmarshal([]byte(body), new(document)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", body, err, want)

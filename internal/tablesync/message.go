@@ -61,11 +61,11 @@ func Decoder[T Table[T]](decode func([]byte) (T, error)) func([]byte) (Message[T
 	return func(b []byte) (m Message[T], err error) {
 		rd := wire.NewReader(b)
 		if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-			rd.Fail(fmt.Errorf("version %d is of a later release", v))
+			rd.Fail(fmt.Errorf("unknown version %d, probably from a newer release", v))
 		}
 		digest, table := rd.Uint64(), rd.Bytes(maxTableBytes)
 		if err := rd.Err(); err != nil {
-			return m, fmt.Errorf("decode what a node tells of a table: %w", err)
+			return m, fmt.Errorf("decode table sync message: %w", err)
 		}
 		m.Digest = digest
 		m.Table, err = decode(table)

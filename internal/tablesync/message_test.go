@@ -33,24 +33,24 @@ func TestMessages(t *testing.T) {
 		word  Message[letters]
 		whole bool
 	}{
-		"who knows the same":  {Message[letters]{Digest: local.Digest()}, false},
-		"who knows less":      {Message[letters]{}, true},
-		"who tells all of it": {Message[letters]{Digest: local.Digest(), Table: local}, false},
+		"same digest":             {Message[letters]{Digest: local.Digest()}, false},
+		"different digest":        {Message[letters]{}, true},
+		"same digest, with table": {Message[letters]{Digest: local.Digest(), Table: local}, false},
 	} {
 		request, err := decode(append(c.word.Append(nil), "of a later release"...))
 		if err != nil || request != c.word {
 			t.Errorf("%s: decoded %+v, %v", name, request, err)
 		}
 		if got := Reply(local, request); got.Digest != local.Digest() || (got.Table != "") != c.whole {
-			t.Errorf("%s is told %+v", name, got)
+			t.Errorf("%s: wrong reply %+v", name, got)
 		}
 	}
 	for name, b := range map[string][]byte{
-		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Reply(local, Message[letters]{}).Append(nil)[:9],
-		"a bad table": {1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 'a', 'b'},
+		"empty": nil, "unknown version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "truncated": Reply(local, Message[letters]{}).Append(nil)[:9],
+		"invalid table": {1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 'a', 'b'},
 	} {
 		if m, err := decode(b); err == nil {
-			t.Errorf("%s: read as %+v", name, m)
+			t.Errorf("%s: decoded as %+v, want an error", name, m)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func divisorFor(setting string) uint64 {
 // multiplier scales the full number of runs. It is 0 if tests run at a reduced size.
 var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
-func init() { //nolint:gochecknoinits // the checks of rapid are counted by a flag
+func init() { //nolint:gochecknoinits // package rapid takes its number of checks from a flag
 	if _, chosen := os.LookupEnv("RAPID_CHECKS"); multiplier == 0 && !chosen {
 		const checks = 100
 		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/divisor, 10)) // cannot fail, because package rapid has registered the flag

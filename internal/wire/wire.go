@@ -17,8 +17,8 @@ import (
 var (
 	ErrShort    = errors.New("truncated")
 	ErrVarint   = errors.New("varint too long or not minimal")
-	ErrTooLarge = errors.New("length over the limit")
-	ErrTrailing = errors.New("bytes after the end")
+	ErrTooLarge = errors.New("length exceeds the limit")
+	ErrTrailing = errors.New("unexpected trailing bytes")
 	ErrBadValue = errors.New("value out of range")
 )
 

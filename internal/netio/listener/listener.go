@@ -41,7 +41,7 @@ type Port struct {
 type Conns[C Conn] struct {
 	// Base is the parent context of all requests. It is canceled when the server has closed, or when the
 	// shutdown's grace period is over.
-	Base context.Context //nolint:containedctx // of the server's life
+	Base context.Context //nolint:containedctx // lives as long as the server
 	stop context.CancelFunc
 	log  *zap.Logger
 
@@ -55,7 +55,7 @@ type Conns[C Conn] struct {
 // New returns an empty set of connections.
 func New[C Conn](log *zap.Logger) *Conns[C] {
 	s := &Conns[C]{log: log, listeners: map[net.Listener]struct{}{}, conns: map[C]*Port{}, drained: make(chan struct{})}
-	s.Base, s.stop = context.WithCancel(context.Background()) //nolint:gosec // Close calls it
+	s.Base, s.stop = context.WithCancel(context.Background()) //nolint:gosec // Close calls s.stop
 	return s
 }
 

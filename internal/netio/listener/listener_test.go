@@ -32,9 +32,9 @@ func TestClose(t *testing.T) {
 		takes       time.Duration // duration of the request; 0 means until it is aborted
 		ended, late bool
 	}{
-		"a request that ends in time":  {takes: time.Second, ended: true},
-		"a request that ends when cut": {ended: true, late: true},
-		"a request that never ends":    {takes: time.Hour, late: true},
+		"the request finishes in time":      {takes: time.Second, ended: true},
+		"the request finishes when aborted": {ended: true, late: true},
+		"the request never finishes":        {takes: time.Hour, late: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			conns := listener.New[*busyConn](zap.NewNop())
@@ -45,7 +45,7 @@ func TestClose(t *testing.T) {
 			entry := conns.Add(r, near, port, false)
 			entry.MarkAuthenticated()
 			if conns.Add(r, near, port, false) != nil {
-				t.Errorf("%s: a full port took another one", name)
+				t.Errorf("%s: a full port accepted another connection", name)
 			}
 			var running sync.WaitGroup
 			defer running.Wait()
@@ -60,10 +60,10 @@ func TestClose(t *testing.T) {
 			defer cancel()
 			ended, err := conns.Close(ctx)
 			if ended != c.ended || errors.Is(err, context.DeadlineExceeded) != c.late || conns.Base.Err() == nil {
-				t.Errorf("%s: ended: %t, %v", name, ended, err)
+				t.Errorf("%s: Close returned %t, %v", name, ended, err)
 			}
 			if conns.Add(r, near, port, false) != nil {
-				t.Errorf("%s: a closed server took a connection", name)
+				t.Errorf("%s: a closed server accepted a connection", name)
 			}
 		})
 	}

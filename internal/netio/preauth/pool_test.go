@@ -24,13 +24,13 @@ func TestEvictionOrder(t *testing.T) {
 		come   []string
 		victim int // index of the connection that must be evicted
 	}{
-		"the oldest of the address with most":       {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
-		"the oldest, where all have one":            {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 0},
-		"a stranger before who is known":            {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 2},
-		"who is known, if all are":                  {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.2", "192.0.2.4"}, 0},
-		"one of a network of IPv6":                  {"", []string{"192.0.2.1", "2001:db8::1", "2001:db8::2", "192.0.2.3"}, 1},
-		"an IPv4 address is one, however it comes":  {"", []string{"192.0.2.1", "::ffff:192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
-		"the newest is in, from whichever it comes": {"", []string{"192.0.2.1", "192.0.2.1", "192.0.2.1", "192.0.2.1"}, 0},
+		"oldest from the busiest address":       {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
+		"oldest if all addresses are equal":     {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 0},
+		"unknown address before known address":  {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 2},
+		"known address if there is no other":    {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.2", "192.0.2.4"}, 0},
+		"an IPv6 network is one source":         {"", []string{"192.0.2.1", "2001:db8::1", "2001:db8::2", "192.0.2.3"}, 1},
+		"an IPv4-mapped address counts as IPv4": {"", []string{"192.0.2.1", "::ffff:192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
+		"the new connection is always admitted": {"", []string{"192.0.2.1", "192.0.2.1", "192.0.2.1", "192.0.2.1"}, 0},
 	} {
 		known := new(preauth.KnownSources)
 		l := preauth.New(3, known)
@@ -59,11 +59,11 @@ func TestAuthenticatedIsNotEvicted(t *testing.T) {
 	waits.Leave()
 	waits.Leave()
 	if l.EvictOne() {
-		t.Error("somebody is put out, and nobody waits")
+		t.Error("EvictOne evicted a connection from an empty pool")
 	}
 	l.Add(third)
 	if !l.EvictOne() || !third.closed || first.closed || second.closed {
-		t.Errorf("put out: %t, %t, %t", first.closed, second.closed, third.closed)
+		t.Errorf("closed: %t, %t, %t; want only the third connection closed", first.closed, second.closed, third.closed)
 	}
 }
 
@@ -80,7 +80,7 @@ func TestFloodFromOneAddress(t *testing.T) {
 	}
 	for _, c := range quiet {
 		if c.closed {
-			t.Errorf("%s is put out", c.ip)
+			t.Errorf("the connection from the quiet address %s was evicted", c.ip)
 		}
 	}
 }

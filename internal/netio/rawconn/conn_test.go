@@ -61,7 +61,7 @@ func TestStalledWriteCountsItsBytes(t *testing.T) {
 func TestResetAndClose(t *testing.T) {
 	near, far := mustPair(t)
 	if tcp, ok := far.(interface{ SetLinger(seconds int) error }); !ok || tcp.SetLinger(0) != nil {
-		t.Fatal("the options of TCP cannot be set")
+		t.Fatal("cannot set TCP options on the wrapped connection")
 	}
 	_ = far.Close()
 	if _, err := near.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {

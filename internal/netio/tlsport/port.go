@@ -89,7 +89,7 @@ func (p *Port) Handshake(c net.Conn, early []byte, timeout time.Duration) (*tls.
 	cpuSlots <- struct{}{}
 	err := c.SetDeadline(deadline) // fails if c was evicted while it waited for a slot, which saves the computation
 	if err == nil {
-		err = secured.Handshake() //nolint:noctx // the deadline ends it, or who closes c
+		err = secured.Handshake() //nolint:noctx // limited by the deadline, or by closing c
 	}
 	<-cpuSlots
 	inner.handshaking = false

@@ -18,7 +18,7 @@ import (
 func TestSlotCount(t *testing.T) {
 	for _, c := range []struct{ threads, processors, want int }{{1, 1, 1}, {2, 8, 1}, {8, 8, 4}, {64, 4, 2}} {
 		if got := slotCount(c.threads, c.processors); got != c.want {
-			t.Errorf("%d of %d processors for %d threads", got, c.processors, c.threads)
+			t.Errorf("got %d slots for %d processors and %d threads", got, c.processors, c.threads)
 		}
 	}
 }
@@ -42,7 +42,7 @@ func TestFloodFromOneAddress(t *testing.T) {
 		here, there := net.Pipe()
 		open.Go(func() {
 			if _, err := p.Handshake(fakeConn{there, ip}, []byte{clientHello}, time.Minute); err == nil {
-				t.Errorf("%v got through", ip)
+				t.Errorf("the stalled handshake from %v succeeded", ip)
 			}
 			ended <- ip
 		})
@@ -56,7 +56,7 @@ func TestFloodFromOneAddress(t *testing.T) {
 	}
 	for range 11 {
 		if ip := <-ended; !ip.Equal(flooder) {
-			t.Errorf("%v is put out", ip)
+			t.Errorf("the handshake from the quiet address %v was evicted", ip)
 		}
 	}
 	for _, c := range append(clients, quiet) {

@@ -65,7 +65,7 @@ func Fuzz(f *testing.F, codecs ...Codec) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for _, c := range bySeed[string(b)] {
 			if err := c.check(t, b); err != nil {
-				t.Fatalf("the seed %x is refused, and so leads the fuzzer nowhere: %v", b, err)
+				t.Fatalf("the decoder rejects the seed %x, so the fuzzer cannot build on it: %v", b, err)
 			}
 		}
 		for _, c := range codecs {

@@ -1,10 +1,10 @@
-// Requests to the node that served the page, or to what starling console has put before it.
+// HTTP requests to the server of this page: a node, or the proxy that "starling console" runs.
 //
-// The access token lives in the storage of this tab alone: cookies would go to every port of the host.
+// The access token is kept in this tab's session storage, because a cookie would be sent to every port of the host.
 
 const stored = 'starling-token';
 
-// A link of starling console brings the token behind the #, which browsers send to nobody.
+// The link that "starling console" prints carries the token in the URL fragment, which browsers never send to a server.
 const brought = new URLSearchParams(location.hash.slice(1)).get('token');
 if (brought) {
   sessionStorage.setItem(stored, brought);
@@ -18,10 +18,10 @@ export function setToken(token) {
   else sessionStorage.removeItem(stored);
 }
 
-// Refusal is the answer of a node that does not do what it was asked. status is 0 if none answers.
+// RequestError reports a failed request. status is the HTTP status, or 0 if the node did not respond.
 export class Refusal extends Error {
   constructor(status, told) {
-    super(told.message ?? 'the node does not answer');
+    super(told.message ?? 'the node is not responding');
     this.status = status;
     this.code = told.code;
     this.outcome = told.outcome;
@@ -41,7 +41,7 @@ export async function request(method, path, { body, headers = {}, patience = 150
   let told = {};
   try {
     told = await answer.json();
-  } catch { /* what stands between the page and the node has its own words */ }
+  } catch { /* a proxy may send an error body that is not JSON */ }
   throw new Refusal(answer.status, { message: `status ${answer.status}`, ...told });
 }
 
@@ -49,17 +49,17 @@ export const get = async (path, options) => (await request('GET', path, options)
 
 export const post = (path, options) => request('POST', path, options);
 
-// pathOf returns bucket/key, percent-encoded, of what a person types. The key may hold anything.
+// encodeKeyPath percent-encodes a "bucket/key" that the user has typed. The key may contain any character.
 export function pathOf(typed) {
   const slash = typed.indexOf('/');
   return `${encodeURIComponent(typed.slice(0, slash))}/${encodeURIComponent(typed.slice(slash + 1))}`;
 }
 
-// nameOf is what a person would type for a path.
+// decodeKeyPath is the inverse of encodeKeyPath. It returns the path in the form that a user would type.
 export function nameOf(path) {
   try {
     return decodeURIComponent(path);
-  } catch { // the key is no text
+  } catch { // the key is not valid UTF-8
     return path;
   }
 }

@@ -9,7 +9,7 @@ import * as siblings from './siblings.js';
 import * as healing from './repairs.js';
 
 const pages = { '': cluster, load, key, siblings, healing };
-const pause = 2000; // milliseconds between two looks
+const pause = 2000; // milliseconds between polls
 
 const [top, main, foot] = ['top', 'main', 'foot'].map((id) => document.getElementById(id));
 
@@ -27,7 +27,7 @@ function draw() {
   document.title = `${page.title} – Starling`;
   morphChildren(top, header(page));
   morphChildren(main, content(page));
-  morphChildren(foot, state.nodes ? [h('span', {}, `Told by ${state.nodes.node}. Cluster ${state.nodes.cluster_id.slice(0, 8)}, layout ${state.nodes.layout}, access ${state.nodes.access ?? 'open'}.`)] : []);
+  morphChildren(foot, state.nodes ? [h('span', {}, `Reported by ${state.nodes.node}. Cluster ${state.nodes.cluster_id.slice(0, 8)}, layout ${state.nodes.layout}, authentication ${{ open: 'off', closed: 'on' }[state.nodes.access ?? 'open'] ?? state.nodes.access}.`)] : []);
 }
 
 function header(page) {
@@ -41,17 +41,17 @@ function header(page) {
 
 function content(page) {
   if (state.failed?.status === 401 || state.failed?.status === 403) return [door()];
-  if (!state.nodes) return state.failed ? [lost()] : [h('p', { class: 'quiet' }, 'Asking the nodes …')];
+  if (!state.nodes) return state.failed ? [lost()] : [h('p', { class: 'quiet' }, 'Loading …')];
   return [state.failed && lost(), state.wrong && h('p', { class: 'notice bad' }, state.wrong), ...page.view(state)].flat().filter(Boolean);
 }
 
-// lost says that the node behind the page is gone, and where others serve the same.
+// unreachableNotice reports that the node serving this page is not responding, and links to the console on other nodes.
 function lost() {
-  return h('section', { class: 'notice bad' }, h('strong', {}, `${state.nodes?.node ?? 'The node'}, which serves this page, does not answer.`),
-    state.others.length > 0 && [' Go on at ', state.others.slice(0, 5).map((n, i) => [i > 0 && ', ', h('a', { href: n.url }, n.name)]), '.']);
+  return h('section', { class: 'notice bad' }, h('strong', {}, `${state.nodes?.node ?? 'The node'}, which serves this page, is not responding.`),
+    state.others.length > 0 && [' Continue on ', state.others.slice(0, 5).map((n, i) => [i > 0 && ', ', h('a', { href: n.url }, n.name)]), '.']);
 }
 
-// door takes the token of who comes to a closed cluster.
+// loginForm asks for an access token. It is shown when the cluster has authentication on.
 function door() {
   const enter = (event) => {
     event.preventDefault();
@@ -59,14 +59,14 @@ function door() {
     refresh();
   };
   return h('form', { class: 'card door', onsubmit: enter },
-    h('h1', {}, hasToken() ? 'The token does not open this' : 'This cluster is closed'),
+    h('h1', {}, hasToken() ? 'The token was rejected' : 'This cluster requires authentication'),
     h('p', {}, state.failed.message),
-    h('p', {}, 'Run ', h('code', {}, 'starling console --secret-file FILE'), ' where the secret of the cluster is; or show an access token here. It stays in this tab.'),
+    h('p', {}, 'Run ', h('code', {}, 'starling console --secret-file FILE'), ' on a machine that has the cluster secret, or enter an access token here. The token is stored only in this tab.'),
     h('div', { 'data-keep': true }, h('label', {}, 'Access token ', h('input', { name: 'token', type: 'password', autocomplete: 'off', required: true }))),
-    h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Open')));
+    h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Sign in')));
 }
 
-// elsewhere lists the other nodes that take operators where this page was opened.
+// otherConsoles returns links to the current page on the other reachable nodes.
 function elsewhere(nodes) {
   return nodes.nodes.filter((n) => n.name !== nodes.node && n.silent === undefined && n.admin_addr)
     .map((n) => ({ name: n.name, url: `${location.protocol}//${n.admin_addr}/${location.hash}` }));
@@ -75,8 +75,8 @@ function elsewhere(nodes) {
 let next;
 let looking = Promise.resolve();
 
-// refresh looks at the cluster, after a look that is under way, and then again and again while
-// somebody sees the page.
+// refresh polls the cluster as soon as any poll in progress has finished, and keeps polling while the
+// tab is visible.
 function refresh() {
   clearTimeout(next);
   looking = looking.then(look).finally(() => {

@@ -1,19 +1,20 @@
-// Lines over time as SVG. The page tells how wide a chart is, and at which moment all charts are read.
+// Time series line charts in SVG. The page sets the width of each chart, and the cursor time that its charts share.
 import { clock, h, svg } from './dom.js';
 
 const margin = { left: 52, right: 10, top: 8, bottom: 22 };
 const height = 170;
 
-// roomFor returns how wide a chart is of so many side by side.
+// chartWidth returns the width of one chart in a row with the given number of columns.
 export function roomFor(columns) {
   const main = document.getElementById('main');
   const style = getComputedStyle(main);
-  const [gap, frame] = [16, 36]; // pixels, as the style sheet has them
+  const [gap, frame] = [16, 36]; // in pixels; must match style.css
   const room = main.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight);
   return Math.max(240, Math.floor((room - (columns - 1) * gap) / columns - frame));
 }
 
-// scale returns what maps values to pixels, and the values to label: from 0 on, or in powers of ten.
+// yAxis returns a function that maps values to pixels, and the values to label. A linear axis starts at 0, and a
+// logarithmic axis has a label at each power of ten.
 function scale(values, log) {
   const most = Math.max(...values, log ? 1e-3 : 0);
   const room = height - margin.top - margin.bottom;
@@ -39,7 +40,7 @@ function times(from, to, width) {
   return all;
 }
 
-// path leaves gaps where there is no value.
+// linePath returns the SVG path of a line. It leaves a gap at each null value.
 function path(points, x, y) {
   let pen = 'M';
   let d = '';
@@ -56,8 +57,8 @@ function path(points, x, y) {
 
 const at = (points, time) => points.reduce((best, p) => (Math.abs(p[0] - time) < Math.abs(best[0] - time) ? p : best), points[0]);
 
-// chart draws lines, each { name, points: [[time, value or null]] }. read is the time at which they are
-// read, or null for the last one; choose is told another.
+// chart draws lines of the form { name, points: [[time, value or null]] }. The legend shows their values at the time
+// cursor, or their latest values if cursor is null. onCursor is called when the user moves the cursor.
 export function chart({ title, lines, from, to, width, format, log = false, read, choose }) {
   const values = lines.flatMap((l) => l.points.map((p) => p[1])).filter((v) => v !== null && (!log || v > 0));
   const { y, ticks } = scale(values, log);
@@ -80,7 +81,7 @@ export function chart({ title, lines, from, to, width, format, log = false, read
       return h('span', { class: `key line${i}` }, svg('svg', { viewBox: '0 0 14 4', 'aria-hidden': 'true' }, svg('path', { d: 'M0 2H14' })),
         `${l.name} `, h('b', {}, value === null ? '–' : format(value)));
     })), h('span', { class: 'quiet moment' }, read === null || moment === undefined ? 'now' : clock(moment))),
-    svg('svg', { width, height, tabindex: 0, role: 'img', 'aria-label': `${title}. Arrow keys read it moment by moment.`, onpointermove: point, onpointerleave: () => choose(null), onkeydown: step },
+    svg('svg', { width, height, tabindex: 0, role: 'img', 'aria-label': `${title}. Use the arrow keys to move between samples.`, onpointermove: point, onpointerleave: () => choose(null), onkeydown: step },
       ticks.map((v) => [
         svg('path', { class: 'grid', d: `M${margin.left} ${y(v).toFixed(1)}H${width - margin.right}` }),
         svg('text', { x: margin.left - 8, y: (y(v) + 4).toFixed(1), 'text-anchor': 'end' }, format(v)),

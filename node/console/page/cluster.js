@@ -6,7 +6,7 @@ import { ring } from './ring.js';
 import { mark } from './icons.js';
 
 let chosen = '';
-let processes = new Map(); // of starling dev, by node
+let processes = new Map(); // the node processes under "starling dev", by node name
 
 export const title = 'Cluster';
 
@@ -20,7 +20,7 @@ function choose(name, redraw) {
   document.querySelector('tr.chosen')?.scrollIntoView({ block: 'nearest' });
 }
 
-// copies draws how many partitions have how many copies.
+// replicaCard shows how many partitions have each number of in-sync replicas.
 function copies(nodes) {
   if (!nodes.copies) return null;
   const { full, quorum } = copiesOf(nodes);
@@ -29,19 +29,19 @@ function copies(nodes) {
   let x = 0;
   const parts = nodes.copies.map((partitions, n) => ({ n, partitions })).filter((p) => p.partitions > 0).reverse();
   return h('section', { class: 'card' },
-    h('h2', {}, 'Partitions by copies that count'),
+    h('h2', {}, 'Partitions by in-sync replicas'),
     svg('svg', { class: 'share', width: '100%', height: 14, 'aria-hidden': 'true' }, parts.map(({ n, partitions }) => {
       const rect = svg('rect', { x: `${x}%`, width: `${(100 * partitions) / all}%`, height: 14, class: levelOf(n) });
       x += (100 * partitions) / all;
       return rect;
     })),
     h('ul', { class: 'legend' }, parts.map(({ n, partitions }) => h('li', {}, mark(levelOf(n)),
-      `${count(partitions)} with ${n >= full ? (full === 1 ? 'its one copy' : `all ${full} copies`) : `${n} of ${full}`}`,
+      `${count(partitions)} with ${n >= full ? (full === 1 ? '1 replica' : `all ${full} replicas`) : `${n} of ${full}`}`,
       n < quorum && ': no quorum'))),
   );
 }
 
-// remedy shows a command as what it is.
+// formatRemedy formats the starling command at the end of a remedy as code.
 function remedy(text) {
   const at = text.search(/starling [a-z]/);
   return at < 0 ? text : [text.slice(0, at), h('code', {}, text.slice(at))];
@@ -49,9 +49,9 @@ function remedy(text) {
 
 function findings(nodes) {
   return h('section', { class: 'card' },
-    h('h2', {}, 'What the doctor says'),
+    h('h2', {}, 'Diagnostics (starling doctor)'),
     h('ul', { class: 'findings' }, findingsOf(nodes).map((f) => h('li', {}, mark(f.level), h('span', {},
-      f.text, f.remedy && [': ', remedy(f.remedy)], f.runbook && h('small', { title: 'The row of docs/runbook.md that tells more' }, f.runbook))))));
+      f.text, f.remedy && [': ', remedy(f.remedy)], f.runbook && h('small', { title: 'The entry in docs/runbook.md that has the details' }, f.runbook))))));
 }
 
 function order(node, op, done, state) {
@@ -68,9 +68,9 @@ function actions(node, state) {
   const button = (op, word, done, name) => h('button', { class: name, onclick: order(node, op, done, state), 'aria-label': `${word} ${node.name}`, 'data-op': op }, word);
   if (process.state === 'down') return button('restart', 'Start', 'is ready');
   return [
-    process.state === 'paused' ? button('resume', 'Resume', 'goes on') : button('pause', 'Pause', 'is paused'),
+    process.state === 'paused' ? button('resume', 'Resume', 'was resumed') : button('pause', 'Pause', 'is paused'),
     button('restart', 'Restart', 'is ready'),
-    button('kill', 'Kill', 'is killed', 'danger'),
+    button('kill', 'Kill', 'was killed', 'danger'),
   ];
 }
 
@@ -85,19 +85,19 @@ function row(node, state) {
   const paused = processes.get(node.name)?.state === 'paused';
   const cell = (label, ...content) => h('td', { 'data-label': label }, content);
   return h('tr', { class: node.name === chosen && 'chosen', 'data-node': node.name, 'data-level': level },
-    h('th', { scope: 'row' }, mark(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'here')),
+    h('th', { scope: 'row' }, mark(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'this node')),
     cell('State', paused ? 'paused' : word),
     state.zones && cell('Zone', node.zone ?? '–'),
     cell('Partitions', count(node.partitions)),
-    cell('Missed writes', hints.count > 0 ? `${count(hints.count)}, ${bytes(hints.bytes)}` : '–'),
+    cell('Pending hints', hints.count > 0 ? `${count(hints.count)}, ${bytes(hints.bytes)}` : '–'),
     cell('Version', node.version ?? '–'),
-    cell('Clients', node.client_addr ?? '–'),
+    cell('Client address', node.client_addr ?? '–'),
     state.nodes.dev && h('td', { class: 'actions' }, actions(node, state)),
   );
 }
 
 function table(state) {
-  const heads = ['Node', 'State', state.zones && 'Zone', 'Partitions', 'Missed writes', 'Version', 'Clients'].filter(Boolean);
+  const heads = ['Node', 'State', state.zones && 'Zone', 'Partitions', 'Pending hints', 'Version', 'Client address'].filter(Boolean);
   return h('section', { class: 'card wide' },
     h('h2', {}, 'Nodes'),
     h('table', { class: 'rows' },
@@ -113,21 +113,21 @@ export function view(state) {
     h('section', { class: `verdict ${level}` }, mark(level), h('div', {}, h('h1', {}, head), h('p', {}, text))),
     h('div', { class: 'pair' },
       h('section', { class: 'card center' }, ring(nodes, { chosen, choose: (name) => choose(name, state.draw) }),
-        h('p', { class: 'quiet' }, 'An arc is a node, as long as its share.')),
+        h('p', { class: 'quiet' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
       h('div', { class: 'stack' }, findings(nodes), copies(nodes), change(nodes.change))),
     table(state),
   ];
 }
 
-// change shows how far a change of the layout is.
+// rebalanceCard shows the progress of the current rebalancing, if there is one.
 export function change(now) {
   if (!now) return null;
   const done = now.replicas - now.replicas_left;
   const left = done > 0 && now.seconds > 2 && now.replicas_left > 0 ? (now.seconds * now.replicas_left) / done : 0;
   return h('section', { class: 'card' },
-    h('h2', {}, 'The layout changes'),
-    h('p', {}, `${now.what}, for ${span(now.seconds)}: ${{ copy: 'newcomers copy their share', paused: 'paused', catch_up: 'the owners catch up' }[now.phase] ?? now.phase}.`),
-    h('progress', { max: now.replicas, value: done, 'aria-label': 'Replicas that are there' }),
+    h('h2', {}, 'Rebalancing'),
+    h('p', {}, `${now.what}, running for ${span(now.seconds)}: ${{ copy: 'the new replicas are copying their data', paused: 'paused', catch_up: 'the replicas are catching up' }[now.phase] ?? now.phase}.`),
+    h('progress', { max: now.replicas, value: done, 'aria-label': 'Replicas copied' }),
     h('p', { class: 'quiet' }, `${count(now.replicas_left)} of ${plural(now.replicas, 'replica')} left`,
       now.bytes_left > 0 && `, ${bytes(now.bytes_left)} to fetch`, left > 0 && `, about ${span(left)}`, '.'),
     now.waits_for?.map((w) => h('p', {}, mark('warn'), ` ${w.node} ${w.why}, for ${span(w.seconds)}`)));

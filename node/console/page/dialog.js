@@ -3,7 +3,7 @@ import { h } from './dom.js';
 const box = document.getElementById('ask');
 const line = document.getElementById('said');
 
-// ask returns whether the person agrees. What is said names what would be lost.
+// confirmAction shows a modal dialog, and resolves to true if the user confirms. text should name the data that would be lost.
 export function ask(title, text, yes) {
   return new Promise((resolve) => {
     const answer = (value) => () => { box.close(); resolve(value); };
@@ -21,7 +21,7 @@ export function ask(title, text, yes) {
 
 let silence;
 
-// say tells what became of something, for a while.
+// showToast displays the outcome of an action for a few seconds.
 export function say(text, bad = false) {
   line.textContent = text;
   line.className = bad ? 'shown bad' : 'shown';
@@ -29,7 +29,7 @@ export function say(text, bad = false) {
   silence = setTimeout(() => { line.className = ''; }, bad ? 12000 : 5000);
 }
 
-// attempt runs what a button does, and tells why it failed.
+// runAction disables a button while its action runs, and shows the error if the action fails.
 export async function attempt(button, action) {
   button.disabled = true;
   try {

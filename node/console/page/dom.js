@@ -1,5 +1,5 @@
-// Elements as values: a page is a function that returns what it should look like, and morph changes
-// what stands there to that. So focus, selection and what is open survive each new state.
+// A minimal rendering layer. A page is a function that builds fresh elements from the current state, and morph
+// patches the document to match them. Focus, selection and open elements therefore survive each update.
 
 const handlers = ['onclick', 'oninput', 'onchange', 'onsubmit', 'onkeydown', 'onpointermove', 'onpointerleave'];
 
@@ -17,8 +17,8 @@ export const h = (tag, props, ...children) => build(document.createElement(tag),
 
 export const svg = (tag, props, ...children) => build(document.createElementNS('http://www.w3.org/2000/svg', tag), props, children);
 
-// morph changes old, which is in the document, to look like fresh. Elements with the attribute
-// data-keep are left as they are once they stand: a person types there.
+// morph patches the node old, which is in the document, to match the node fresh. It leaves elements with the
+// attribute data-keep unchanged, because the user may be typing in them.
 export function morph(old, fresh) {
   if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName || old.dataset?.key !== fresh.dataset?.key) {
     old.replaceWith(fresh);
@@ -41,7 +41,7 @@ export function morphChildren(parent, fresh) {
   old.slice(fresh.length).forEach((child) => child.remove());
 }
 
-// Numbers and times as people read them.
+// The rest of this file formats numbers and times for display.
 
 const whole = new Intl.NumberFormat('en');
 
@@ -61,7 +61,7 @@ export function bytes(n) {
   return `${i > 0 && n < 10 ? n.toFixed(1) : Math.round(n)} ${units[i]}`;
 }
 
-// span says how long so many seconds are, in one unit.
+// duration formats a number of seconds, rounded to a single unit.
 export function span(seconds) {
   for (const [size, unit] of [[86400, 'd'], [3600, 'h'], [60, 'min']]) {
     if (seconds >= 1.5 * size) return `${Math.round(seconds / size)} ${unit}`;

@@ -1,17 +1,17 @@
-// The last hour of all nodes, as /history tells it, kept while the page is open.
+// The last hour of every node's statistics, fetched from /history and cached while the page is open.
 import { get } from './api.js';
 
-const every = 5; // seconds between two samples
+const every = 5; // seconds between samples
 const hour = 3600;
 
-const nodes = new Map(); // by name: samples, the oldest first
+const nodes = new Map(); // each node's samples, oldest first, by node name
 let asked = 0;
 
 export async function follow() {
-  if (Date.now() - asked < 1000 * every) return; // there is nothing new
+  if (Date.now() - asked < 1000 * every) return; // no new sample can exist yet
   asked = Date.now();
   const last = [...nodes.values()].map((samples) => samples.at(-1)?.time ?? 0);
-  // Clocks of nodes may differ: what is told twice is left out.
+  // The nodes' clocks may differ, so request an overlapping range and drop the duplicate samples.
   const after = last.length > 0 ? Math.max(0, Math.min(...last) - 2 * every) : 0;
   const told = await get(after > 0 ? `/history?after=${after}` : '/history');
   for (const [name, h] of Object.entries(told.nodes)) {
@@ -22,7 +22,8 @@ export async function follow() {
     });
     nodes.set(name, samples.filter((s) => s.time > (samples.at(-1)?.time ?? 0) - hour));
   }
-  // A node that tells nothing any more keeps its past, and does not hold up the others'.
+  // A node that has stopped reporting keeps its samples. Advance its last timestamp, so that it does not hold back
+  // the start of the next request.
   for (const [name, samples] of nodes) if (!(name in told.nodes) && samples.length > 0) samples.at(-1).time = Math.max(samples.at(-1).time, after + every);
 }
 
@@ -30,7 +31,7 @@ export const names = () => [...nodes.keys()];
 
 const add = (into, counts) => counts.forEach((n, i) => { into[i] = (into[i] ?? 0) + n; });
 
-// bins joins the samples of some nodes, or of all, into about so many moments.
+// aggregate sums the samples of the named node, or of all nodes if name is empty, into about maxBins time intervals.
 export function bins(name, most) {
   const chosen = name ? [nodes.get(name) ?? []] : [...nodes.values()];
   const all = chosen.flat();
@@ -50,19 +51,19 @@ export function bins(name, most) {
       bin.refused += s.refused;
       bin.stale += s.stale;
       bin.healed += s.healed;
-      bin.owed.set(samples, s.owed); // the last one of each node
+      bin.owed.set(samples, s.owed); // a gauge, so keep only each node's latest value
     }
   }
   const list = [...byTime.values()].sort((a, b) => a.time - b.time).map((b) => ({ ...b, owed: [...b.owed.values()].reduce((x, y) => x + y, 0) }));
-  // The last moment is complete once the next one has begun; a part of it would look like a fall.
+  // Drop the last interval, which is incomplete and would look like a dip in the chart.
   if (list.length > 2) list.pop();
   return { from, to, size, list };
 }
 
 export const total = (counts) => counts.reduce((a, b) => a + (b ?? 0), 0);
 
-// quantile reads a quantile off counts by latency: the first is of what took less than 128 µs, each
-// further one of what took less than twice as much. Within one, latencies spread evenly by their ratio.
+// quantile estimates a quantile, in seconds, from a latency histogram. The first bucket counts latencies below 128 µs,
+// and each further bucket doubles that limit. Within a bucket, quantile interpolates logarithmically.
 export function quantile(counts, q) {
   const all = total(counts);
   if (all === 0) return null;

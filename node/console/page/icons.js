@@ -7,7 +7,7 @@ const shapes = {
   off: 'M8 3.5a4.5 4.5 0 1 0 0 9a4.5 4.5 0 1 0 0-9z',
 };
 
-const words = { ok: 'Good', warn: 'Warning', bad: 'Bad', off: 'Off' };
+const words = { ok: 'Good', warn: 'Warning', bad: 'Error', off: 'Inactive' };
 
-// mark shows a level by its shape, too: not everybody tells the colours apart.
+// statusIcon shows a status level by shape as well as by color, for color-blind users.
 export const mark = (level) => svg('svg', { viewBox: '0 0 16 16', class: `mark ${level}`, role: 'img', 'aria-label': words[level] }, svg('path', { d: shapes[level] }));

@@ -19,21 +19,22 @@ export async function load(state) {
     shown.told = told;
     return;
   }
-  // Who may not see raw replicas, as readers, sees what /explain tells.
+  // A token that may not read raw replicas, such as a read-only token, gets only the data from /explain.
   const held = new Map();
   await Promise.all(told.preference.filter((p) => p.alive && !p.error && (p.owner || p.hash)).map(async (p) => {
     try {
       held.set(p.node, await get(`/node/${encodeURIComponent(p.node)}/replica/${path}?values=true`));
-    } catch { /* the column says what is known without it */ }
+    } catch { /* the node's column falls back to the data from /explain */ }
   }));
   shown = { path, told, held, print };
 }
 
 const dotOf = (dot) => `${dot.actor}:${dot.counter}`;
 
-const kinds = { tombstone: 'deleted', total: 'a part of a counter', end: 'an end of the key', receipt: 'an attempt at an increment' };
+const kinds = { tombstone: 'deleted', total: 'part of a counter', end: 'expiry time', receipt: 'record of an increment' };
 
-// columnsOf joins what /explain and /replica tell of each node that matters.
+// columnsOf combines the responses of /explain and /replica into one column for each node that is a replica of the key
+// or holds data for it.
 function columnsOf({ told, held }) {
   return told.preference.filter((p) => p.owner || p.hash).map((p) => {
     const record = held.get(p.node)?.record ?? held.get(p.node)?.hints[0];
@@ -46,9 +47,9 @@ function columnsOf({ told, held }) {
 
 function holds(column, dot) {
   if (column.error || !column.alive) return h('td', { class: 'quiet' }, '?');
-  if (column.dots.has(dot)) return h('td', {}, mark('ok'), ' there');
+  if (column.dots.has(dot)) return h('td', {}, mark('ok'), ' present');
   const [actor, counter] = dot.split(':');
-  if ((column.clock.get(actor) ?? 0) >= Number(counter)) return h('td', {}, mark('warn'), ' replaced');
+  if ((column.clock.get(actor) ?? 0) >= Number(counter)) return h('td', {}, mark('warn'), ' superseded');
   return h('td', {}, mark('bad'), ' missing');
 }
 
@@ -62,12 +63,12 @@ function table(columns) {
   const actors = [...new Set(columns.flatMap((c) => [...c.clock.keys()]))].sort();
   const newest = (actor) => Math.max(...columns.map((c) => c.clock.get(actor) ?? 0));
   return h('div', { class: 'wide' }, h('table', { class: 'copies' },
-    h('thead', {}, h('tr', {}, h('td', {}), columns.map((c) => h('th', { scope: 'col' }, c.node, h('small', {}, c.owner ? 'owner' : 'stands in'))))),
+    h('thead', {}, h('tr', {}, h('td', {}), columns.map((c) => h('th', { scope: 'col' }, c.node, h('small', {}, c.owner ? 'replica' : 'fallback'))))),
     h('tbody', {},
       [...dots].sort(([, a], [, b]) => new Date(b.modified ?? 0) - new Date(a.modified ?? 0)).map(([dot, s]) => h('tr', {},
         h('th', { scope: 'row' }, sibling(s), h('small', {}, [s.kind === 'value' && bytes(s.length), s.content_type, s.modified && ago(s.modified)].filter(Boolean).join(', '))),
         columns.map((c) => holds(c, dot)))),
-      actors.map((actor) => h('tr', { class: 'clock' }, h('th', { scope: 'row' }, h('span', { class: 'quiet' }, 'clock of '), h('code', { title: actor }, actor.slice(0, 6))),
+      actors.map((actor) => h('tr', { class: 'clock' }, h('th', { scope: 'row' }, h('span', { class: 'quiet' }, 'vector clock entry '), h('code', { title: actor }, actor.slice(0, 6))),
         columns.map((c) => {
           const counter = c.clock.get(actor) ?? 0;
           return h('td', { class: c.known && counter < newest(actor) && 'behind' }, c.known ? counter : '?');
@@ -79,10 +80,10 @@ function summary(columns) {
   const silent = owners.filter((c) => c.error || !c.alive).map((c) => c.node);
   const behind = owners.filter((c) => c.behind && !silent.includes(c.node)).map((c) => c.node);
   const held = columns.some((c) => c.hash);
-  if (!held) return { level: silent.length ? 'warn' : 'off', text: `No owner that answers holds a value. What stands under a key as set, hash or sorted set is shown by starling set, hash and zset.` };
-  if (behind.length) return { level: 'warn', text: `${list(behind)} ${behind.length === 1 ? 'lacks' : 'lack'} something that others hold. Repairs bring it; starling repair does so now.` };
-  if (silent.length) return { level: 'warn', text: `${list(silent)} ${silent.length === 1 ? 'does' : 'do'} not answer; the others hold the same.` };
-  return { level: 'ok', text: `${owners.length === 1 ? 'The one owner holds it' : `All ${owners.length} owners hold the same`}.` };
+  if (!held) return { level: silent.length ? 'warn' : 'off', text: `No reachable replica has a value for this key. To see a set, hash or sorted set, use starling set, hash or zset.` };
+  if (behind.length) return { level: 'warn', text: `${list(behind)} ${behind.length === 1 ? 'is' : 'are'} missing versions that other replicas have. Background repair will fix this; to repair now, run starling repair.` };
+  if (silent.length) return { level: 'warn', text: `${list(silent)} ${silent.length === 1 ? 'is' : 'are'} not responding. The other replicas agree.` };
+  return { level: 'ok', text: `${owners.length === 1 ? 'The only replica has the key' : `All ${owners.length} replicas agree`}.` };
 }
 
 function search(path) {
@@ -90,21 +91,21 @@ function search(path) {
     event.preventDefault();
     const typed = new FormData(event.target).get('key');
     if (/^[^/]+\/./.test(typed)) location.hash = `#/key/${pathOf(typed)}`;
-    else event.target.querySelector('.hint').textContent = 'Write the bucket, a slash and the key.';
+    else event.target.querySelector('.hint').textContent = 'Enter the key as bucket/key.';
   };
   return h('form', { class: 'search', onsubmit: go, role: 'search' },
     h('div', { 'data-keep': true, 'data-key': path }, h('label', {}, 'Key ', h('input', { name: 'key', value: nameOf(path), placeholder: 'bucket/key', size: 34, required: true, spellcheck: 'false', autocapitalize: 'off' })),
-      h('button', { class: 'main' }, 'Look'), h('span', { class: 'hint' })));
+      h('button', { class: 'main' }, 'Look up'), h('span', { class: 'hint' })));
 }
 
 export function view(state) {
   const path = state.route[1];
-  const head = [h('h1', {}, 'Where a key lives'), search(path)];
-  if (!path || shown.path !== path) return [...head, h('p', { class: 'quiet' }, path ? 'Asking its owners …' : 'Shows what each owner holds of a key, and who lacks what.')];
+  const head = [h('h1', {}, 'Replicas of a key'), search(path)];
+  if (!path || shown.path !== path) return [...head, h('p', { class: 'quiet' }, path ? 'Querying the replicas …' : 'Shows which versions of a key each replica has, and which it is missing.')];
   const columns = columnsOf(shown);
   const { level, text } = summary(columns);
   return [...head, h('section', { class: 'card' },
     h('p', { class: 'line' }, mark(level), h('span', {}, text)),
     columns.some((c) => c.hash) && table(columns),
-    h('p', { class: 'quiet' }, `Partition ${shown.told.partition}, ${shown.told.n} copies.`))];
+    h('p', { class: 'quiet' }, `Partition ${shown.told.partition}, replication factor ${shown.told.n}.`))];
 }

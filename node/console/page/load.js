@@ -5,7 +5,7 @@ import { bins, follow, names, quantile, total } from './history.js';
 
 export const title = 'Load';
 
-let node = ''; // empty: all
+let node = ''; // name of the selected node, or '' for all nodes
 let read = null;
 
 export const load = follow;
@@ -23,12 +23,12 @@ export function view(state) {
     names().map((name) => ({ name })).sort(compareNames).map(({ name }) => h('option', { value: name }, name))));
   return [
     h('div', { class: 'head' }, h('h1', {}, 'Load'), pick),
-    draw({ title: 'Requests a second', width: room, format: rate, lines: lines({ reads: (b) => perSecond(total(b.reads)), writes: (b) => perSecond(total(b.writes)) }) }),
+    draw({ title: 'Requests per second', width: room, format: rate, lines: lines({ reads: (b) => perSecond(total(b.reads)), writes: (b) => perSecond(total(b.writes)) }) }),
     h('div', { class: half < room ? 'halves two' : 'halves' },
-      draw({ title: 'Reads take', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.reads, 0.5), p99: (b) => quantile(b.reads, 0.99) }) }),
-      draw({ title: 'Writes take', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.writes, 0.5), p99: (b) => quantile(b.writes, 0.99) }) }),
-      draw({ title: 'Refused or failed, a second', format: rate, lines: lines({ requests: (b) => perSecond(b.refused) }) }),
-      draw({ title: 'Stale replicas met by reads, a second', format: rate, lines: lines({ answers: (b) => perSecond(b.stale) }) })),
-    h('p', { class: 'quiet' }, 'Requests by HTTP, of the last hour at most. Clients of Redis are not counted.'),
+      draw({ title: 'Read latency', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.reads, 0.5), p99: (b) => quantile(b.reads, 0.99) }) }),
+      draw({ title: 'Write latency', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.writes, 0.5), p99: (b) => quantile(b.writes, 0.99) }) }),
+      draw({ title: 'Rejected or failed requests per second', format: rate, lines: lines({ requests: (b) => perSecond(b.refused) }) }),
+      draw({ title: 'Stale replica replies per second', format: rate, lines: lines({ replies: (b) => perSecond(b.stale) }) })),
+    h('p', { class: 'quiet' }, 'The charts cover HTTP requests for up to the last hour. Redis commands are not counted.'),
   ];
 }

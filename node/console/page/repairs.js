@@ -7,13 +7,13 @@ import { compareNames, list } from './health.js';
 import { mark } from './icons.js';
 import { bins, follow } from './history.js';
 
-export const title = 'Healing';
+export const title = 'Repairs';
 
 const shownRecords = 100;
 
 let read = null;
-let apart = new Map(); // by node: what is in quarantine
-let print = '';
+let apart = new Map(); // the first page of quarantined records, by node name
+let print = ''; // the nodes' quarantine counts at the last fetch; the records are fetched again when it changes
 
 export async function load(state) {
   const full = state.nodes.nodes.filter((n) => n.repairs?.quarantined > 0);
@@ -25,7 +25,7 @@ export async function load(state) {
   if (pages) [apart, print] = [new Map(pages), now];
 }
 
-// debts sums up what is owed to each node, by whoever owes it.
+// hintsByTarget sums the pending hints for each target node over all nodes that hold them.
 function debts(nodes) {
   const all = new Map();
   for (const n of nodes) {
@@ -52,18 +52,18 @@ function hints(state, width) {
   const choose = (time) => { read = time; state.draw(); };
   return [
     chart({
-      ...past, title: 'Writes that nodes missed and have yet to get', width, format: count, read, choose,
+      ...past, title: 'Pending hints: writes that a replica has missed', width, format: count, read, choose,
       lines: [{ name: 'hints', points: past.list.map((b) => [b.time, b.owed]) }],
     }),
-    owed.length > 0 && h('section', { class: 'card wide', id: 'owed' }, h('h2', {}, 'By node'),
-      rows(['For', 'Writes', 'Size', 'Oldest', 'Kept by'], owed.map((o) => [o.node, count(o.count), bytes(o.bytes), span(o.oldest), list(o.by.sort())]))),
+    owed.length > 0 && h('section', { class: 'card wide', id: 'owed' }, h('h2', {}, 'Pending hints by node'),
+      rows(['Target node', 'Writes', 'Size', 'Oldest', 'Held by'], owed.map((o) => [o.node, count(o.count), bytes(o.bytes), span(o.oldest), list(o.by.sort())]))),
   ];
 }
 
 async function compare(state) {
   const up = state.nodes.nodes.filter((n) => n.member && n.silent === undefined);
   await Promise.all(up.map((n) => post(`/node/${encodeURIComponent(n.name)}/repair`)));
-  say(`${plural(up.length, 'node')} compare their replicas`);
+  say(`Started a repair on ${plural(up.length, 'node')}`);
   await state.refresh();
 }
 
@@ -76,24 +76,24 @@ function runOf(run) {
 function differences(state) {
   const told = state.nodes.nodes.filter((n) => n.repairs).sort(compareNames);
   return h('section', { class: 'card wide' },
-    h('div', { class: 'head' }, h('h2', {}, 'Replicas that differed, since the start of each node'),
-      h('button', { onclick: (event) => attempt(event.currentTarget, () => compare(state)) }, 'Compare all now')),
-    rows(['Node', 'Found', 'Healed', 'Healed by reads', 'All found equal', 'Asked for'], told.map(({ name, repairs }) => [
+    h('div', { class: 'head' }, h('h2', {}, 'Anti-entropy and read repair, since each node started'),
+      h('button', { onclick: (event) => attempt(event.currentTarget, () => compare(state)) }, 'Repair all now')),
+    rows(['Node', 'Differences found', 'Repaired', 'Read repairs', 'Last fully in sync', 'Manual repair'], told.map(({ name, repairs }) => [
       name, count(repairs.found), count(repairs.healed), count(repairs.read_repairs),
       repairs.oldest_clean_seconds === null ? 'not yet' : `${span(repairs.oldest_clean_seconds)} ago`, runOf(repairs.run),
     ])));
 }
 
-const reasons = { waits: 'waits', maybe_deleted: 'may have been deleted since', not_owner: 'the node does not own it' };
+const reasons = { waits: 'waiting for the node to catch up', maybe_deleted: 'may have been deleted since', not_owner: 'the node is not a replica of this key' };
 
 function decide(state, node, record, op) {
   const path = `${encodeURIComponent(record.bucket)}/${record.key}`;
   const item = record.item_kind ? `&item_kind=${record.item_kind}&item=${encodeURIComponent(record.item)}` : '';
   const name = nameOf(path);
   return (event) => attempt(event.currentTarget, async () => {
-    if (op === 'discard' && !await ask(`Discard ${name}?`, `What ${node} has in quarantine of ${name} is gone then. If no other node holds it, it is lost for good.`, 'Discard')) return;
+    if (op === 'discard' && !await ask(`Discard ${name}?`, `This deletes the quarantined copy of ${name} on ${node}. If no other node has the data, it is lost permanently.`, 'Discard')) return;
     await post(`/node/${encodeURIComponent(node)}/quarantine/${op}/${path}?hash=${record.hash}${item}`);
-    say(`${name} is ${op === 'discard' ? 'discarded' : 'restored where nothing newer stands'}`);
+    say(`${name} was ${op === 'discard' ? 'discarded' : 'restored, unless a newer version exists'}`);
     print = '';
     await state.refresh();
   });
@@ -103,17 +103,17 @@ function quarantine(state) {
   const all = [...apart].flatMap(([node, page]) => page.records.map((record) => ({ node, record })));
   const total = [...apart.values()].reduce((sum, page) => sum + page.total, 0);
   return h('section', { class: 'card wide' }, h('h2', {}, 'Quarantine'),
-    all.length === 0 ? h('p', { class: 'quiet' }, 'Nothing. If the disk of a node is set back, what it held waits here for a decision.') : [
-      rows(['Key', 'Node', 'Why', 'Since', ''], all.map(({ node, record }) => [
+    all.length === 0 ? h('p', { class: 'quiet' }, 'The quarantine is empty. If a node’s disk is rolled back, its records wait here until they are restored or discarded.') : [
+      rows(['Key', 'Node', 'Reason', 'Since', ''], all.map(({ node, record }) => [
         [nameOf(`${record.bucket}/${record.key}`), record.item_kind && h('small', {}, `${record.item_kind}: ${nameOf(record.item)}`)],
         node, reasons[record.why] ?? record.why, record.since ? ago(record.since) : '–',
         h('span', { class: 'actions' }, h('button', { onclick: decide(state, node, record, 'restore') }, 'Restore'),
           h('button', { class: 'danger', onclick: decide(state, node, record, 'discard') }, 'Discard')),
       ])),
-      total > all.length && h('p', { class: 'quiet' }, `The first ${count(all.length)} of ${count(total)}. For all: `, h('code', {}, 'starling quarantine')),
+      total > all.length && h('p', { class: 'quiet' }, `Showing the first ${count(all.length)} of ${count(total)} records. To list all, run `, h('code', {}, 'starling quarantine')),
     ]);
 }
 
 export function view(state) {
-  return [h('h1', {}, 'Healing'), change(state.nodes.change), hints(state, roomFor(1)), differences(state), quarantine(state)];
+  return [h('h1', {}, 'Repairs'), change(state.nodes.change), hints(state, roomFor(1)), differences(state), quarantine(state)];
 }

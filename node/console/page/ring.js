@@ -2,7 +2,7 @@ import { svg } from './dom.js';
 import { compareNames, conditionOf, membersOf } from './health.js';
 
 const [width, height, radius, thick] = [340, 300, 112, 24];
-const gap = { node: 0.02, zone: 0.03 }; // of the circle, in turns, at most
+const gap = { node: 0.02, zone: 0.03 }; // maximum gaps between arcs, as fractions of the circle
 
 const at = (turn, r) => {
   const angle = 2 * Math.PI * (turn - 0.25);
@@ -10,7 +10,7 @@ const at = (turn, r) => {
 };
 
 function arc(from, to, r) {
-  if (to - from > 0.999) to = from + 0.999; // a whole circle ends where it begins
+  if (to - from > 0.999) to = from + 0.999; // SVG draws nothing for an arc that ends where it starts
   return `M${at(from, r)}A${r} ${r} 0 ${to - from > 0.5 ? 1 : 0} 1 ${at(to, r)}`;
 }
 
@@ -23,7 +23,7 @@ function label(turn, r, text, name) {
   return svg('text', { x, y, 'text-anchor': anchor, 'dominant-baseline': 'middle', class: name }, text);
 }
 
-// place gives each member its part of the circle: zones stand together, and what lies between them is wider.
+// layoutArcs assigns each member an arc of the circle. members must be sorted by zone; zones are separated by wider gaps.
 function place(members) {
   const zones = new Set(members.map((n) => n.zone ?? '')).size;
   const between = { node: members.length > 1 ? Math.min(gap.node, 0.2 / members.length) : 0, zone: zones > 1 ? Math.min(gap.zone, 0.2 / zones) : 0 };
@@ -39,7 +39,7 @@ function place(members) {
   });
 }
 
-// ring draws an arc for each member, as long as its share of the partitions.
+// ring draws one arc for each member, with a length proportional to the member's share of the partitions.
 export function ring(state, { chosen, choose }) {
   const members = membersOf(state).sort((a, b) => (a.zone ?? '').localeCompare(b.zone ?? '') || compareNames(a, b));
   const parts = place(members);

@@ -5,7 +5,7 @@ import { parseParts, preview, textOf } from './value.js';
 
 export const title = 'Siblings';
 
-// stored matches the headers that are stored with a value.
+// storedHeader matches the headers that are stored with a value.
 const stored = /^(content-type|content-encoding|x-starling-meta-.+)$/;
 
 let keys = null;
@@ -16,7 +16,7 @@ export async function load(state) {
   if (state.route[1] !== open.path) await fetchValues(state.route[1]);
 }
 
-// fetchValues gets the values with the context that a write needs to replace exactly these.
+// fetchValues fetches a key's siblings, and the causal context with which a write replaces exactly these siblings.
 async function fetchValues(path) {
   if (!path) {
     open = { path: '', values: [], context: '' };
@@ -24,7 +24,7 @@ async function fetchValues(path) {
   }
   const answer = await request('GET', `/kv/${path}`, { headers: { Accept: 'multipart/mixed' } }); // JSON cannot carry metadata that is not UTF-8
   const parts = answer.status === 300 ? parseParts(new Uint8Array(await answer.arrayBuffer())) : [];
-  const skew = Date.now() - (Date.parse(answer.headers.get('Date')) || Date.now()); // of this machine's clock
+  const skew = Date.now() - (Date.parse(answer.headers.get('Date')) || Date.now()); // how far the browser's clock is ahead of the node's
   const values = parts.map(({ headers, data }) => ({
     data,
     modified: headers.get('Last-Modified'),
@@ -40,7 +40,7 @@ function ttlQuery(expires) {
   return `?ttl=${Math.min(Math.max(expires - Date.now(), 1000), 10 * 365 * 24 * 3600 * 1000)}ms`;
 }
 
-// mergedValue returns a text with the headers that all siblings agree on, and with the latest of their expiry times.
+// mergedValue returns a value that consists of text, with the headers that all siblings agree on, and with the latest of their expiry times.
 function mergedValue(text, values) {
   const shared = Object.entries(values[0].headers).filter(([name, value]) => values.every((v) => v.headers[name] === value));
   return {
@@ -53,12 +53,12 @@ function mergedValue(text, values) {
 async function store(state, value, what) {
   const { path, values, context } = open;
   const name = nameOf(path);
-  if (!await ask(`Replace ${plural(values.length, 'value')} of ${name}?`, `The key ${name} will hold ${what} alone. The others are gone for good.`, 'Replace')) return;
+  if (!await ask(`Replace ${plural(values.length, 'value')} of ${name}?`, `The key ${name} will hold only ${what}. The other values will be deleted permanently.`, 'Replace')) return;
   const headers = { ...value.headers, 'X-Starling-Context': context };
   const answer = await request('PUT', `/kv/${path}${ttlQuery(value.expires)}`, { body: value.data, headers });
   const left = Number(answer.headers.get('X-Starling-Siblings') ?? 1);
   if (left > 1) {
-    say(`${name} has ${left} values: somebody wrote meanwhile`, true);
+    say(`${name} has ${left} values, because another client wrote to it concurrently`, true);
     await fetchValues(path);
   } else {
     say(`${name} has one value`);
@@ -69,7 +69,7 @@ async function store(state, value, what) {
 
 function merging(state) {
   const { path, values } = open;
-  if (values.length === 0) return h('section', { class: 'card' }, h('h2', {}, nameOf(path)), h('p', { class: 'quiet' }, 'It has one value by now.'));
+  if (values.length === 0) return h('section', { class: 'card' }, h('h2', {}, nameOf(path)), h('p', { class: 'quiet' }, 'This key has no siblings anymore.'));
   const texts = values.map((v) => textOf(v.data));
   const merge = (event) => {
     event.preventDefault();
@@ -83,17 +83,17 @@ function merging(state) {
       h('p', { class: 'quiet' }, [bytes(v.data.length), v.headers['content-type'], ago(v.modified), v.expires !== Infinity && `expires ${new Date(v.expires).toLocaleString()}`].filter(Boolean).join(', ')),
       h('button', { onclick: (event) => attempt(event.currentTarget, () => store(state, v, `value ${i + 1} of ${values.length}`)) }, 'Keep this one')))),
     texts.every((t) => t !== null) && h('form', { class: 'merge', onsubmit: merge },
-      h('div', { 'data-keep': true }, h('label', {}, 'Or store one that has what matters of all', h('textarea', { name: 'merged', rows: 4, spellcheck: 'false' }, [...new Set(texts)].join('\n')))),
+      h('div', { 'data-keep': true }, h('label', {}, 'Or write a merged value', h('textarea', { name: 'merged', rows: 4, spellcheck: 'false' }, [...new Set(texts)].join('\n')))),
       h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Store'))));
 }
 
 export function view(state) {
   return [
-    h('h1', {}, 'Keys with several values'),
-    h('p', { class: 'quiet' }, 'Two clients wrote, and neither had seen the other’s value. Both are kept until a write replaces them.'),
+    h('h1', {}, 'Keys with siblings'),
+    h('p', { class: 'quiet' }, 'Siblings are conflicting values from concurrent writes, where neither client had seen the other’s value. All are kept until a write replaces them.'),
     h('div', { class: open.path && 'pair even' },
-      h('section', { class: 'card' }, keys === null ? h('p', { class: 'quiet' }, 'Asking the nodes …')
-        : keys.length === 0 ? h('p', { class: 'quiet' }, 'There are none.')
+      h('section', { class: 'card' }, keys === null ? h('p', { class: 'quiet' }, 'Loading …')
+        : keys.length === 0 ? h('p', { class: 'quiet' }, 'No keys have siblings.')
           : h('ul', { class: 'keys-list' }, keys.map((k) => {
             const path = `${encodeURIComponent(k.bucket)}/${k.key}`;
             return h('li', {}, h('a', { href: `#/siblings/${path}`, 'aria-current': path === open.path && 'true' }, nameOf(path)), h('span', { class: 'quiet' }, `${k.values} values, ${ago(k.since)}`));

@@ -1,4 +1,4 @@
-// Values of clients, which may be any bytes.
+// Decoding and display of stored values, which may contain arbitrary bytes.
 import { bytes, h } from './dom.js';
 
 export function decode(base64) {
@@ -17,7 +17,7 @@ export function parseParts(body) {
     return line;
   };
   const parts = [];
-  while (!readLine().endsWith('--')) { // a boundary, or the closing one
+  while (!readLine().endsWith('--')) { // each part starts with a boundary line, and the last boundary ends in "--"
     const headers = new Headers();
     for (let line = readLine(); line !== ''; line = readLine()) {
       const colon = line.indexOf(':');
@@ -30,7 +30,7 @@ export function parseParts(body) {
   return parts;
 }
 
-// textOf returns the text that some bytes are, or null.
+// textOf decodes bytes as UTF-8. It returns null if they are invalid or contain control characters.
 export function textOf(data) {
   try {
     const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(data);
@@ -40,11 +40,11 @@ export function textOf(data) {
   }
 }
 
-const most = 2000; // characters that are shown
+const most = 2000; // maximum number of characters in a preview
 
 export function preview(data) {
   const text = textOf(data);
-  if (text === null) return h('span', { class: 'quiet' }, `${bytes(data.length)} that are no text`);
+  if (text === null) return h('span', { class: 'quiet' }, `${bytes(data.length)} of binary data`);
   if (text === '') return h('span', { class: 'quiet' }, 'empty');
   return h('pre', {}, text.slice(0, most), text.length > most && ' …');
 }

@@ -71,7 +71,7 @@ func TestListMatchesSlice(t *testing.T) {
 			t.Fatal(err)
 		}
 		if s.saveList(c); len(s.records) > 0 {
-			t.Fatalf("an empty chain leaves %d records", len(s.records))
+			t.Fatalf("an empty list leaves %d records", len(s.records))
 		}
 	})
 }
@@ -102,7 +102,7 @@ func changeAtEnd(t *rapid.T, c *List, want [][]byte, element *rapid.Generator[[]
 		slices.Reverse(out)
 	}
 	if !slices.EqualFunc(gone, out, bytes.Equal) {
-		t.Fatalf("pop gives %d elements, want %d", len(gone), len(out))
+		t.Fatalf("Pop returned %d elements, want %d", len(gone), len(out))
 	}
 	return rest
 }
@@ -155,7 +155,7 @@ func checkContents(t *rapid.T, s *fakeStore, want [][]byte) {
 		t.Fatalf("%d elements, %v; want %d", len(got), err, len(want))
 	}
 	if len(s.records[0]) > 4096 {
-		t.Fatalf("the head has %d bytes", len(s.records[0]))
+		t.Fatalf("the head has %d bytes, want at most 4096", len(s.records[0]))
 	}
 	if len(want) == 0 {
 		return
@@ -205,10 +205,10 @@ func TestQueueStaysSmall(t *testing.T) {
 			t.Errorf("%d elements in %d records, the head has %d bytes", c.Len(), len(s.records), len(s.records[0]))
 		}
 		if most := all / 16; stuck == 0 && s.multiRecordWrites > most {
-			t.Errorf("%d changes of several records, want %d at most", s.multiRecordWrites, most)
+			t.Errorf("%d changes wrote several records, want at most %d", s.multiRecordWrites, most)
 		}
 		if s.reads > 8*all {
-			t.Errorf("%d chunks were read", s.reads)
+			t.Errorf("too many chunks were read: %d", s.reads)
 		}
 	}
 }
@@ -230,7 +230,7 @@ func TestLargeTrimRemovesRecordsGradually(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.saveList(c); s.reads > 2 {
-		t.Errorf("%d chunks were read", s.reads)
+		t.Errorf("too many chunks were read: %d", s.reads)
 	}
 	for range 3 {
 		c = s.openList(t)
@@ -245,6 +245,6 @@ func TestLargeTrimRemovesRecordsGradually(t *testing.T) {
 		t.Errorf("%d elements, %v", len(got), err)
 	}
 	if len(s.records) > 5 {
-		t.Errorf("%d records are left", len(s.records))
+		t.Errorf("%d records are left, want at most 5", len(s.records))
 	}
 }

@@ -36,7 +36,7 @@ func TestSearch(t *testing.T) {
 				most := rapid.IntRange(0, 500).Draw(t, "most")
 				gone, err := c.DropFrontChunks(func(n int, _ []byte) bool { return c.Len()-n >= most })
 				if err != nil || gone > max(0, len(want)-most) {
-					t.Fatalf("%d of %d are gone, %v", gone, len(want), err)
+					t.Fatalf("DropFrontChunks removed %d of %d elements, error %v", gone, len(want), err)
 				}
 				want = want[gone:]
 			}
@@ -49,15 +49,15 @@ func TestSearch(t *testing.T) {
 			}
 			i, _ := slices.BinarySearch(want, from)
 			if (found != nil) != (i < len(want)) || found != nil && numberOf(found) != want[i] {
-				t.Fatalf("the search for %d finds %v", from, found)
+				t.Fatalf("Search(%d) returned the wrong element %v", from, found)
 			}
 			before := slices.Clone(want[:i])
 			slices.Reverse(before)
 			if got := c.numbersFrom(t, at, Back); !slices.Equal(got, want[i:]) {
-				t.Fatalf("from %d on are %d, want %d", from, len(got), len(want[i:]))
+				t.Fatalf("iterating forwards from %d visited %d elements, want %d", from, len(got), len(want[i:]))
 			}
 			if got := c.numbersFrom(t, at, Front); !slices.Equal(got, before) {
-				t.Fatalf("before %d are %d, want %d", from, len(got), len(before))
+				t.Fatalf("iterating backwards from %d visited %d elements, want %d", from, len(got), len(before))
 			}
 		}
 	})
@@ -113,11 +113,11 @@ func TestSearchReadsFewChunks(t *testing.T) {
 			t.Fatal(err)
 		}
 		if s.reads > tt.most {
-			t.Errorf("%d chunks are read to find element %d", s.reads, tt.at)
+			t.Errorf("Search read %d chunks to find element %d", s.reads, tt.at)
 		}
 		err = c.EachFrom(found, Back, func(_ Position, e []byte) bool {
 			if numberOf(e) != tt.at {
-				t.Errorf("element %d is found for %d", numberOf(e), tt.at)
+				t.Errorf("Search found element %d, want %d", numberOf(e), tt.at)
 			}
 			return false
 		})
@@ -174,7 +174,7 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 	s.saveList(c)
 	c = s.openList(t)
 	if again, err := c.Remove(Front, []byte{1}, chunks*chunkElements); err != nil || again != 0 {
-		t.Errorf("%d removed elements show again, %v", again, err)
+		t.Errorf("%d removed elements have reappeared, %v", again, err)
 	}
 }
 
@@ -209,6 +209,6 @@ func TestEmptyChunksAreReadOnce(t *testing.T) {
 		}
 	}
 	if s.reads > 0 || len(s.records) != 1 {
-		t.Errorf("an empty chain has %d records, and a search reads %d chunks", len(s.records), s.reads)
+		t.Errorf("an empty list has %d records, and a search reads %d chunks", len(s.records), s.reads)
 	}
 }

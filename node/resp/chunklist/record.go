@@ -110,8 +110,8 @@ func (h *head) encode() []byte {
 }
 
 var (
-	errVersion = errors.New("a later release has written it")
-	errShort   = errors.New("there are fewer elements than there should be")
+	errVersion = errors.New("the list or stream was written by a newer release: upgrade this node")
+	errShort   = errors.New("the list or stream is damaged: it has fewer elements than its head record says")
 )
 
 func decodeHead(b []byte) (h head, err error) {
@@ -126,7 +126,7 @@ func decodeHead(b []byte) (h head, err error) {
 	h.runs, h.dead = readRuns(rd), readRuns(rd)
 	h.front, h.back, h.Note = readElements(rd), readElements(rd), rd.Bytes(maxDecodedBytes)
 	if err = rd.Close(); err != nil {
-		return head{}, fmt.Errorf("the head cannot be read: %w", err)
+		return head{}, fmt.Errorf("decode the head of a list or stream: %w", err)
 	}
 	return h, nil
 }
@@ -147,7 +147,7 @@ func decodeChunk(b []byte) ([][]byte, error) {
 	rd := wire.NewReader(b)
 	all := readElements(rd)
 	if err := rd.Close(); err != nil {
-		return nil, fmt.Errorf("a chunk cannot be read: %w", err)
+		return nil, fmt.Errorf("decode a chunk of a list or stream: %w", err)
 	}
 	return all, nil
 }

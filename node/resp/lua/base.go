@@ -9,7 +9,7 @@ import (
 // baseFunctions holds the global functions, which belong to no library table.
 var baseFunctions map[string]libFunction
 
-func init() { //nolint:gochecknoinits // the functions refer to one another
+func init() { //nolint:gochecknoinits // avoids an initialization cycle
 	baseFunctions = map[string]libFunction{
 		"assert": luaAssert, "error": luaError, "ipairs": luaIpairs, "next": luaNext, "pairs": luaPairs, "pcall": luaPcall, "xpcall": luaXpcall,
 		"select": selectArgs, "tonumber": toNumber, "tostring": toString, "type": typeOf, nameUnpack: luaUnpack,
@@ -126,7 +126,7 @@ func (r *execution) callProtected(ls *glua.LState, args int, handler *glua.LFunc
 	r.chargeBytes(ls, errorBytes)
 	r.chargeSteps(ls, errorSteps)
 	ls.Push(glua.LFalse)
-	if api, ok := err.(*glua.ApiError); ok { //nolint:errorlint // the interpreter returns no other
+	if api, ok := err.(*glua.ApiError); ok { //nolint:errorlint // the interpreter does not wrap its errors
 		ls.Push(caughtValue(api.Object))
 	} else {
 		ls.Push(glua.LString(err.Error()))

@@ -315,8 +315,8 @@ const (
 	tokenColon  = "T_COLON"
 	tokenEnd    = "T_END"
 
-	tokenObject, tokenObjectEnd = "T_OBJ_BEGIN", "T_OBJ_END" //nolint:gosec // no secrets
-	tokenArray, tokenArrayEnd   = "T_ARR_BEGIN", "T_ARR_END" //nolint:gosec // no secrets
+	tokenObject, tokenObjectEnd = "T_OBJ_BEGIN", "T_OBJ_END" //nolint:gosec // not credentials
+	tokenArray, tokenArrayEnd   = "T_ARR_BEGIN", "T_ARR_END" //nolint:gosec // not credentials
 )
 
 var punctuation = map[byte]string{

@@ -26,7 +26,7 @@ type LimitError struct{ Limit string }
 
 // Error returns a message that names the exceeded limit.
 func (e *LimitError) Error() string {
-	return "the script was ended, it may not take more than " + e.Limit + "; nothing was written"
+	return "the script was stopped because it exceeded the limit of " + e.Limit + "; nothing was written"
 }
 
 // Memory limits the total memory of all scripts that are running in a process. It is safe for concurrent use.
@@ -44,12 +44,12 @@ func NewMemory(bytes int64) *Memory {
 }
 
 // ErrMemory stops a script when the running scripts have used up the shared [Memory].
-var ErrMemory = errors.New("the scripts of this node take too much memory together, nothing was written: try again in a moment")
+var ErrMemory = errors.New("the running scripts have used up this node's script memory; nothing was written: try again shortly")
 
 // budget tracks the resources that one script execution has left. It also serves as the interpreter's
 // context: the interpreter calls Done before each instruction, which lets Done count the instructions.
 type budget struct {
-	context.Context //nolint:containedctx // it is one
+	context.Context //nolint:containedctx // budget is itself a context
 
 	limits Limits
 	steps  int64 // number of instructions left

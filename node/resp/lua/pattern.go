@@ -42,7 +42,7 @@ func (m *matcher) match(s, p int) int {
 }
 
 // matchItem matches the next pattern item, and returns the next indexes in the text and in the pattern. If
-// done is true, the whole match is decided, and at is its end or -1.
+// done is true, matching has finished, and the text index is the end of the match, or -1 for no match.
 func (m *matcher) matchItem(s, p int) (at, next int, done bool) {
 	if p == len(m.pat) {
 		return s, p, true

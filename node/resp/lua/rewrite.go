@@ -42,8 +42,8 @@ const (
 
 var (
 	errLevels    = errors.New("chunk has too many syntax levels")
-	errFunctions = fmt.Errorf("a script has at most %d functions", maxFunctions)
-	errConstants = errors.New("too many different constants to compile quickly (about 15,000 in one function): pass the data in ARGV")
+	errFunctions = fmt.Errorf("too many functions: a script may define at most %d", maxFunctions)
+	errConstants = errors.New("too many distinct constants to compile quickly (about 15,000 in one function): pass the data in ARGV")
 )
 
 // insertGuards rewrites a parsed script to call the guard functions. The rewritten chunk expects the guards
@@ -51,7 +51,7 @@ var (
 func insertGuards(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			if r != errLevels && r != errFunctions && r != errConstants { //nolint:errorlint // they are thrown as they are
+			if r != errLevels && r != errFunctions && r != errConstants { //nolint:errorlint // the rewriter panics with these exact values
 				panic(r)
 			}
 			err, _ = r.(error)
@@ -366,7 +366,7 @@ func (r *execution) guardConcat(ls *glua.LState) int {
 			out = r.concatMeta(ls, next, out)
 			continue
 		}
-		first := n // concatenate the whole run of preceding strings and numbers in one step
+		first := n // concatenate all adjacent strings and numbers with a single allocation
 		for first > 1 && isStringOrNumber(ls.Get(first-1)) {
 			first--
 		}
@@ -454,7 +454,7 @@ func (r *execution) storeField(ls *glua.LState, to, key, value glua.LValue) {
 		}
 		to = next
 	}
-	ls.RaiseError("too many tables behind one another in __newindex")
+	ls.RaiseError("'__newindex' chain too long; possible loop")
 }
 
 func (r *execution) storeRaw(ls *glua.LState, t *glua.LTable, key, value glua.LValue) {

@@ -65,7 +65,7 @@ func (s *Script) Run(ctx context.Context, in Input) (reply []byte, err error) {
 			reply, err = nil, RunError(fmt.Sprintf("ERR the script failed: %v", p))
 		}
 	}()
-	r.ls.SetContext(r.budget) //nolint:contextcheck // it has the one of the request
+	r.ls.SetContext(r.budget) //nolint:contextcheck // the budget wraps the request's context
 	r.openLibraries()
 	r.ls.Push(r.ls.NewFunctionFromProto(s.proto))
 	guards := r.guardFunctions(r.ls)

@@ -2,7 +2,7 @@ package lua
 
 import (
 	"container/list"
-	"crypto/sha1" //nolint:gosec // it names scripts, as clients do
+	"crypto/sha1" //nolint:gosec // Redis identifies scripts by SHA-1
 	"encoding/hex"
 	"fmt"
 	"strings"
@@ -31,14 +31,14 @@ const SHALength = 2 * sha1.Size
 
 // SHA returns the hexadecimal SHA-1 of a source, which identifies the script in EVALSHA.
 func SHA(source string) string {
-	sum := sha1.Sum([]byte(source)) //nolint:gosec // as above
+	sum := sha1.Sum([]byte(source)) //nolint:gosec // an identifier, not a security measure
 	return hex.EncodeToString(sum[:])
 }
 
 // Compile compiles a script. Its error messages are meant for the script's author.
 func Compile(source string) (s *Script, err error) {
 	if len(source) > MaxSource {
-		return nil, fmt.Errorf("a script has at most %d KiB, this one has %d", MaxSource>>10, len(source)>>10)
+		return nil, fmt.Errorf("the script is too long: the limit is %d KiB, but it has %d KiB", MaxSource>>10, len(source)>>10)
 	}
 	defer func() {
 		if r := recover(); r != nil { // the compiler panics on input that it does not expect

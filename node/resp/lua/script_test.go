@@ -40,7 +40,7 @@ func (fakeStore) Allows(args [][]byte) (known, allowed bool) {
 	return string(args[0]) != "none", string(args[0]) != "eval"
 }
 
-var errLost = errors.New("too few owners answered")
+var errLost = errors.New("too few replicas replied")
 
 func evalScript(t *testing.T, source string, args ...string) (string, error) {
 	t.Helper()
@@ -182,7 +182,7 @@ func TestErrors(t *testing.T) {
 		}
 	}
 	if _, err := evalScript(t, `pcall(redis.call, "lost") return 1`); !errors.Is(err, errLost) {
-		t.Errorf("a command that the cluster could not do: %v", err)
+		t.Errorf("got error %v, want the cluster's error, which pcall must not catch", err)
 	}
 }
 
@@ -203,15 +203,15 @@ func TestLimits(t *testing.T) {
 		"far index, fields": `return {[6e7] = 1}`,
 		"tables":            `local t = {} while true do t = {t} end`,
 		"fields":            `local t = {} for i = 1, 1e9 do t["x" .. i] = i end`,
-		"names":             `local t = {} for i = 1, 1e9 do t = {a = t} t.b = 1 t.c = 1 t.d = 1 end`,
+		"named fields":      `local t = {} for i = 1, 1e9 do t = {a = t} t.b = 1 t.c = 1 t.d = 1 end`,
 		"gsub":              `local s = ("x"):rep(1e5) for i = 1, 10 do s = s:gsub("x", "xxxxxxxxx") end`,
 		"concat":            `local t = {} for i = 1, 1e3 do t[i] = ("x"):rep(1e3) end while true do t[1] = table.concat(t) end`,
 		"format":            `local s = "x" while true do s = string.format("%s%s", s, s) end`,
 		"pattern":           `return ARGV[1]:find("(.-)(.-)(.-)(.-)b")`,
-		"pattern, most":     `return ARGV[1]:match(".*.*.*.*b")`,
+		"pattern, greedy":   `return ARGV[1]:match(".*.*.*.*b")`,
 		"json":              `local s = "[]" while true do s = "[" .. s .. "," .. s .. "]" s = cjson.encode(cjson.decode(s)) end`,
 		"json, shared":      `local t = {} for i = 1, 99 do t = {t, t} end return cjson.encode(t)`,
-		"answer, shared":    `local t = {} for i = 1, 99 do t = {t, t} end return t`,
+		"reply, shared":     `local t = {} for i = 1, 99 do t = {t, t} end return t`,
 		"msgpack":           `local s = "\1" while true do s = cmsgpack.pack(s, s) end`,
 		"msgpack, lengths":  `return cmsgpack.unpack("\221\255\255\255\255")`,
 		"sort":              `local t = {} for i = 1, 1e4 do t[i] = i end while true do table.sort(t, function() return true end) end`,
@@ -227,7 +227,7 @@ func TestLimits(t *testing.T) {
 		"struct, gap":       `return struct.pack("!1073741824c1i", "a", 1), struct.pack("c0", ("x"):rep(1e9))`,
 		"foreach":           `table.foreach({1}, function() while true do end end)`,
 		"metatables":        `local t = setmetatable({}, {}) getmetatable(t).__newindex = t t[1] = 1`,
-		"to text":           `local t = setmetatable({}, {}) getmetatable(t).__tostring = function(x) return tostring(x) end tostring(t)`,
+		"tostring":          `local t = setmetatable({}, {}) getmetatable(t).__tostring = function(x) return tostring(x) end tostring(t)`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, err := Compile(source)
@@ -241,10 +241,10 @@ func TestLimits(t *testing.T) {
 			took := time.Since(start)
 			runtime.ReadMemStats(&after)
 			if err == nil {
-				t.Error("it went through")
+				t.Error("the script succeeded, want an error")
 			}
 			if most := uint64(200 << 20); after.TotalAlloc-before.TotalAlloc > most {
-				t.Errorf("it allocated %d MiB", (after.TotalAlloc-before.TotalAlloc)>>20)
+				t.Errorf("the script allocated %d MiB, want at most 200", (after.TotalAlloc-before.TotalAlloc)>>20)
 			}
 			t.Logf("%v, %d MiB: %v", took, (after.TotalAlloc-before.TotalAlloc)>>20, err)
 		})
@@ -340,7 +340,7 @@ func TestSharedMemory(t *testing.T) {
 		}
 	}
 	if left := memory.left.Load(); left != 4<<20 {
-		t.Errorf("%d bytes are left", left)
+		t.Errorf("%d bytes of shared memory are free, want all 4 MiB", left)
 	}
 }
 
@@ -352,7 +352,7 @@ func TestCanceledContextStopsScript(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := s.Run(ctx, Input{Limits: DefaultLimits}); !errors.Is(err, context.Canceled) {
-		t.Errorf("ended with %v", err)
+		t.Errorf("got error %v, want context.Canceled", err)
 	}
 }
 
@@ -368,7 +368,7 @@ func TestCompileLimits(t *testing.T) {
 		"length": strings.Repeat(" ", MaxSource+1),
 	} {
 		if _, err := Compile(source); err == nil {
-			t.Errorf("%s: compiled", name)
+			t.Errorf("%s: compiled, want an error", name)
 		}
 	}
 }
@@ -405,11 +405,11 @@ func TestCache(t *testing.T) {
 		}
 	}
 	if c.Find(s.SHA) != nil || c.lru.Len() != maxScripts {
-		t.Errorf("%d scripts, the first among them", c.lru.Len())
+		t.Errorf("the cache holds %d scripts, want it full and the oldest script evicted", c.lru.Len())
 	}
 	c.Flush()
 	if c.lru.Len() != 0 || c.bytes != 0 {
-		t.Error("something was kept")
+		t.Error("the cache is not empty after Flush")
 	}
 }
 
@@ -421,7 +421,7 @@ func TestCompiledScriptIsCompact(t *testing.T) {
 	}
 	for _, f := range s.proto.FunctionPrototypes {
 		if room := cap(f.Code) + cap(f.DbgSourcePositions) + cap(f.DbgCalls); room > 50 {
-			t.Fatalf("a function of %d instructions keeps room for %d", len(f.Code), room)
+			t.Fatalf("a function of %d instructions has a capacity of %d", len(f.Code), room)
 		}
 	}
 	if _, err := Compile(strings.Repeat("f = function() return 1 end\n", maxFunctions+1)); !errors.Is(err, errFunctions) {

@@ -41,7 +41,7 @@ func TestAccess(t *testing.T) {
 	}
 	for start := time.Now(); strings.HasPrefix(c.doLine("GET a"), "LOADING "); {
 		if time.Since(start) > time.Minute {
-			t.Fatal("the node does not hear who has access")
+			t.Fatal("the node did not load the access table within a minute")
 		}
 	}
 	check(c, "GET a", "NOAUTH ")
@@ -51,7 +51,7 @@ func TestAccess(t *testing.T) {
 	check(c, "HELLO 3 AUTH default "+admin, "{")
 	for start := time.Now(); c.doLine("SET a 1") != "OK"; {
 		if time.Since(start) > time.Minute {
-			t.Fatal("the node does not become ready")
+			t.Fatal("the node did not become ready")
 		}
 	}
 	check(c, "RESET", "RESET")
@@ -74,7 +74,7 @@ func TestAccess(t *testing.T) {
 	}
 	for _, want := range []string{"OK", `"1"`, "nil", "NOPERM ", `"1"`} {
 		if got := c.read(); !strings.HasPrefix(got, want) {
-			t.Errorf("together: %s, want %s", got, want)
+			t.Errorf("pipelined: %s, want %s", got, want)
 		}
 	}
 
@@ -100,7 +100,7 @@ func TestAccess(t *testing.T) {
 	check(there, "SELECT 1", "OK")
 	check(there, "PUBLISH talk beer", "1")
 	if got := here.read(); got != `["message" "talk" "beer"]` {
-		t.Errorf("who may read one database reads %s", got)
+		t.Errorf("the subscriber with access to one database received %s", got)
 	}
 	check(there, "SCRIPT FLUSH", "OK")
 
@@ -112,7 +112,7 @@ func TestAccess(t *testing.T) {
 	check(subscriber, "AUTH "+reader, "OK")
 	check(publisher, "PUBLISH news milk", "1")
 	if got := subscriber.read(); got != `["message" "news" "milk"]` {
-		t.Errorf("who listens reads %s", got)
+		t.Errorf("the subscriber received %s", got)
 	}
 	revokeToken(t, n.ClientURL(), admin, reader)
 	for _, command := range []string{"GET a", "PING", "SCRIPT FLUSH"} {
@@ -120,7 +120,7 @@ func TestAccess(t *testing.T) {
 	}
 	check(publisher, "PUBLISH news beer", "0")
 	if got := subscriber.read(); !strings.HasPrefix(got, "the connection has ended") {
-		t.Errorf("who listens with a revoked token reads %s", got)
+		t.Errorf("the subscriber with a revoked token received %s, want a closed connection", got)
 	}
 
 	rateLimited := makeToken(t, n.ClientURL(), admin, `{"role": "read", "buckets": ["redis-0"], "rate": 50}`)
@@ -130,7 +130,7 @@ func TestAccess(t *testing.T) {
 	}
 	for i := range 45 { // each pipelined command counts once against the rate limit
 		if got := c.read(); got != `"1"` {
-			t.Fatalf("request %d of 50 a second: %s", i, got)
+			t.Fatalf("request %d with a limit of 50 per second: %s", i, got)
 		}
 	}
 
@@ -151,7 +151,7 @@ func makeToken(t *testing.T, url, admin, grant string) string {
 		Token string `json:"token"`
 	}
 	if adminRequest(t, http.MethodPost, url+"/tokens", admin, grant, &made); made.Token == "" {
-		t.Fatal("there is no token in the answer")
+		t.Fatal("the response contains no token")
 	}
 	return made.Token
 }

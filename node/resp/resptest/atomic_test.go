@@ -87,7 +87,7 @@ func TestCommandsOnAllKeysAreAtomic(t *testing.T) {
 		flushed := c.doLine("FLUSHDB")
 		renaming.Wait()
 		if left := c.doLine("EXISTS a b"); flushed != "OK" || left != "0" {
-			t.Fatalf("FLUSHDB replies %s, and leaves %s keys", flushed, left)
+			t.Fatalf("FLUSHDB replied %s and left %s keys", flushed, left)
 		}
 	}
 }

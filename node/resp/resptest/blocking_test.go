@@ -218,7 +218,7 @@ func TestKillBlockedClient(t *testing.T) {
 	}
 	other.doLine("RPUSH killed a")
 	if got := other.doLine("LPOP killed"); got != `"a"` {
-		t.Error("the client that was killed has taken something: ", got)
+		t.Error("the killed client consumed the element; LPOP returned ", got)
 	}
 }
 
@@ -247,9 +247,9 @@ func TestBlockedClientMemory(t *testing.T) {
 	}
 	waitUntil(t, func() bool { return strings.Count(other.doLine("CLIENT LIST"), "flags=b") >= clients })
 	each := (used() - before) / clients
-	t.Log(each, "bytes for each client that waits")
+	t.Log(each, "bytes per blocked client")
 	if each > 16<<10 {
-		t.Errorf("a client that waits takes %d bytes more", each)
+		t.Errorf("a blocked client uses %d bytes more than an idle one, want at most 16 KiB", each)
 	}
 }
 

@@ -133,7 +133,7 @@ func TestPipelinedAdditions(t *testing.T) {
 		for i, command := range commands {
 			command[1] = alone
 			if want := c.do(command...); got[i] != want {
-				t.Fatalf("round %d, %d of %v: %s, alone %s", round, i, commands, got[i], want)
+				t.Fatalf("round %d, %d of %v: got %s when pipelined, but %s when sent separately", round, i, commands, got[i], want)
 			}
 		}
 	}
@@ -177,7 +177,7 @@ func TestLargeReplies(t *testing.T) {
 		}
 	}
 	if got := c.do("GET", t.Name()); len(got) != 1<<20+2 {
-		t.Errorf("what was held was not let go: %.100s", got)
+		t.Errorf("the memory of the rejected replies was not released: %.100s", got)
 	}
 }
 

@@ -27,7 +27,7 @@ func expectSameReplies(t *testing.T, a, b *conn, commands ...string) {
 	t.Helper()
 	for _, command := range commands {
 		if was, is := a.doLine(command), b.doLine(command); was != is {
-			t.Errorf("%s: %.300s, and in the copy %.300s", command, was, is)
+			t.Errorf("%s: %.300s in the source, but %.300s in the copy", command, was, is)
 		}
 	}
 }
@@ -56,14 +56,14 @@ func TestCopiedBuckets(t *testing.T) {
 	check := func(how, want string) {
 		t.Helper()
 		if got := copyBucket(t, from, to, how); got != want {
-			t.Errorf("copied, the same, deleted: %s, want %s", got, want)
+			t.Errorf("copied, unchanged and deleted keys: %s, want %s", got, want)
 		}
 		expectSameReplies(t, a, b, commands...)
 	}
 	check("", "11 0 0")
 	_, was := httpRequest(t, "GET", "/kv/"+from+"/doc", "", "")
 	if _, is := httpRequest(t, "GET", "/kv/"+to+"/doc", "", ""); is != was || !strings.Contains(is, "markdown] [ann]") {
-		t.Errorf("a value with a type: %s, want %s", is, was)
+		t.Errorf("a value with a content type: %s, want %s", is, was)
 	}
 	check("", "0 11 0")
 
@@ -93,7 +93,7 @@ func TestCopiedBuckets(t *testing.T) {
 	}
 	expectSameReplies(t, a, b, "SMEMBERS new")
 	if n, kind := b.doLine("SCARD part"), b.doLine("TYPE part"); n != "1501" || kind != "set" {
-		t.Errorf("a key of which a part was there has %s items, and is a %s", n, kind)
+		t.Errorf("the partly copied key has %s items and type %s, want 1501 and set", n, kind)
 	}
 
 	for range 12 { // build a list that is too large for one reply
@@ -105,7 +105,7 @@ func TestCopiedBuckets(t *testing.T) {
 	expectSameReplies(t, a, b, "LLEN huge", "LINDEX huge 0", "LINDEX huge 7000", "LINDEX huge -1", "LRANGE list 0 -1", "SMEMBERS part")
 	httpRequest(t, "PUT", "/buckets/flat", "", `{"policy": "lww"}`)
 	if _, got := httpRequest(t, "POST", "/copy/flat?from="+from, "", ""); strings.Count(got, "starling bucket set flat --home") != 4 {
-		t.Errorf("lists to a bucket without homes: %s", got)
+		t.Errorf("copying lists to a bucket without homes: %s", got)
 	}
 }
 
@@ -133,13 +133,13 @@ func TestCopyIsAtomicPerKey(t *testing.T) {
 		copyBucket(t, "redis-6~slot", "redis-14~one", "")
 		got := b.doLine("HMGET pair a b")
 		if words := strings.Fields(strings.Trim(got, "[]")); len(words) != 2 || words[0] != words[1] {
-			t.Fatalf("half of a change was copied: %s", got)
+			t.Fatalf("the copy contains half of an atomic write: %s", got)
 		}
 		seen[got] = true
 	}
 	close(stop)
 	<-ended
 	if len(seen) < 10 {
-		t.Errorf("the key hardly changed: %d values", len(seen))
+		t.Errorf("the copies saw only %d different values, too few to test concurrency", len(seen))
 	}
 }

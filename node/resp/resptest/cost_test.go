@@ -126,7 +126,7 @@ func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
 		}
 	}
 	if repeating < 60 {
-		t.Fatalf("found only %d commands with repeated arguments: the pattern does not fit the reply of COMMAND DOCS", repeating)
+		t.Fatalf("found only %d commands with repeated arguments: the pattern does not match the reply of COMMAND DOCS", repeating)
 	}
 }
 

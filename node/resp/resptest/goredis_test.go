@@ -21,7 +21,7 @@ import (
 //	go test -run TestGoRedis -single 127.0.0.1:6379
 //
 // The test empties the last database of that server.
-var referenceRedis = flag.String("single", "", "record the answers of the Redis at this address")
+var referenceRedis = flag.String("single", "", "record the expected replies from the Redis server at this address")
 
 const (
 	recordedReplies = "testdata/go-redis.txt"
@@ -114,7 +114,7 @@ type redisClient interface {
 type recorder struct {
 	redisClient
 
-	ctx    context.Context //nolint:containedctx // of the test
+	ctx    context.Context //nolint:containedctx // the test's context
 	record func(...redis.Cmder)
 }
 

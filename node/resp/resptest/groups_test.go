@@ -84,10 +84,10 @@ func TestPublishInScript(t *testing.T) {
 	listener, c := connect(t), connect(t)
 	listener.doLine("SUBSCRIBE news")
 	if got := c.doLine(`EVAL "redis.call('set', KEYS[1], 1) return redis.call('publish', 'news', ARGV[1])" 1 published hello`); got != "0" {
-		t.Errorf("the script answers %s", got)
+		t.Errorf("the script returned %s", got)
 	}
 	if got := listener.read(); got != `["message" "news" "hello"]` {
-		t.Errorf("the listener hears %s", got)
+		t.Errorf("the subscriber received %s", got)
 	}
 }
 
@@ -179,7 +179,7 @@ func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
 			t.Fatalf("job %d: %s", i, got)
 		}
 		if got := worker.do("HGET", id, "about"); got != `"milk"` {
-			t.Fatalf("job %d is in the list, and is about %s", i, got)
+			t.Fatalf("job %d is in the list, but HGET of its hash returned %s", i, got)
 		}
 	}
 	for range 2 * jobs {

@@ -51,7 +51,7 @@ func TestMain(m *testing.M) {
 func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
-		t.Skip("steps of 1000 items are left to runs without -short")
+		t.Skip("writes of 1,000 items are too slow for -short")
 	}
 }
 
@@ -96,7 +96,7 @@ func awaitReady(address string) error {
 			return nil
 		}
 		if time.Since(start) > time.Minute {
-			return fmt.Errorf("the node does not become ready: %s", got)
+			return fmt.Errorf("the node did not become ready: %s", got)
 		}
 	}
 }
@@ -261,7 +261,7 @@ func testBothProtocols(t *testing.T, steps []step) {
 func testAllModes(t *testing.T, steps []step) {
 	t.Helper()
 	testBothProtocols(t, steps)
-	for name, send := range map[string]func(*conn, string) string{"script": (*conn).doInScript, "together": (*conn).doPipelined} {
+	for name, send := range map[string]func(*conn, string) string{"script": (*conn).doInScript, "pipeline": (*conn).doPipelined} {
 		t.Run(name, func(t *testing.T) {
 			c := connect(t)
 			for _, s := range steps {
@@ -281,7 +281,7 @@ func (c *conn) doPipelined(line string) string {
 	}
 	before, reply, after := c.read(), c.read(), c.read()
 	if before != "nil" || after != "nil" {
-		return "the others were answered " + before + " and " + after
+		return "the surrounding reads returned " + before + " and " + after
 	}
 	return reply
 }
@@ -332,7 +332,7 @@ func waitUntil(t *testing.T, cond func() bool) {
 	t.Helper()
 	for start := time.Now(); !cond(); <-time.After(time.Millisecond) {
 		if time.Since(start) > time.Minute {
-			t.Fatal("it does not happen")
+			t.Fatal("the condition did not become true within a minute")
 		}
 	}
 }

@@ -115,6 +115,6 @@ func TestLargeHash(t *testing.T) {
 		}
 	}
 	if len(seen) != fields/2 {
-		t.Errorf("a scan showed %d of %d fields", len(seen), fields/2)
+		t.Errorf("HSCAN returned %d of %d fields", len(seen), fields/2)
 	}
 }

@@ -47,7 +47,7 @@ func commandsFromTests(t *testing.T) (all []string) {
 		}
 	}
 	if len(all) < 500 {
-		t.Fatalf("only %d commands were found: the pattern no longer fits the tests", len(all))
+		t.Fatalf("only %d commands were found: the pattern does not match the tests", len(all))
 	}
 	return all
 }

@@ -87,7 +87,7 @@ func TestShortExpiry(t *testing.T) {
 		c.doLine("PEXPIRE " + t.Name() + " 30")
 		for start := time.Now(); c.doLine("EXISTS "+t.Name()) != "0"; {
 			if time.Since(start) > 10*time.Second {
-				t.Fatal("it has not ended: ", c.doLine("PTTL "+t.Name()))
+				t.Fatal("the key has not expired; PTTL is ", c.doLine("PTTL "+t.Name()))
 			}
 		}
 	}
@@ -95,7 +95,7 @@ func TestShortExpiry(t *testing.T) {
 		t.Error(got)
 	}
 	if got := c.doLine("TTL " + t.Name()); got != "-1" {
-		t.Errorf("what was written after the end ends in %s", got)
+		t.Errorf("a write after the expiry has the TTL %s, want -1", got)
 	}
 }
 

@@ -53,5 +53,5 @@ func TestSlowSubscriberIsDisconnected(t *testing.T) {
 			return
 		}
 	}
-	t.Error("it still listens after 500 MiB")
+	t.Error("the subscriber is still connected after 500 MiB of unread messages")
 }

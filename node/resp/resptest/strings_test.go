@@ -93,7 +93,7 @@ func TestSubstrings(t *testing.T) {
 
 // INCR rejects numbers that are not in canonical integer form, while INCRBYFLOAT accepts them, as in Redis.
 func TestNumbersInOtherForms(t *testing.T) {
-	var steps []step //nolint:prealloc // as many as there are forms
+	var steps []step //nolint:prealloc // the size does not matter in a test
 	for text, want := range map[string]string{
 		"07": "8.5", ".5": "2", "+5": "6.5", "5.": "6.5", "0x10": "17.5", "1e3": "1001.5", "10.0": "11.5",
 	} {

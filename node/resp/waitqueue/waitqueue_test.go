@@ -13,33 +13,53 @@ import (
 // ticket's. The tickets that the step must wake follow a colon. A ticket's node is its number divided by 10.
 func TestQueues(t *testing.T) {
 	for name, steps := range map[string][]string{
-		"who came first is called first":                    {"look 2", "rest 2", "look 1", "rest 1", "store: 2", "store: 1"},
-		"nobody is called twice at once":                    {"look 1", "rest 1", "store: 1", "store", "look 1", "rest 1: 1", "look 1", "rest 1"},
-		"what is stored while a client looks is not missed": {"look 1", "store", "rest 1: 1"},
-		"who leaves passes on what it was called for":       {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "leave 1: 2"},
-		"who leaves uncalled passes on nothing":             {"look 1", "rest 1", "look 2", "rest 2", "leave 1", "store: 2"},
-		"who is served is out of the line":                  {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "serve 1", "store: 2"},
-		"more is there":                                     {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "serve-left 1: 2"},
-		"a key that holds two": {
-			"look 1", "rest 1", "look 2", "rest 2", "look 3", "rest 3", "hold 2: 1 2", "hold 2", "serve 1", "hold 2: 3",
+		"the earliest client is woken first": {
+			"attempt 2", "wait 2", "attempt 1", "wait 1", "store: 2", "store: 1",
 		},
-		"a key that concerns all":                         {"look 1", "rest 1", "look 2", "rest 2", "concern: 1 2"},
-		"who leaves something for others has them called": {"look 1", "rest 1", "look 2", "rest-left 2: 1"},
-		"somebody was called for what is left":            {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "look 3", "rest-left 3"},
-		"a node that was called and did not look here":    {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "answer 1: 2"},
-		"a node that answers for an earlier call": {
-			"look 1", "rest 1", "store: 1", "look 1", "rest 1", "store: 1", "answer-earlier 1", "answer 1", "store",
+		"a woken client is not woken again": {
+			"attempt 1", "wait 1", "store: 1", "store", "attempt 1", "wait 1: 1", "attempt 1", "wait 1",
 		},
-		"a node that is forgotten": {"look 11", "rest 11", "look 12", "rest 12", "look 21", "rest 21", "store: 11", "forget 1: 21"},
-		"places from an earlier home": {
-			"look 3", "rest 3", "look-since 2", "rest 2", "look-since 1", "rest 1", "store: 1", "store: 2", "store: 3",
+		"an item stored during an attempt is not missed": {"attempt 1", "store", "wait 1: 1"},
+		"a woken client that leaves passes its wakeup on": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "store: 1", "leave 1: 2",
+		},
+		"a sleeping client that leaves wakes nobody": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "leave 1", "store: 2",
+		},
+		"a served client leaves the queue": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "store: 1", "serve 1", "store: 2",
+		},
+		"leftover items wake the next client": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "store: 1", "serve-left 1: 2",
+		},
+		"a list of two elements wakes two clients": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "attempt 3", "wait 3", "length 2: 1 2", "length 2", "serve 1", "length 2: 3",
+		},
+		"a stream entry wakes all readers": {"attempt 1", "wait 1", "attempt 2", "wait 2", "stream: 1 2"},
+		"an item left for an earlier client wakes that client": {
+			"attempt 1", "wait 1", "attempt 2", "wait-left 2: 1",
+		},
+		"an item left for a woken client wakes nobody else": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "store: 1", "attempt 3", "wait-left 3",
+		},
+		"a wakeup acknowledged without an attempt is passed on": {
+			"attempt 1", "wait 1", "attempt 2", "wait 2", "store: 1", "ack 1: 2",
+		},
+		"a stale acknowledgment is ignored": {
+			"attempt 1", "wait 1", "store: 1", "attempt 1", "wait 1", "store: 1", "ack-earlier 1", "ack 1", "store",
+		},
+		"removing a node passes its wakeups on": {
+			"attempt 11", "wait 11", "attempt 12", "wait 12", "attempt 21", "wait 21", "store: 11", "drop-node 1: 21",
+		},
+		"tickets moved from another node keep their arrival order": {
+			"attempt 3", "wait 3", "attempt-since 2", "wait 2", "attempt-since 1", "wait 1", "store: 1", "store: 2", "store: 3",
 		},
 	} {
 		l := &queueTester{wakeSeqs: map[uint64]uint32{}, now: 100}
 		for i, step := range steps {
 			do, want, _ := strings.Cut(step, ":")
 			if got := l.runStep(t, do); got != strings.TrimSpace(want) {
-				t.Errorf("%s: step %d, %s: called %q", name, i+1, step, got)
+				t.Errorf("%s: step %d, %s: woke %q", name, i+1, step, got)
 			}
 		}
 	}
@@ -58,31 +78,31 @@ var jobs = kv.Key{Bucket: "b", Name: "jobs", Kind: kv.ItemZSet}
 func (l *queueTester) runStep(t *testing.T, step string) string {
 	t.Helper()
 	verb, number := step, uint64(0)
-	if _, err := fmt.Sscan(step, &verb, &number); err != nil && verb != "store" && verb != "concern" {
+	if _, err := fmt.Sscan(step, &verb, &number); err != nil && verb != "store" && verb != "stream" {
 		t.Fatal(step, err)
 	}
 	ticket := Ticket{Node: kv.NodeID(number / 10), Number: number}
 	l.now++
 	switch verb {
-	case "look":
+	case "attempt":
 		l.BeginAttempt(ticket, jobs, l.now, l.now)
-	case "look-since":
+	case "attempt-since":
 		l.BeginAttempt(ticket, jobs, kv.HLC(number), l.now)
-	case "rest", "rest-left":
-		l.Wait(ticket, verb == "rest-left")
+	case "wait", "wait-left":
+		l.Wait(ticket, verb == "wait-left")
 	case "serve", "serve-left":
 		l.Complete(ticket, verb == "serve-left")
 	case "leave":
 		l.Leave(ticket)
-	case "answer":
+	case "ack":
 		l.AckWakeup(Wakeup{ticket, l.wakeSeqs[number]})
-	case "answer-earlier":
+	case "ack-earlier":
 		l.AckWakeup(Wakeup{ticket, l.wakeSeqs[number] - 1})
-	case "forget":
+	case "drop-node":
 		l.RemoveNode(kv.NodeID(number))
-	case "hold":
+	case "length":
 		l.LengthChanged(jobs, int(number))
-	case "concern":
+	case "stream":
 		l.StreamChanged(jobs)
 	case "store":
 		l.ItemStored(jobs)
@@ -113,10 +133,10 @@ func TestStreamWakesOnePerGroup(t *testing.T) {
 		called = append(called, c.Number)
 	}
 	if !slices.Equal(called, []uint64{0, 3, 2, 4}) {
-		t.Error("called:", called)
+		t.Error("woke the wrong tickets:", called)
 	}
 	if l.RemoveNode(1); len(l.groupQueues) > 0 {
-		t.Error("empty lines stay:", l.groupQueues)
+		t.Error("empty queues were not removed:", l.groupQueues)
 	}
 }
 
@@ -150,14 +170,14 @@ func TestVisit(t *testing.T) {
 	l.BeginAttempt(two, jobs, 5, 20)
 	l.Leave(one)
 	if got := l.Visit(1); got != 10 {
-		t.Error("the visit is", got)
+		t.Error("Visit should still be 10, but is", got)
 	}
 	l.Leave(two)
 	if got := l.Visit(1); got != 0 || l.Len() != 0 || len(l.byKey) != 0 {
-		t.Error("the node has no tickets, and its visit is", got)
+		t.Error("state remains after the last ticket has left; Visit is", got)
 	}
 	if l.BeginAttempt(one, jobs, 5, 30); l.Visit(1) != 30 {
-		t.Error("the next visit is", l.Visit(1))
+		t.Error("Visit should be 30 after a new ticket, but is", l.Visit(1))
 	}
 }
 
@@ -173,13 +193,13 @@ func TestWakeupLimit(t *testing.T) {
 	}
 	called := l.TakeWakeups()
 	if len(called) != maxWoken {
-		t.Fatal(len(called), "were called at once")
+		t.Fatal(len(called), "tickets were woken together, want maxWoken")
 	}
 	for len(called) > 0 {
 		l.Complete(called[0].Ticket, false)
 		called = append(called[1:], l.TakeWakeups()...)
 	}
 	if l.Len() != maxWoken {
-		t.Error(l.Len(), "were not served")
+		t.Error(l.Len(), "tickets are still waiting, want maxWoken")
 	}
 }
