@@ -50,7 +50,7 @@ func TestConsole(t *testing.T) {
 	c.put(1, "carts/ann", "milk")
 	c.put(2, "carts/ann", "eggs")
 	p.click(`a[href="#/healing"]`)
-	p.await("hints wait for n3", 20*time.Second, `document.querySelector("#owed tr[data-row=n3]")`)
+	p.await("hints wait for n3", 20*time.Second, `document.querySelector("#hints tr[data-row=n3]")`)
 	p.await("the chart shows them", 30*time.Second, `Number(document.querySelector(".chart .key b").textContent) > 0`)
 	p.screenshot("hints")
 	p.click(`a[href="#/"]`)
@@ -58,7 +58,7 @@ func TestConsole(t *testing.T) {
 	p.await("n3 is up", 60*time.Second, `document.querySelector("tr[data-node=n3][data-level=ok]")`)
 	p.click(`a[href="#/healing"]`)
 	p.await("all hints are delivered", 60*time.Second,
-		`document.querySelector(".chart .key b").textContent === "0" && !document.querySelector("#owed")`)
+		`document.querySelector(".chart .key b").textContent === "0" && !document.querySelector("#hints")`)
 	p.screenshot("healed")
 
 	p.click(`a[href="#/siblings"]`)
@@ -69,7 +69,7 @@ func TestConsole(t *testing.T) {
 	p.click(`.merge button`)
 	p.await("the page asks for confirmation", 5*time.Second, `document.querySelector("dialog[open]")?.textContent.includes("carts/ann")`)
 	p.click(`dialog .danger`)
-	p.await("no key has several values", 10*time.Second, `document.querySelector(".card .quiet")?.textContent === "No keys have siblings."`)
+	p.await("no key has several values", 10*time.Second, `document.querySelector(".card .muted")?.textContent === "No keys have siblings."`)
 	if got := c.get(4, "carts/ann"); got != "milk and eggs" {
 		t.Errorf("the merged value is %q", got)
 	}
@@ -117,7 +117,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 		p.click(button)
 		p.await("the page asks for confirmation", 30*time.Second, `document.querySelector("dialog[open]")`)
 		p.click(`dialog .danger`)
-		p.await("the value is stored", 30*time.Second, `document.getElementById("said").textContent.includes("has one value")`)
+		p.await("the value is stored", 30*time.Second, `document.getElementById("toast").textContent.includes("has one value")`)
 
 		status, header, body := send(http.MethodGet, key, "", nil)
 		got, err := time.Parse(time.RFC3339, header.Get("X-Starling-Expires"))

@@ -1,21 +1,21 @@
 import { get, hasToken, setToken } from './api.js';
 import { h, morphChildren } from './dom.js';
-import { verdictOf } from './health.js';
-import { mark } from './icons.js';
+import { clusterHealth } from './health.js';
+import { statusIcon } from './icons.js';
 import * as cluster from './cluster.js';
 import * as load from './load.js';
 import * as key from './key.js';
 import * as siblings from './siblings.js';
-import * as healing from './repairs.js';
+import * as repairs from './repairs.js';
 
-const pages = { '': cluster, load, key, siblings, healing };
-const pause = 2000; // milliseconds between polls
+const pages = { '': cluster, load, key, siblings, healing: repairs }; // by URL fragment
+const pollInterval = 2000; // milliseconds between polls
 
 const [top, main, foot] = ['top', 'main', 'foot'].map((id) => document.getElementById(id));
 
 const state = { nodes: null, failed: null, route: [], others: [], draw, refresh };
 
-const pageOf = () => pages[state.route[0]] ?? cluster;
+const currentPage = () => pages[state.route[0]] ?? cluster;
 
 function readRoute() {
   const [name, ...rest] = location.hash.replace(/^#\/?/, '').split('/');
@@ -23,7 +23,7 @@ function readRoute() {
 }
 
 function draw() {
-  const page = pageOf();
+  const page = currentPage();
   document.title = `${page.title} – Starling`;
   morphChildren(top, header(page));
   morphChildren(main, content(page));
@@ -31,34 +31,34 @@ function draw() {
 }
 
 function header(page) {
-  const health = state.nodes && verdictOf(state.nodes);
+  const health = state.nodes && clusterHealth(state.nodes);
   return [
     h('a', { class: 'brand', href: '#/' }, h('img', { src: '/console/icon.svg', alt: '', width: 26, height: 26 }), 'Starling'),
     h('nav', { 'aria-label': 'Pages' }, Object.entries(pages).map(([name, p]) => h('a', { href: `#/${name}`, 'aria-current': p === page && 'page' }, p.title))),
-    health && page !== cluster && h('a', { class: `health ${health.level}`, href: '#/' }, mark(health.level), health.title),
+    health && page !== cluster && h('a', { class: `health ${health.level}`, href: '#/' }, statusIcon(health.level), health.title),
   ].filter(Boolean);
 }
 
 function content(page) {
-  if (state.failed?.status === 401 || state.failed?.status === 403) return [door()];
-  if (!state.nodes) return state.failed ? [lost()] : [h('p', { class: 'quiet' }, 'Loading …')];
-  return [state.failed && lost(), state.wrong && h('p', { class: 'notice bad' }, state.wrong), ...page.view(state)].flat().filter(Boolean);
+  if (state.failed?.status === 401 || state.failed?.status === 403) return [loginForm()];
+  if (!state.nodes) return state.failed ? [unreachableNotice()] : [h('p', { class: 'muted' }, 'Loading …')];
+  return [state.failed && unreachableNotice(), state.pageError && h('p', { class: 'notice bad' }, state.pageError), ...page.view(state)].flat().filter(Boolean);
 }
 
 // unreachableNotice reports that the node serving this page is not responding, and links to the console on other nodes.
-function lost() {
+function unreachableNotice() {
   return h('section', { class: 'notice bad' }, h('strong', {}, `${state.nodes?.node ?? 'The node'}, which serves this page, is not responding.`),
     state.others.length > 0 && [' Continue on ', state.others.slice(0, 5).map((n, i) => [i > 0 && ', ', h('a', { href: n.url }, n.name)]), '.']);
 }
 
 // loginForm asks for an access token. It is shown when the cluster has authentication on.
-function door() {
-  const enter = (event) => {
+function loginForm() {
+  const submit = (event) => {
     event.preventDefault();
     setToken(new FormData(event.target).get('token').trim());
     refresh();
   };
-  return h('form', { class: 'card door', onsubmit: enter },
+  return h('form', { class: 'card login', onsubmit: submit },
     h('h1', {}, hasToken() ? 'The token was rejected' : 'This cluster requires authentication'),
     h('p', {}, state.failed.message),
     h('p', {}, 'Run ', h('code', {}, 'starling console --secret-file FILE'), ' on a machine that has the cluster secret, or enter an access token here. The token is stored only in this tab.'),
@@ -67,40 +67,40 @@ function door() {
 }
 
 // otherConsoles returns links to the current page on the other reachable nodes.
-function elsewhere(nodes) {
+function otherConsoles(nodes) {
   return nodes.nodes.filter((n) => n.name !== nodes.node && n.silent === undefined && n.admin_addr)
     .map((n) => ({ name: n.name, url: `${location.protocol}//${n.admin_addr}/${location.hash}` }));
 }
 
-let next;
-let looking = Promise.resolve();
+let pollTimer;
+let polling = Promise.resolve();
 
 // refresh polls the cluster as soon as any poll in progress has finished, and keeps polling while the
 // tab is visible.
 function refresh() {
-  clearTimeout(next);
-  looking = looking.then(look).finally(() => {
-    clearTimeout(next);
-    if (!document.hidden) next = setTimeout(refresh, pause);
+  clearTimeout(pollTimer);
+  polling = polling.then(poll).finally(() => {
+    clearTimeout(pollTimer);
+    if (!document.hidden) pollTimer = setTimeout(refresh, pollInterval);
   });
-  return looking;
+  return polling;
 }
 
-async function look() {
-  const page = pageOf();
+async function poll() {
+  const page = currentPage();
   try {
     state.nodes = await get('/nodes');
     state.failed = null;
-    state.others = elsewhere(state.nodes);
-  } catch (failed) {
-    state.failed = failed;
+    state.others = otherConsoles(state.nodes);
+  } catch (error) {
+    state.failed = error;
   }
-  state.wrong = null;
+  state.pageError = null;
   if (!state.failed) {
     try {
       await page.load?.(state);
-    } catch (failed) {
-      state.wrong = failed.message;
+    } catch (error) {
+      state.pageError = error.message;
     }
   }
   draw();

@@ -1,11 +1,11 @@
 import { get, post } from './api.js';
-import { attempt, say } from './dialog.js';
-import { bytes, count, h, plural, span, svg } from './dom.js';
-import { compareNames, conditionOf, copiesOf, findingsOf, verdictOf } from './health.js';
+import { runAction, showToast } from './dialog.js';
+import { bytes, count, h, plural, duration, svg } from './dom.js';
+import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
 import { ring } from './ring.js';
-import { mark } from './icons.js';
+import { statusIcon } from './icons.js';
 
-let chosen = '';
+let selected = '';
 let processes = new Map(); // the node processes under "starling dev", by node name
 
 export const title = 'Cluster';
@@ -14,16 +14,16 @@ export async function load(state) {
   processes = state.nodes.dev ? new Map((await get('/dev')).map((p) => [p.name, p])) : new Map();
 }
 
-function choose(name, redraw) {
-  chosen = chosen === name ? '' : name;
+function toggleSelected(name, redraw) {
+  selected = selected === name ? '' : name;
   redraw();
   document.querySelector('tr.chosen')?.scrollIntoView({ block: 'nearest' });
 }
 
 // replicaCard shows how many partitions have each number of in-sync replicas.
-function copies(nodes) {
+function replicaCard(nodes) {
   if (!nodes.copies) return null;
-  const { full, quorum } = copiesOf(nodes);
+  const { full, quorum } = replicaCounts(nodes);
   const all = nodes.copies.reduce((a, b) => a + b, 0);
   const levelOf = (n) => (n >= full ? 'ok' : n >= quorum ? 'warn' : 'bad');
   let x = 0;
@@ -35,29 +35,29 @@ function copies(nodes) {
       x += (100 * partitions) / all;
       return rect;
     })),
-    h('ul', { class: 'legend' }, parts.map(({ n, partitions }) => h('li', {}, mark(levelOf(n)),
+    h('ul', { class: 'legend' }, parts.map(({ n, partitions }) => h('li', {}, statusIcon(levelOf(n)),
       `${count(partitions)} with ${n >= full ? (full === 1 ? '1 replica' : `all ${full} replicas`) : `${n} of ${full}`}`,
       n < quorum && ': no quorum'))),
   );
 }
 
 // formatRemedy formats the starling command at the end of a remedy as code.
-function remedy(text) {
+function formatRemedy(text) {
   const at = text.search(/starling [a-z]/);
   return at < 0 ? text : [text.slice(0, at), h('code', {}, text.slice(at))];
 }
 
-function findings(nodes) {
+function findingsCard(nodes) {
   return h('section', { class: 'card' },
     h('h2', {}, 'Diagnostics (starling doctor)'),
-    h('ul', { class: 'findings' }, findingsOf(nodes).map((f) => h('li', {}, mark(f.level), h('span', {},
-      f.text, f.remedy && [': ', remedy(f.remedy)], f.runbook && h('small', { title: 'The entry in docs/runbook.md that has the details' }, f.runbook))))));
+    h('ul', { class: 'findings' }, findingsOf(nodes).map((f) => h('li', {}, statusIcon(f.level), h('span', {},
+      f.text, f.remedy && [': ', formatRemedy(f.remedy)], f.runbook && h('small', { title: 'The entry in docs/runbook.md that has the details' }, f.runbook))))));
 }
 
-function order(node, op, done, state) {
-  return (event) => attempt(event.currentTarget, async () => {
-    await post(`/dev/${op}/${encodeURIComponent(node.name)}`, { patience: 60000 });
-    say(`${node.name} ${done}`);
+function devAction(node, op, done, state) {
+  return (event) => runAction(event.currentTarget, async () => {
+    await post(`/dev/${op}/${encodeURIComponent(node.name)}`, { timeout: 60000 });
+    showToast(`${node.name} ${done}`);
     await state.refresh();
   });
 }
@@ -65,7 +65,7 @@ function order(node, op, done, state) {
 function actions(node, state) {
   const process = processes.get(node.name);
   if (!process) return null;
-  const button = (op, word, done, name) => h('button', { class: name, onclick: order(node, op, done, state), 'aria-label': `${word} ${node.name}`, 'data-op': op }, word);
+  const button = (op, word, done, name) => h('button', { class: name, onclick: devAction(node, op, done, state), 'aria-label': `${word} ${node.name}`, 'data-op': op }, word);
   if (process.state === 'down') return button('restart', 'Start', 'is ready');
   return [
     process.state === 'paused' ? button('resume', 'Resume', 'was resumed') : button('pause', 'Pause', 'is paused'),
@@ -74,18 +74,18 @@ function actions(node, state) {
   ];
 }
 
-function owed(nodes, name) {
+function pendingHints(nodes, name) {
   return nodes.nodes.flatMap((n) => n.repairs?.hints ?? []).filter((hint) => hint.node === name)
     .reduce((sum, hint) => ({ count: sum.count + hint.count, bytes: sum.bytes + hint.bytes }), { count: 0, bytes: 0 });
 }
 
-function row(node, state) {
-  const { level, word } = conditionOf(node);
-  const hints = owed(state.nodes, node.name);
+function nodeRow(node, state) {
+  const { level, word } = nodeStatus(node);
+  const hints = pendingHints(state.nodes, node.name);
   const paused = processes.get(node.name)?.state === 'paused';
   const cell = (label, ...content) => h('td', { 'data-label': label }, content);
-  return h('tr', { class: node.name === chosen && 'chosen', 'data-node': node.name, 'data-level': level },
-    h('th', { scope: 'row' }, mark(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'this node')),
+  return h('tr', { class: node.name === selected && 'chosen', 'data-node': node.name, 'data-level': level },
+    h('th', { scope: 'row' }, statusIcon(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'this node')),
     cell('State', paused ? 'paused' : word),
     state.zones && cell('Zone', node.zone ?? '–'),
     cell('Partitions', count(node.partitions)),
@@ -96,39 +96,39 @@ function row(node, state) {
   );
 }
 
-function table(state) {
+function nodeTable(state) {
   const heads = ['Node', 'State', state.zones && 'Zone', 'Partitions', 'Pending hints', 'Version', 'Client address'].filter(Boolean);
   return h('section', { class: 'card wide' },
     h('h2', {}, 'Nodes'),
     h('table', { class: 'rows' },
       h('thead', {}, h('tr', {}, heads.map((head) => h('th', { scope: 'col' }, head)), state.nodes.dev && h('td', {}))),
-      h('tbody', {}, [...state.nodes.nodes].sort(compareNames).map((n) => row(n, state)))));
+      h('tbody', {}, [...state.nodes.nodes].sort(compareNames).map((n) => nodeRow(n, state)))));
 }
 
 export function view(state) {
   const { nodes } = state;
-  const { level, title: head, text } = verdictOf(nodes);
+  const { level, title: head, text } = clusterHealth(nodes);
   state.zones = nodes.nodes.some((n) => n.zone);
   return [
-    h('section', { class: `verdict ${level}` }, mark(level), h('div', {}, h('h1', {}, head), h('p', {}, text))),
+    h('section', { class: `verdict ${level}` }, statusIcon(level), h('div', {}, h('h1', {}, head), h('p', {}, text))),
     h('div', { class: 'pair' },
-      h('section', { class: 'card center' }, ring(nodes, { chosen, choose: (name) => choose(name, state.draw) }),
-        h('p', { class: 'quiet' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
-      h('div', { class: 'stack' }, findings(nodes), copies(nodes), change(nodes.change))),
-    table(state),
+      h('section', { class: 'card center' }, ring(nodes, { selected, onSelect: (name) => toggleSelected(name, state.draw) }),
+        h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
+      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change))),
+    nodeTable(state),
   ];
 }
 
 // rebalanceCard shows the progress of the current rebalancing, if there is one.
-export function change(now) {
+export function rebalanceCard(now) {
   if (!now) return null;
   const done = now.replicas - now.replicas_left;
   const left = done > 0 && now.seconds > 2 && now.replicas_left > 0 ? (now.seconds * now.replicas_left) / done : 0;
   return h('section', { class: 'card' },
     h('h2', {}, 'Rebalancing'),
-    h('p', {}, `${now.what}, running for ${span(now.seconds)}: ${{ copy: 'the new replicas are copying their data', paused: 'paused', catch_up: 'the replicas are catching up' }[now.phase] ?? now.phase}.`),
+    h('p', {}, `${now.what}, running for ${duration(now.seconds)}: ${{ copy: 'the new replicas are copying their data', paused: 'paused', catch_up: 'the replicas are catching up' }[now.phase] ?? now.phase}.`),
     h('progress', { max: now.replicas, value: done, 'aria-label': 'Replicas copied' }),
-    h('p', { class: 'quiet' }, `${count(now.replicas_left)} of ${plural(now.replicas, 'replica')} left`,
-      now.bytes_left > 0 && `, ${bytes(now.bytes_left)} to fetch`, left > 0 && `, about ${span(left)}`, '.'),
-    now.waits_for?.map((w) => h('p', {}, mark('warn'), ` ${w.node} ${w.why}, for ${span(w.seconds)}`)));
+    h('p', { class: 'muted' }, `${count(now.replicas_left)} of ${plural(now.replicas, 'replica')} left`,
+      now.bytes_left > 0 && `, ${bytes(now.bytes_left)} to fetch`, left > 0 && `, about ${duration(left)}`, '.'),
+    now.waits_for?.map((w) => h('p', {}, statusIcon('warn'), ` ${w.node} ${w.why}, for ${duration(w.seconds)}`)));
 }

@@ -1,41 +1,41 @@
 import { h } from './dom.js';
 
-const box = document.getElementById('ask');
-const line = document.getElementById('said');
+const dialog = document.getElementById('confirmation');
+const toast = document.getElementById('toast');
 
 // confirmAction shows a modal dialog, and resolves to true if the user confirms. text should name the data that would be lost.
-export function ask(title, text, yes) {
+export function confirmAction(title, text, confirmLabel) {
   return new Promise((resolve) => {
-    const answer = (value) => () => { box.close(); resolve(value); };
-    box.replaceChildren(
-      h('h2', { id: 'ask-title' }, title),
+    const closeWith = (value) => () => { dialog.close(); resolve(value); };
+    dialog.replaceChildren(
+      h('h2', { id: 'confirmation-title' }, title),
       h('p', {}, text),
       h('div', { class: 'buttons' },
-        h('button', { autofocus: true, onclick: answer(false) }, 'Cancel'),
-        h('button', { class: 'danger', onclick: answer(true) }, yes)),
+        h('button', { autofocus: true, onclick: closeWith(false) }, 'Cancel'),
+        h('button', { class: 'danger', onclick: closeWith(true) }, confirmLabel)),
     );
-    box.oncancel = () => resolve(false);
-    box.showModal();
+    dialog.oncancel = () => resolve(false);
+    dialog.showModal();
   });
 }
 
-let silence;
+let hideTimer;
 
 // showToast displays the outcome of an action for a few seconds.
-export function say(text, bad = false) {
-  line.textContent = text;
-  line.className = bad ? 'shown bad' : 'shown';
-  clearTimeout(silence);
-  silence = setTimeout(() => { line.className = ''; }, bad ? 12000 : 5000);
+export function showToast(text, isError = false) {
+  toast.textContent = text;
+  toast.className = isError ? 'shown bad' : 'shown';
+  clearTimeout(hideTimer);
+  hideTimer = setTimeout(() => { toast.className = ''; }, isError ? 12000 : 5000);
 }
 
 // runAction disables a button while its action runs, and shows the error if the action fails.
-export async function attempt(button, action) {
+export async function runAction(button, action) {
   button.disabled = true;
   try {
     await action();
-  } catch (failed) {
-    say(failed.message, true);
+  } catch (error) {
+    showToast(error.message, true);
   } finally {
     button.disabled = false;
   }

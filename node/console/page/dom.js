@@ -43,9 +43,9 @@ export function morphChildren(parent, fresh) {
 
 // The rest of this file formats numbers and times for display.
 
-const whole = new Intl.NumberFormat('en');
+const integerFormat = new Intl.NumberFormat('en');
 
-export const count = (n) => whole.format(Math.round(n));
+export const count = (n) => integerFormat.format(Math.round(n));
 
 export const plural = (n, one, many = one + 's') => `${count(n)} ${n === 1 ? one : many}`;
 
@@ -62,7 +62,7 @@ export function bytes(n) {
 }
 
 // duration formats a number of seconds, rounded to a single unit.
-export function span(seconds) {
+export function duration(seconds) {
   for (const [size, unit] of [[86400, 'd'], [3600, 'h'], [60, 'min']]) {
     if (seconds >= 1.5 * size) return `${Math.round(seconds / size)} ${unit}`;
   }
@@ -78,4 +78,4 @@ export function latency(seconds) {
 
 export const clock = (unix) => new Date(1000 * unix).toLocaleTimeString('en-GB');
 
-export const ago = (time) => `${span((Date.now() - new Date(time)) / 1000)} ago`;
+export const ago = (time) => `${duration((Date.now() - new Date(time)) / 1000)} ago`;

@@ -6,7 +6,7 @@ const byName = new Intl.Collator('en', { numeric: true });
 export const compareNames = (a, b) => byName.compare(a.name, b.name);
 
 // nodeStatus returns a node's status level (ok, warn, bad or off) and a short label for it.
-export function conditionOf(node) {
+export function nodeStatus(node) {
   if (node.silent !== undefined) return node.alive ? { level: 'bad', word: 'not responding' } : { level: 'bad', word: 'down' };
   if (!node.member) return { level: 'off', word: 'not a member' };
   if (node.problems?.length) return { level: 'bad', word: 'not ready' };
@@ -19,20 +19,20 @@ export function conditionOf(node) {
 export const membersOf = (state) => state.nodes.filter((n) => n.member);
 
 // replicaCounts returns the number of replicas that each partition should have, and the size of a quorum.
-export function copiesOf(state) {
+export function replicaCounts(state) {
   const full = Math.min(state.n, membersOf(state).length);
   return { full, quorum: Math.floor(full / 2) + 1 };
 }
 
-export const list = (names) => names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`;
+export const joinNames = (names) => names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`;
 
 // clusterHealth summarizes the cluster's health as a status level, a title and an explanation.
-export function verdictOf(state) {
+export function clusterHealth(state) {
   if (!state.copies) return { level: 'warn', title: 'The cluster has not formed yet', text: `${state.node} is waiting for the other nodes, or to be added to the cluster.` };
-  const { full, quorum } = copiesOf(state);
+  const { full, quorum } = replicaCounts(state);
   const unserved = state.copies.slice(0, quorum).reduce((a, b) => a + b, 0);
   const down = membersOf(state).filter((n) => n.silent !== undefined).map((n) => n.name);
-  const title = down.length > 0 && `${down.length > 4 ? plural(down.length, 'node') : list(down)} ${down.length === 1 ? 'is' : 'are'} not responding`;
+  const title = down.length > 0 && `${down.length > 4 ? plural(down.length, 'node') : joinNames(down)} ${down.length === 1 ? 'is' : 'are'} not responding`;
   if (unserved > 0) {
     return {
       level: 'bad', title: title || 'Too few replicas are in sync',
@@ -44,7 +44,7 @@ export function verdictOf(state) {
     return { level: 'warn', title, text: state.copies[quorum] > 0 && quorum < full ? `${served} If one more node fails, some keys may become unavailable.` : served };
   }
   if (state.copies.slice(0, full).some((n) => n > 0)) return { level: 'warn', title: 'Some replicas are catching up', text: served };
-  if (state.nodes.some((n) => n.member && conditionOf(n).level !== 'ok')) return { level: 'warn', title: 'A node needs attention', text: served };
+  if (state.nodes.some((n) => n.member && nodeStatus(n).level !== 'ok')) return { level: 'warn', title: 'A node needs attention', text: served };
   if (findingsOf(state).some((f) => f.level !== 'ok')) return { level: 'warn', title: 'Something needs attention', text: served };
   return { level: 'ok', title: 'The cluster is healthy', text: `${plural(membersOf(state).length, 'node')} up. Every partition has ${full === 1 ? 'its replica' : `all ${full} replicas`} in sync.` };
 }

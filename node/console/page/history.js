@@ -1,20 +1,20 @@
 // The last hour of every node's statistics, fetched from /history and cached while the page is open.
 import { get } from './api.js';
 
-const every = 5; // seconds between samples
+const sampleInterval = 5; // seconds between samples
 const hour = 3600;
 
 const nodes = new Map(); // each node's samples, oldest first, by node name
-let asked = 0;
+let lastFetch = 0;
 
-export async function follow() {
-  if (Date.now() - asked < 1000 * every) return; // no new sample can exist yet
-  asked = Date.now();
+export async function fetchHistory() {
+  if (Date.now() - lastFetch < 1000 * sampleInterval) return; // no new sample can exist yet
+  lastFetch = Date.now();
   const last = [...nodes.values()].map((samples) => samples.at(-1)?.time ?? 0);
   // The nodes' clocks may differ, so request an overlapping range and drop the duplicate samples.
-  const after = last.length > 0 ? Math.max(0, Math.min(...last) - 2 * every) : 0;
-  const told = await get(after > 0 ? `/history?after=${after}` : '/history');
-  for (const [name, h] of Object.entries(told.nodes)) {
+  const after = last.length > 0 ? Math.max(0, Math.min(...last) - 2 * sampleInterval) : 0;
+  const response = await get(after > 0 ? `/history?after=${after}` : '/history');
+  for (const [name, h] of Object.entries(response.nodes)) {
     const samples = nodes.get(name) ?? [];
     const newest = samples.at(-1)?.time ?? 0;
     h.at.forEach((time, i) => {
@@ -24,22 +24,22 @@ export async function follow() {
   }
   // A node that has stopped reporting keeps its samples. Advance its last timestamp, so that it does not hold back
   // the start of the next request.
-  for (const [name, samples] of nodes) if (!(name in told.nodes) && samples.length > 0) samples.at(-1).time = Math.max(samples.at(-1).time, after + every);
+  for (const [name, samples] of nodes) if (!(name in response.nodes) && samples.length > 0) samples.at(-1).time = Math.max(samples.at(-1).time, after + sampleInterval);
 }
 
-export const names = () => [...nodes.keys()];
+export const nodeNames = () => [...nodes.keys()];
 
 const add = (into, counts) => counts.forEach((n, i) => { into[i] = (into[i] ?? 0) + n; });
 
 // aggregate sums the samples of the named node, or of all nodes if name is empty, into about maxBins time intervals.
-export function bins(name, most) {
+export function aggregate(name, maxBins) {
   const chosen = name ? [nodes.get(name) ?? []] : [...nodes.values()];
   const all = chosen.flat();
-  if (all.length === 0) return { from: 0, to: 1, size: every, list: [] };
+  if (all.length === 0) return { from: 0, to: 1, size: sampleInterval, list: [] };
   const to = Math.max(...all.map((s) => s.time));
   const first = Math.min(...all.map((s) => s.time));
   const from = Math.min(first, to - 300);
-  const size = every * Math.max(1, Math.ceil((to - from) / every / most));
+  const size = sampleInterval * Math.max(1, Math.ceil((to - from) / sampleInterval / maxBins));
   const byTime = new Map();
   for (const samples of chosen) {
     for (const s of samples) {

@@ -7,7 +7,7 @@ const shapes = {
   off: 'M8 3.5a4.5 4.5 0 1 0 0 9a4.5 4.5 0 1 0 0-9z',
 };
 
-const words = { ok: 'Good', warn: 'Warning', bad: 'Error', off: 'Inactive' };
+const labels = { ok: 'Good', warn: 'Warning', bad: 'Error', off: 'Inactive' };
 
 // statusIcon shows a status level by shape as well as by color, for color-blind users.
-export const mark = (level) => svg('svg', { viewBox: '0 0 16 16', class: `mark ${level}`, role: 'img', 'aria-label': words[level] }, svg('path', { d: shapes[level] }));
+export const statusIcon = (level) => svg('svg', { viewBox: '0 0 16 16', class: `mark ${level}`, role: 'img', 'aria-label': labels[level] }, svg('path', { d: shapes[level] }));

@@ -1,62 +1,62 @@
 import { svg } from './dom.js';
-import { compareNames, conditionOf, membersOf } from './health.js';
+import { compareNames, nodeStatus, membersOf } from './health.js';
 
-const [width, height, radius, thick] = [340, 300, 112, 24];
+const [width, height, radius, thickness] = [340, 300, 112, 24];
 const gap = { node: 0.02, zone: 0.03 }; // maximum gaps between arcs, as fractions of the circle
 
-const at = (turn, r) => {
+const pointAt = (turn, r) => {
   const angle = 2 * Math.PI * (turn - 0.25);
   return [width / 2 + r * Math.cos(angle), height / 2 + r * Math.sin(angle)].map((v) => v.toFixed(1));
 };
 
 function arc(from, to, r) {
   if (to - from > 0.999) to = from + 0.999; // SVG draws nothing for an arc that ends where it starts
-  return `M${at(from, r)}A${r} ${r} 0 ${to - from > 0.5 ? 1 : 0} 1 ${at(to, r)}`;
+  return `M${pointAt(from, r)}A${r} ${r} 0 ${to - from > 0.5 ? 1 : 0} 1 ${pointAt(to, r)}`;
 }
 
-const short = (name, most) => (name.length > most ? `${name.slice(0, most - 1)}…` : name);
+const truncate = (name, maxLength) => (name.length > maxLength ? `${name.slice(0, maxLength - 1)}…` : name);
 
 function label(turn, r, text, name) {
-  const [x, y] = at(turn, r);
+  const [x, y] = pointAt(turn, r);
   const side = Math.cos(2 * Math.PI * (turn - 0.25));
   const anchor = name === 'zone' || Math.abs(side) < 0.3 ? 'middle' : side > 0 ? 'start' : 'end';
   return svg('text', { x, y, 'text-anchor': anchor, 'dominant-baseline': 'middle', class: name }, text);
 }
 
 // layoutArcs assigns each member an arc of the circle. members must be sorted by zone; zones are separated by wider gaps.
-function place(members) {
+function layoutArcs(members) {
   const zones = new Set(members.map((n) => n.zone ?? '')).size;
   const between = { node: members.length > 1 ? Math.min(gap.node, 0.2 / members.length) : 0, zone: zones > 1 ? Math.min(gap.zone, 0.2 / zones) : 0 };
   const share = members.reduce((sum, n) => sum + Math.max(1, n.partitions), 0);
-  const room = 1 - between.node * members.length - between.zone * zones;
+  const available = 1 - between.node * members.length - between.zone * zones;
   let turn = between.zone / 2;
   return members.map((n, i) => {
     if (i > 0 && (members[i - 1].zone ?? '') !== (n.zone ?? '')) turn += between.zone;
     const from = turn + between.node / 2;
-    const to = from + (room * Math.max(1, n.partitions)) / share;
+    const to = from + (available * Math.max(1, n.partitions)) / share;
     turn = to + between.node / 2;
     return { node: n, from, to };
   });
 }
 
 // ring draws one arc for each member, with a length proportional to the member's share of the partitions.
-export function ring(state, { chosen, choose }) {
+export function ring(state, { selected, onSelect }) {
   const members = membersOf(state).sort((a, b) => (a.zone ?? '').localeCompare(b.zone ?? '') || compareNames(a, b));
-  const parts = place(members);
+  const parts = layoutArcs(members);
   const zones = new Map();
   for (const p of parts) if (p.node.zone) zones.set(p.node.zone, { from: zones.get(p.node.zone)?.from ?? p.from, to: p.to });
   const up = members.filter((n) => n.silent === undefined).length;
   return svg('svg', { viewBox: `0 0 ${width} ${height}`, class: 'ring', role: 'img', 'aria-label': `${up} of ${members.length} members are up` },
     parts.map(({ node, from, to }) => {
-      const { level, word } = conditionOf(node);
+      const { level, word } = nodeStatus(node);
       return svg('path', {
-        d: arc(from, to, radius), 'stroke-width': thick, class: `arc ${level}${node.name === chosen ? ' chosen' : ''}`, 'data-node': node.name, onclick: () => choose(node.name),
+        d: arc(from, to, radius), 'stroke-width': thickness, class: `arc ${level}${node.name === selected ? ' chosen' : ''}`, 'data-node': node.name, onclick: () => onSelect(node.name),
       }, svg('title', {}, `${node.name}: ${word}, ${node.partitions} partitions${node.zone ? `, zone ${node.zone}` : ''}`));
     }),
-    parts.filter((p) => (p.to - p.from) * 2 * Math.PI * radius > 14).map(({ node, from, to }) => label((from + to) / 2, radius + thick / 2 + 12, short(node.name, 8), 'name')),
+    parts.filter((p) => (p.to - p.from) * 2 * Math.PI * radius > 14).map(({ node, from, to }) => label((from + to) / 2, radius + thickness / 2 + 12, truncate(node.name, 8), 'name')),
     [...zones].map(([zone, { from, to }]) => [
-      svg('path', { d: arc(from, to, radius - thick / 2 - 7), class: 'zone-line' }),
-      label((from + to) / 2, radius - thick / 2 - 20, short(zone, 9), 'zone'),
+      svg('path', { d: arc(from, to, radius - thickness / 2 - 7), class: 'zone-line' }),
+      label((from + to) / 2, radius - thickness / 2 - 20, truncate(zone, 9), 'zone'),
     ]),
     svg('text', { x: width / 2, y: height / 2 - 4, 'text-anchor': 'middle', class: 'figure' }, up === members.length ? `${up}` : `${up} of ${members.length}`),
     svg('text', { x: width / 2, y: height / 2 + 18, 'text-anchor': 'middle', class: 'unit' }, up === 1 ? 'node up' : 'nodes up'));

@@ -1,7 +1,7 @@
 // Decoding and display of stored values, which may contain arbitrary bytes.
 import { bytes, h } from './dom.js';
 
-export function decode(base64) {
+export function decodeBase64(base64) {
   return Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
 }
 
@@ -40,11 +40,11 @@ export function textOf(data) {
   }
 }
 
-const most = 2000; // maximum number of characters in a preview
+const maxPreview = 2000; // maximum number of characters in a preview
 
 export function preview(data) {
   const text = textOf(data);
-  if (text === null) return h('span', { class: 'quiet' }, `${bytes(data.length)} of binary data`);
-  if (text === '') return h('span', { class: 'quiet' }, 'empty');
-  return h('pre', {}, text.slice(0, most), text.length > most && ' …');
+  if (text === null) return h('span', { class: 'muted' }, `${bytes(data.length)} of binary data`);
+  if (text === '') return h('span', { class: 'muted' }, 'empty');
+  return h('pre', {}, text.slice(0, maxPreview), text.length > maxPreview && ' …');
 }
