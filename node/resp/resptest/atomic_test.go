@@ -7,13 +7,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 // readWhileWriting repeats the reads while another client repeats the writes. It fails the test if a read
 // gets a reply that reads does not list for it. The first round of writes finishes before any read starts.
 func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
 	t.Helper()
-	const rounds = 60
 	writer := connect(t)
 	write := func() {
 		for _, line := range writes {
@@ -43,7 +44,7 @@ func readWhileWriting(t *testing.T, db string, writes []string, reads map[string
 			}
 		})
 	}
-	for range rounds {
+	for range trials.Of(60) {
 		write()
 	}
 	close(written)

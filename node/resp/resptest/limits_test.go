@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -146,18 +147,24 @@ func numberedCommand(command, key string, n, times int) []string {
 	return args
 }
 
+// One command can write, rename and delete a large collection. At full size, the sorted set has more members than
+// one log record of release 0.3 can hold.
 func TestOneCommandChangesManyItems(t *testing.T) {
 	skipIfShort(t)
-	const n = kv.MaxPendingWritesOld + 1000
+	n, length := kv.MaxPendingWritesOld+1000, 100_000
+	if !trials.All() {
+		n, length = n/5, length/5
+	}
+	low, high := strconv.Itoa(n/4), strconv.Itoa(n-n/16)
 	c, key, all := checker{conn: connect(t), t: t}, t.Name(), strconv.Itoa(n)
 	c.doLine("SELECT 8")
 	c.want(all, numberedCommand("ZADD", key, n, 2)...)
 	c.want("OK", "RENAME", key, key+"-2")
 	c.want("0", "ZCARD", key)
 	for _, c.inScript = range []bool{false, true} {
-		c.want("10001", "ZCOUNT", key+"-2", "5000", "15000")
-		c.want("16000", "ZRANK", key+"-2", "16000")
-		c.want(`["12345"]`, "ZRANGE", key+"-2", "12345", "12345")
+		c.want(strconv.Itoa(n-n/16-n/4+1), "ZCOUNT", key+"-2", low, high)
+		c.want(high, "ZRANK", key+"-2", high)
+		c.want(quotedList(high), "ZRANGE", key+"-2", high, high)
 	}
 	c.want(strconv.Itoa(n-1), "ZREMRANGEBYSCORE", key+"-2", "1", "+inf")
 	for _, c.inScript = range []bool{false, true} {
@@ -166,9 +173,9 @@ func TestOneCommandChangesManyItems(t *testing.T) {
 	}
 
 	c.inScript = false
-	c.want("100000", numberedCommand("RPUSH", key, 100_000, 1)...)
+	c.want(strconv.Itoa(length), numberedCommand("RPUSH", key, length, 1)...)
 	c.want("OK", "RENAME", key, key+"-3")
-	c.want(`"99999"`, "LINDEX", key+"-3", "-1")
+	c.want(strconv.Quote(strconv.Itoa(length-1)), "LINDEX", key+"-3", "-1")
 	c.want("2", "DEL", key+"-2", key+"-3")
 }
 
