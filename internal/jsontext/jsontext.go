@@ -140,7 +140,7 @@ func (n *Name) UnmarshalText(b []byte) error {
 	}
 	decoded, err := base64.StdEncoding.AppendDecode(nil, encoded)
 	if err != nil {
-		return fmt.Errorf("invalid base64 in the name %.100q: a name that itself starts with %q must be base64-encoded after that prefix", b, base64Prefix)
+		return fmt.Errorf("invalid base64 in the name %.100q: a name that itself starts with %q must also be base64-encoded", b, base64Prefix)
 	}
 	*n = Name(decoded)
 	return nil

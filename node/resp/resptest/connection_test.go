@@ -172,7 +172,8 @@ func TestLargeReplies(t *testing.T) {
 		t.Errorf("in a script: %.100s", got)
 	}
 	for _, subcommand := range []string{"DOCS", "INFO"} {
-		if got := c.do(append([]string{"COMMAND", subcommand}, slices.Repeat([]string{"client"}, 100_000)...)...); !strings.HasPrefix(got, "OOM ") {
+		args := append([]string{"COMMAND", subcommand}, slices.Repeat([]string{"client"}, 100_000)...)
+		if got := c.do(args...); !strings.HasPrefix(got, "OOM ") {
 			t.Errorf("COMMAND %s: %.100s", subcommand, got)
 		}
 	}

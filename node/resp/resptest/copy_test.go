@@ -42,7 +42,8 @@ func TestCopiedBuckets(t *testing.T) {
 	for _, command := range []string{
 		"SET text milk EX 3600", "INCR number", "SADD set a b c", "HSET hash a 1 b 2", "HINCRBY hash a 5", "ZADD zset 1 a 2.5 b",
 		"ZINCRBY zset 1 a", "RPUSH list a b c", "PEXPIREAT list 4102444800000", "XADD stream 1-1 name Ann", "XADD stream 2-1 name Bob",
-		repeatArgs("SADD large", 2500, "member-%d"), repeatArgs("RPUSH long", 3000, strings.Repeat("x", 700)+"%d"), "SET big " + strings.Repeat("x", 900_000),
+		repeatArgs("SADD large", 2500, "member-%d"), repeatArgs("RPUSH long", 3000, strings.Repeat("x", 700)+"%d"),
+		"SET big " + strings.Repeat("x", 900_000),
 	} {
 		if got := a.doLine(command); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONG") {
 			t.Fatalf("%.50s: %s", command, got)

@@ -73,7 +73,8 @@ func runGoRedisCalls(t *testing.T, address string, protocol int, newPipeline fun
 		all.redisClient = pipeline
 	}
 	for _, calls := range []func(recorder){
-		callStrings, callNumbers, callKeys, callHashes, callSets, callZSets, callZSetsByScore, callZSetsByLex, callZSetCombinations, callScripts, callServer,
+		callStrings, callNumbers, callKeys, callHashes, callSets, callZSets, callZSetsByScore, callZSetsByLex,
+		callZSetCombinations, callScripts, callServer,
 	} {
 		calls(all)
 	}
