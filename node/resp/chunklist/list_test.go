@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 // fakeStore holds the records of one list in place of a cluster.
@@ -171,7 +173,7 @@ func checkContents(t *rapid.T, s *fakeStore, want [][]byte) {
 	}
 }
 
-// A queue through which 100,000 elements pass leaves no records behind, and its operations do not become more
+// A queue through which many elements pass leaves no records behind, and its operations do not become more
 // expensive.
 func TestQueueStaysSmall(t *testing.T) {
 	for _, stuck := range []int{0, 1} { // number of elements that stay at the front forever
@@ -186,7 +188,8 @@ func TestQueueStaysSmall(t *testing.T) {
 		for i := range stuck {
 			do(func(c *List) error { return c.Push(Front, fmt.Append(nil, "stuck", i)) })
 		}
-		const waiting, all = 200, 100_000
+		const waiting = 200
+		all := int(trials.Of(100_000))
 		for i := range all {
 			do(func(c *List) error { return c.Push(Back, fmt.Append(nil, i)) })
 			if i < waiting {
