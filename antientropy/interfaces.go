@@ -118,7 +118,9 @@ type Mover interface {
 	// RequestRepair asks the node to to pull keys from the node from. held has the same meaning as for Pull.
 	// room is the number of keys that the node accepts in the next request. If room is 0, the caller should
 	// wait for pause.
-	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, room int, pause time.Duration, err error)
+	RequestRepair(
+		ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool,
+	) (held []bool, room int, pause time.Duration, err error)
 }
 
 // FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were

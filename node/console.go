@@ -115,7 +115,8 @@ func (h *history) History(after int64) schema.History {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	out := schema.History{
-		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, PendingHints: []uint32{}, Reads: [][]uint32{}, Writes: [][]uint32{},
+		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, PendingHints: []uint32{}, Reads: [][]uint32{},
+		Writes: [][]uint32{},
 	}
 	for i := 1; i < len(h.ring); i++ {
 		before, s := h.ring[(h.next+i-1)%len(h.ring)], h.ring[(h.next+i)%len(h.ring)]

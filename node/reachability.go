@@ -365,7 +365,9 @@ func (l *outboundProber) listUnreachable() (all []schema.UnreachablePeer) {
 	for _, m := range l.dialTargets() {
 		if err := l.lastError(m.ID); err != nil {
 			address, _ := l.gossip.Resolve(m.ID) // every member has an address
-			all = append(all, schema.UnreachablePeer{Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID)})
+			all = append(all, schema.UnreachablePeer{
+				Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID),
+			})
 		}
 	}
 	return all

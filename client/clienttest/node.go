@@ -94,7 +94,8 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 			Admin: func(string) bool { return false }, Now: time.Now,
 		}),
 		// These are used only by the admin port, which this node does not have.
-		Repairs: struct{ repairs }{}, Rebalancer: struct{ admin.Rebalancer }{}, Backups: struct{ admin.Backups }{}, Access: struct{ admin.Access }{},
+		Repairs: struct{ repairs }{}, Rebalancer: struct{ admin.Rebalancer }{}, Backups: struct{ admin.Backups }{},
+		Access:   struct{ admin.Access }{},
 		Overview: struct{ admin.Overview }{},
 	})
 	if err != nil {

@@ -114,7 +114,9 @@ func (e Entry) appendChange(dst []byte) []byte {
 
 func readEntry(b []byte) (Entry, error) {
 	rd := wire.NewReader(b)
-	e := Entry{Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64())}
+	e := Entry{
+		Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64()),
+	}
 	for range rd.Count(9, kv.MaxN) {
 		e.Uses = append(e.Uses, Use{rd.Byte(), kv.HLC(rd.Uint64())})
 	}

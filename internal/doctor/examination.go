@@ -155,7 +155,8 @@ func (e *examination) checkNode(n schema.Node) {
 // checkRebalancing reports a topology change that is making no progress.
 func (e *examination) checkRebalancing() {
 	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && fromSeconds(c.StalledSeconds) > maxStall {
-		e.addf(Warn, CatchingUp, "starling cluster", "rebalancing (%s) has made no progress for %s", c.Description, FormatDuration(fromSeconds(c.StalledSeconds)))
+		e.addf(Warn, CatchingUp, "starling cluster", "rebalancing (%s) has made no progress for %s", c.Description,
+			FormatDuration(fromSeconds(c.StalledSeconds)))
 	}
 }
 

@@ -131,6 +131,7 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 	}
 	if waiting := fromSeconds(report.Reap.Blocked); waiting > maxReapDelay && len(report.Reap.Missing) > 0 {
 		e.addf(Warn, DeletesWait, "check its log",
-			"tombstone garbage collection on %s has been blocked by %s for %s", name, strings.Join(report.Reap.Missing, ", "), FormatDuration(waiting))
+			"tombstone garbage collection on %s has been blocked by %s for %s", name, strings.Join(report.Reap.Missing, ", "),
+			FormatDuration(waiting))
 	}
 }

@@ -94,7 +94,10 @@ var layers = []layer{
 	{path: "internal/doctor", rank: 135, pure: true},
 	{path: "node/core", rank: 138},
 	{path: "node", rank: 140},
-	{path: "client", rank: 140, only: []string{"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "client/clienttest"}},
+	{path: "client", rank: 140, only: []string{
+		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer",
+		"client/clienttest",
+	}},
 	{path: "client/clienttest", rank: 140},
 
 	{path: "internal/cli", rank: 150},

@@ -25,32 +25,15 @@ func sizeLimit(folder string) size {
 	return size{files: 25, lines: 5000}
 }
 
-// oversized lists the packages that are still to be split, each with the size that it must not exceed until then.
-// The list only shrinks: add no package, and raise no number.
-var oversized = map[string]size{}
-
 func TestPackageSizes(t *testing.T) {
-	sizes := make(map[string]size)
 	for _, folder := range folders(t) {
 		name, err := filepath.Rel(root, folder)
 		if err != nil {
 			t.Fatal(err)
 		}
-		sizes[filepath.ToSlash(name)] = measure(t, folder)
-	}
-	for name, got := range sizes {
-		limit, excepted := oversized[name]
-		if !excepted {
-			limit = sizeLimit(name)
-		}
-		if !got.fits(limit) {
+		if got, limit := measure(t, folder), sizeLimit(filepath.ToSlash(name)); !got.fits(limit) {
 			t.Errorf("%s has %d source files and %d lines, and may have %d and %d: merge files by subject, or split the package",
 				name, got.files, got.lines, limit.files, limit.lines)
-		}
-	}
-	for name := range oversized {
-		if sizes[name].fits(sizeLimit(name)) {
-			t.Errorf("%s is within the limits: remove it from the list of oversized packages", name)
 		}
 	}
 }
@@ -74,7 +57,8 @@ func measure(t *testing.T, folder string) (s size) {
 // The root shows only the public packages and the main parts of the design. Everything else belongs under internal, or
 // under the package that uses it.
 func TestRootFolders(t *testing.T) {
-	allowed := strings.Fields("antientropy bench chaos client cmd coordinator deploy docs hints internal kv merkle node readrepair ring vclock")
+	allowed := strings.Fields(`antientropy bench chaos client cmd coordinator deploy docs
+		hints internal kv merkle node readrepair ring vclock`)
 	for _, folder := range folders(t) {
 		name, err := filepath.Rel(root, folder)
 		if err != nil {

@@ -15,7 +15,9 @@ func TestProgress(t *testing.T) {
 	s := Situation{View: k.View, Prospect: k.Prospect, Statuses: make(map[kv.NodeID]Status)}
 	for _, n := range k.All {
 		if n.Name != "n2" {
-			s.Statuses[n.ID] = Status{View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Synced: n.Name != "n4", Bytes: n.Status.Bytes}
+			s.Statuses[n.ID] = Status{
+				View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Synced: n.Name != "n4", Bytes: n.Status.Bytes,
+			}
 		}
 	}
 	s.Statuses[4] = Status{View: k.View.Digest(), PendingView: pending.Digest(), Registered: true, Behind: 192, Partitions: 768}

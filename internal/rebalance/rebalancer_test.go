@@ -61,7 +61,9 @@ func (h *fakeNode) Sync(_ context.Context, id kv.NodeID) (Status, error) {
 		return Status{}, errDown
 	}
 	err := errors.Join(o.mergeState(h.view, h.prospect), h.mergeState(o.view, o.prospect))
-	return Status{View: o.view.Digest(), PendingView: o.view.Ahead(o.prospect).Digest(), Registered: true, Synced: true, WantsToJoin: o.wants}, err
+	return Status{
+		View: o.view.Digest(), PendingView: o.view.Ahead(o.prospect).Digest(), Registered: true, Synced: true, WantsToJoin: o.wants,
+	}, err
 }
 
 func (h *fakeNode) UpdateView(fn func(ring.View) (ring.View, error)) error {

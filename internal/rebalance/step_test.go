@@ -53,7 +53,10 @@ func TestNext(t *testing.T) {
 			"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.PendingView = s.View }),
 			Wait, "n2", ReasonOtherView,
 		},
-		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Registered = false }), Wait, "n3", ReasonUnregistered},
+		{
+			"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Registered = false }), Wait, "n3",
+			ReasonUnregistered,
+		},
 		{"an operator paused it", allReady(paused), Wait, "", ReasonPaused},
 		{"all members have caught up", allReady(joined), Retire, "", 0},
 		{

@@ -121,7 +121,9 @@ type announceResult struct {
 
 // NewAnnouncer returns an Announcer. It does nothing until [Announcer.Run] is called.
 func NewAnnouncer(c AnnouncerConfig) *Announcer {
-	return &Announcer{AnnouncerConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing)}
+	return &Announcer{
+		AnnouncerConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing),
+	}
 }
 
 // Run announces the node and keeps it registered until ctx is canceled. It returns after all announcements in

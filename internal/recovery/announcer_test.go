@@ -101,7 +101,8 @@ func (c *cluster) startOne(m *machine) {
 	noError(c.t, err)
 	m.up.Store(l)
 	k := NewAnnouncer(AnnouncerConfig{
-		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(), Random: func() uint64 { return uint64(m.id) },
+		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(),
+		Random: func() uint64 { return uint64(m.id) },
 		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error) {
 			if c.rejectsProcess(to, m) {
 				time.Sleep(2 * latency)

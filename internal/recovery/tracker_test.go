@@ -111,7 +111,8 @@ func TestDataLossAndCatchUp(t *testing.T) {
 		t.Error("a partition that was not merged is in sync")
 	}
 	s := l.Stats()
-	if s.OutOfSync != partitions-1 || s.DataLosses != 1 || s.Cause != CauseUnsynced || s.Since.Before(before) || s.QuarantinePending || s.Registered {
+	if s.OutOfSync != partitions-1 || s.DataLosses != 1 || s.Cause != CauseUnsynced || s.Since.Before(before) || s.QuarantinePending ||
+		s.Registered {
 		t.Errorf("%+v", s)
 	}
 

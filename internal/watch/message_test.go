@@ -40,6 +40,9 @@ func FuzzMessages(f *testing.F) {
 		wiretest.Message(DecodeChangesRequest, ChangesRequest{Bucket: "b", Since: 300, Wait: time.Second}),
 		wiretest.Message(DecodeChangesReply, ChangesReply{Changes: some, Until: 5, Floor: 1, Complete: true}),
 		wiretest.Message(DecodeScanRequest, ScanRequest{Bucket: "b", Prefix: "a", Since: 3, Next: 70_000, Keys: []kv.Key{some[0].Key}}),
-		wiretest.Message(DecodeScanReply, ScanReply{Changes: some, Next: 9, History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}}}),
+		wiretest.Message(DecodeScanReply, ScanReply{
+			Changes: some, Next: 9,
+			History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}},
+		}),
 	)
 }

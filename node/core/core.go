@@ -209,7 +209,8 @@ func (c *Core) openTables() (err error) {
 		return err
 	}
 	dropExpired := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
-	c.accessTable, err = membership.OpenSharedTable("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
+	c.accessTable, err = membership.OpenSharedTable("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode,
+		dropExpired)
 	if err != nil || !c.opts.RequireAuth || c.accessTable.Current().Mode() != (access.Mode{}) {
 		return err
 	}

@@ -102,7 +102,9 @@ func (c *Core) initRepairs() {
 		Starts:        func() uint64 { return c.ledger.Start().Number },
 		ScheduleCheck: r.exchanger.ScheduleCheck, NeedsMerge: r.exchanger.NeedsMerge,
 	})
-	r.hintLog = hints.NewLog(hints.LogConfig{Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints")})
+	r.hintLog = hints.NewLog(hints.LogConfig{
+		Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints"),
+	})
 	r.replayer = hints.NewReplayer(hints.ReplayConfig{
 		Self: c.id, Hints: r.hintLog, Store: c.store, Fallback: c.store, Peers: c.client, Ownership: hintPlacement{c.pendingLayouts},
 		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"),

@@ -117,8 +117,11 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 			// Garbage collection ran in the meantime. Any number other than the current one signals that.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
-			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: fmt.Errorf("a replica for n=%d is down: restore again when all nodes are up",
-				records[i].Record.NMax)}
+			fates[i] = admin.RestoreOutcome{
+				Status: admin.RestoreFailed,
+				Err: fmt.Errorf("a replica for n=%d is down: restore again when all nodes are up",
+					records[i].Record.NMax),
+			}
 		case err != nil:
 			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		default:
@@ -194,7 +197,9 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.Ba
 // pushToReplica asks another replica to fetch records from this node, and retries until ctx is done or the
 // replica fails. It returns the positions of the records that the replica still lacks, and stores hints for
 // them.
-func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, records []admin.BackupRecord, positions []int) (remaining []int) {
+func (b backupService) pushToReplica(
+	ctx context.Context, owner kv.NodeID, records []admin.BackupRecord, positions []int,
+) (remaining []int) {
 	remaining = slices.Clone(positions)
 	for len(remaining) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
 		batch := remaining[:min(len(remaining), pushBatchSize)]

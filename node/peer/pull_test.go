@@ -387,7 +387,8 @@ func TestRepairsAreBounded(t *testing.T) {
 			t.Errorf("received calls %q", asked)
 		}
 		c.stores[1].capacity = 1
-		if _, capacity, pause, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keysNamed("a"), false); err != nil || capacity != 1 || pause != 0 {
+		if _, capacity, pause, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keysNamed("a"), false); err != nil || capacity != 1 ||
+			pause != 0 {
 			t.Errorf("capacity %d, pause %v, error %v", capacity, pause, err)
 		}
 	})

@@ -90,7 +90,9 @@ var (
 )
 
 // SyncBuckets exchanges the table of bucket properties with a node.
-func (c *Client) SyncBuckets(ctx context.Context, to kv.NodeID, w tablesync.Message[bucket.Table]) (tablesync.Message[bucket.Table], error) {
+func (c *Client) SyncBuckets(
+	ctx context.Context, to kv.NodeID, w tablesync.Message[bucket.Table],
+) (tablesync.Message[bucket.Table], error) {
 	return callDecoded(ctx, c, to, methodBuckets, w, decodeBuckets)
 }
 

@@ -326,7 +326,9 @@ func (r *changeLog) add(n kv.News) {
 //
 // complete is false if the in-memory log does not reach back to since. The caller must then use
 // [Store.ScanChanges].
-func (s *Store) Changes(ctx context.Context, bucket string, since kv.Moment) (changes []kv.News, until kv.Moment, complete bool, err error) {
+func (s *Store) Changes(
+	ctx context.Context, bucket string, since kv.Moment,
+) (changes []kv.News, until kv.Moment, complete bool, err error) {
 	for {
 		if err := s.startChangeLog(bucket); err != nil {
 			return nil, 0, false, err

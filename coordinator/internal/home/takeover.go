@@ -160,7 +160,9 @@ func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite)
 		}
 		record := w.Record.Reissued(hr.epoch, hr.term.nextStep())
 		record.Mine = held[1+i].Mine
-		made = append(made, message.RecordChange{Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs})
+		made = append(made, message.RecordChange{
+			Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs,
+		})
 	}
 	return made
 }

@@ -98,7 +98,9 @@ func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Factors) *Write 
 		put:      p, factors: factors,
 	}
 	w.isFirst = p.FirstAttempt
-	w.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) {
+	w.send = func(
+		ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error),
+	) {
 		req := w.buildRequest(pl, id, retry)
 		sq.sendWrite(ctx, pl, to, &req, done)
 	}

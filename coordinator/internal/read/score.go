@@ -58,7 +58,9 @@ func (rd *Reader) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMemb
 
 // loadNameTails completes the members whose names are too long to be stored in their records. It leaves out
 // members that were removed meanwhile, and truncates the list where the names become too large for one page.
-func (rd *Reader) loadNameTails(ctx context.Context, q ScoreQuery, members []ScoredMember) (complete []ScoredMember, truncated bool, err error) {
+func (rd *Reader) loadNameTails(
+	ctx context.Context, q ScoreQuery, members []ScoredMember,
+) (complete []ScoredMember, truncated bool, err error) {
 	lacksTail := func(m *ScoredMember) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
 	l := Query{Options: q.Options, Key: q.Key, withTails: true}
 	for i := range members {

@@ -95,7 +95,8 @@ func (in *Request) needsLog() bool {
 		return false
 	}
 	item := func(op message.Op) bool { return op.Item.Kind != 0 }
-	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.ReadSet.ItemsRead()) > 0
+	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) ||
+		len(in.ReadSet.ItemsRead()) > 0
 }
 
 // checkDirect returns an error if a write may not bypass the queue and be stored directly into its log

@@ -474,7 +474,9 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 // readAgain makes this node learn of the garbage collection round with the given number, and then reads the changed
 // records again. Nothing that it holds then was collected in that round, because a round completes only after every
 // member has confirmed it, and so has learned its number.
-func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number uint64) (again []message.RecordChange, reap uint64, err error) {
+func (rep *Replication) readAgain(
+	ctx context.Context, pl quorum.Plan, number uint64,
+) (again []message.RecordChange, reap uint64, err error) {
 	if err := rep.awaitCommit(ctx); err != nil {
 		return nil, 0, err
 	}

@@ -104,7 +104,8 @@ type clusterSetCmd struct {
 
 // Run changes the weight or zone of members.
 func (c *clusterSetCmd) Run(ctx context.Context, env *base.Env) error {
-	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.confirmer())
+	return c.submitChange(ctx, env, rebalance.ChangeRequest{Kind: rebalance.KindSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone},
+		c.confirmer())
 }
 
 type clusterRemoveCmd struct {

@@ -161,7 +161,9 @@ type backupSummary struct {
 }
 
 func summarizeBackup(m *backup.Manifest) backupSummary {
-	return backupSummary{ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable}
+	return backupSummary{
+		ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable,
+	}
 }
 
 // describeCoverage returns a phrase that says whether the backup read all replicas, and names the nodes that

@@ -262,7 +262,9 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 			}
 		}
 		s.mergedBy[p.Partition] = o.Name
-		out[i] = backup.Summary{Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled}
+		out[i] = backup.Summary{
+			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
+		}
 	}
 	return out, nil
 }

@@ -209,7 +209,8 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 		h.failed.Add(1)
 		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
-	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began), h.SchedulerLag())))
+	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate),
+		backoffAfter(time.Since(began), h.SchedulerLag())))
 }
 
 // backoffAfter returns how long to sleep after a batch, given the batch's duration and the scheduler lag.

@@ -145,19 +145,25 @@ func TestWriteSingle(t *testing.T) {
 		written  string // the value that must be written; empty if there must be no write
 		ops      int
 	}{
-		"nothing is there":             {key: item, old: field(5, "old"), want: []SiblingResult{Restored}, written: "old", ops: 1},
-		"the key had an expiry":        {key: item, old: field(5, "old"), own: ended, want: []SiblingResult{Restored}, written: "old", ops: 2},
-		"the key has expired":          {key: item, old: field(5, "old"), own: over, want: []SiblingResult{Expired}},
-		"an equal value":               {key: item, old: field(5, "old"), shown: shown(9, "old"), want: []SiblingResult{AlreadyPresent}},
-		"a later value":                {key: item, old: field(5, "old"), shown: shown(9, "new"), want: []SiblingResult{Replaced}},
-		"an earlier value":             {key: item, old: field(5, "old"), shown: shown(3, "new"), want: []SiblingResult{Conflicting}},
-		"it was removed":               {key: item, old: field(5, "old"), seen: field(5, "old").Clock, want: []SiblingResult{Replaced}},
-		"a value was written just now": {key: item, old: field(5, "old"), err: refused, want: []SiblingResult{Conflicting}, written: "old", ops: 1},
-		"the later of two values":      {key: item, old: both, want: []SiblingResult{Replaced, Restored}, written: "late", ops: 1},
-		"a number that was added to":   {key: item, old: added, want: []SiblingResult{Restored, Restored}, written: "17", ops: 1},
-		"a counter":                    {key: key, old: counter, want: []SiblingResult{Restored, Restored}, written: "12", ops: 1},
-		"a counter beside another":     {key: key, old: counter, shown: shown(9, "12"), want: []SiblingResult{Conflicting, Conflicting}},
-		"a counter that has advanced":  {key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock, want: []SiblingResult{AlreadyPresent, AlreadyPresent}},
+		"nothing is there":      {key: item, old: field(5, "old"), want: []SiblingResult{Restored}, written: "old", ops: 1},
+		"the key had an expiry": {key: item, old: field(5, "old"), own: ended, want: []SiblingResult{Restored}, written: "old", ops: 2},
+		"the key has expired":   {key: item, old: field(5, "old"), own: over, want: []SiblingResult{Expired}},
+		"an equal value":        {key: item, old: field(5, "old"), shown: shown(9, "old"), want: []SiblingResult{AlreadyPresent}},
+		"a later value":         {key: item, old: field(5, "old"), shown: shown(9, "new"), want: []SiblingResult{Replaced}},
+		"an earlier value":      {key: item, old: field(5, "old"), shown: shown(3, "new"), want: []SiblingResult{Conflicting}},
+		"it was removed":        {key: item, old: field(5, "old"), seen: field(5, "old").Clock, want: []SiblingResult{Replaced}},
+		"a value was written just now": {
+			key: item, old: field(5, "old"), err: refused, want: []SiblingResult{Conflicting}, written: "old",
+			ops: 1,
+		},
+		"the later of two values":    {key: item, old: both, want: []SiblingResult{Replaced, Restored}, written: "late", ops: 1},
+		"a number that was added to": {key: item, old: added, want: []SiblingResult{Restored, Restored}, written: "17", ops: 1},
+		"a counter":                  {key: key, old: counter, want: []SiblingResult{Restored, Restored}, written: "12", ops: 1},
+		"a counter beside another":   {key: key, old: counter, shown: shown(9, "12"), want: []SiblingResult{Conflicting, Conflicting}},
+		"a counter that has advanced": {
+			key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock,
+			want: []SiblingResult{AlreadyPresent, AlreadyPresent},
+		},
 		"a counter of which a part is lost": {
 			key: key, old: counter, shown: shown(9, "5"), seen: counter.Clock[:1], want: []SiblingResult{AlreadyPresent, Conflicting},
 		},

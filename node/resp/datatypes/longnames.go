@@ -51,7 +51,9 @@ func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bo
 // inRedisOrder takes consecutive members in stored order and returns the members that have the same ranks in
 // Redis, under their full names. The flags skipped and cut say whether members before and after them were
 // left out.
-func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool) ([]coordinator.ScoredMember, error) {
+func inRedisOrder(
+	c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool,
+) ([]coordinator.ScoredMember, error) {
 	if !slices.ContainsFunc(found, func(m coordinator.ScoredMember) bool { return isLongName(m.Name) }) {
 		return withGivenNames(found), nil
 	}
