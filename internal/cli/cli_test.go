@@ -148,10 +148,10 @@ func TestBenchErrors(t *testing.T) {
 		args   []string
 		remedy string
 	}{
-		{[]string{"bench", "--workload=e"}, "there are none here"},
+		{[]string{"bench", "--workload=e"}, "does not support"},
 		{[]string{"bench", "--workload=z"}, "reads, writes, mix"},
 		{[]string{"bench", "--keys=0"}, "at least one key"},
-		{[]string{"bench", "--key-size=2"}, "need 6 or more"},
+		{[]string{"bench", "--key-size=2"}, "need at least 6"},
 		{[]string{"bench", "--own=100"}, "use 1 to 99"},
 		{[]string{"bench", "compare", "--only=mysql"}, "use some of echo, skeleton, starling"},
 		{[]string{"bench", "compare", "--rows=scans"}, "use some of reads, writes"},
