@@ -178,14 +178,7 @@ func (r *ReportRow) computeRatios() {
 	}
 	for i := range r.Cells {
 		c := &r.Cells[i]
-		c.OfSkeleton = ratio(c.Throughput, of(Skeleton, c.Sync))
-		c.StarlingOver = ratio(of(Starling, c.Sync), c.Throughput)
+		c.OfSkeleton = Ratio(c.Throughput, of(Skeleton, c.Sync))
+		c.StarlingOver = Ratio(of(Starling, c.Sync), c.Throughput)
 	}
-}
-
-func ratio(a, b float64) float64 {
-	if b == 0 {
-		return 0
-	}
-	return a / b
 }
