@@ -44,7 +44,7 @@ type Config struct {
 }
 
 const (
-	// drainTimeout is how long an open loop may keep sending overdue requests after its end.
+	// drainTimeout is how long an open loop may keep sending overdue requests once Duration has passed.
 	drainTimeout = 5 * time.Second
 	// redialPause is the delay before a lost connection is dialed again.
 	redialPause = 20 * time.Millisecond

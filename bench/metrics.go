@@ -74,7 +74,7 @@ func fetchURL(ctx context.Context, url string, read func(body io.Reader) error) 
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end, or given up
+	defer resp.Body.Close() //nolint:errcheck // only read from
 	if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s: status %s", url, resp.Status)
 	}

@@ -113,7 +113,7 @@ func (c *Compare) runComparison(ctx context.Context, p *Program, systems func(di
 func makeMemoryDir() (string, error) {
 	const shared = "/dev/shm"
 	if _, err := os.Stat(shared); err != nil {
-		return "", nil //nolint:nilerr // what needs it is skipped
+		return "", nil //nolint:nilerr // the system that needs it is skipped
 	}
 	return os.MkdirTemp(shared, "starling-bench-")
 }
@@ -155,7 +155,7 @@ func WriteFile(path string, b []byte) error {
 	if path == "" {
 		return nil
 	}
-	return os.WriteFile(path, b, 0o644) //nolint:gosec // a result, for everybody
+	return os.WriteFile(path, b, 0o644) //nolint:gosec // results are not secret
 }
 
 func describeSystem(name, version, setting, missing string) string {

@@ -196,7 +196,7 @@ func (c *etcdConn) callMethod(method string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end
+	defer resp.Body.Close() //nolint:errcheck // only read from
 	c.response.Reset()
 	if _, err := io.Copy(&c.response, resp.Body); err != nil {
 		return nil, err

@@ -93,7 +93,7 @@ func natsReady(ctx context.Context, addr string) error {
 	if err != nil {
 		return err
 	}
-	defer c.Close() //nolint:errcheck // it was only asked
+	defer c.Close() //nolint:errcheck // used only for this check
 	if err := c.conn.SetDeadline(time.Now().Add(3 * time.Second)); err != nil {
 		return err
 	}

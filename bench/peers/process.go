@@ -57,7 +57,7 @@ func startProcess(ctx context.Context, dir, name, program string, args ...string
 	if err != nil {
 		return nil, err
 	}
-	defer log.Close()                                 //nolint:errcheck // nothing was written through it
+	defer log.Close()                                 //nolint:errcheck // only the child writes to the file
 	cmd := exec.CommandContext(ctx, program, args...) //nolint:gosec // a store that the operator installed
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -59,7 +59,7 @@ func redisReady(ctx context.Context, addr string) error {
 	if err != nil {
 		return err
 	}
-	defer conn.Close() //nolint:errcheck // it was only asked
+	defer conn.Close() //nolint:errcheck // used only for this check
 	c, _ := conn.(*redisConn)
 	info, _, err := c.roundTrip(appendCommand(nil, "INFO", []byte("replication")))
 	if err != nil {

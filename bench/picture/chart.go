@@ -100,7 +100,7 @@ type tick struct {
 	label string
 }
 
-// fraction returns the position of v, from 0 at the start of the axis to 1 at its end.
+// fraction returns the position of v, from 0 at the axis minimum to 1 at the maximum.
 func (a *axis) fraction(v float64) float64 {
 	if a.log {
 		return math.Log(v/a.least) / math.Log(a.most/a.least)

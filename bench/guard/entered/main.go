@@ -60,7 +60,7 @@ func run(out string) error {
 	if err != nil {
 		return err
 	}
-	defer c.redis.Close() //nolint:errcheck // the process ends
+	defer c.redis.Close() //nolint:errcheck // the process is about to exit
 	return c.measureAll(out)
 }
 
@@ -132,7 +132,7 @@ func (c *clients) sendHTTP(method, path, body string) error {
 	if err != nil {
 		return err
 	}
-	defer res.Body.Close() //nolint:errcheck // it is read to its end
+	defer res.Body.Close() //nolint:errcheck // only read from
 	reply, err := io.ReadAll(res.Body)
 	if err == nil && res.StatusCode >= http.StatusBadRequest {
 		err = fmt.Errorf("%s %s: %s: %s", method, path, res.Status, reply)
@@ -192,7 +192,7 @@ func (c *clients) measureAll(out string) error {
 // recordCoverage writes to dir the coverage counters of the code that runs during send and shortly
 // afterwards.
 func recordCoverage(dir string, send func() error) error {
-	if err := os.MkdirAll(dir, 0o750); err != nil { //nolint:gosec // who runs the command names the folder
+	if err := os.MkdirAll(dir, 0o750); err != nil { //nolint:gosec // the user chooses the directory
 		return err
 	}
 	if err := coverage.WriteMetaDir(dir); err != nil {

@@ -95,7 +95,7 @@ func (l *load) runConnection(address string, w int64) error {
 	if err != nil {
 		return err
 	}
-	defer c.Close() //nolint:errcheck // the process ends
+	defer c.Close() //nolint:errcheck // the process is about to exit
 	in, out := bufio.NewReader(c), bufio.NewWriter(c)
 	for i := l.next.Add(1) - 1; i < l.requests; i = l.next.Add(1) - 1 {
 		key := i
@@ -150,7 +150,7 @@ func (l *load) readResponse(in *bufio.Reader, key int64) error {
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() //nolint:errcheck // it was read to its end
+	defer resp.Body.Close() //nolint:errcheck // only read from
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return err

@@ -73,7 +73,7 @@ func TestUnreplayableBody(t *testing.T) {
 		t.Fatal(err)
 	}
 	failed := errors.New("no network")
-	_, err = token.Do(func(*http.Request) (*http.Response, error) { return nil, failed }, r) //nolint:bodyclose // there is none
+	_, err = token.Do(func(*http.Request) (*http.Response, error) { return nil, failed }, r) //nolint:bodyclose // no response is returned
 	if !errors.Is(err, failed) || r.Header.Get("Authorization") == "" {
 		t.Errorf("%v, %v", err, r.Header)
 	}

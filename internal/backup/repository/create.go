@@ -349,7 +349,7 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 		return nil, err
 	}
 	// The backup is complete even if the credentials do not allow deletes. The next backup ignores a
-	// checkpoint that is no newer than this backup.
+	// checkpoint that does not postdate this backup.
 	_ = b.Remove(ctx, b.checkpointName())
 	return &b.Manifest, nil
 }

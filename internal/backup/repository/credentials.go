@@ -21,10 +21,10 @@ import (
 const (
 	varProfile     = "AWS_PROFILE"
 	varConfig      = "AWS_CONFIG_FILE"
-	varCredentials = "AWS_SHARED_CREDENTIALS_FILE" //nolint:gosec // a name
+	varCredentials = "AWS_SHARED_CREDENTIALS_FILE" //nolint:gosec // a variable name, not a secret
 	varNoMetadata  = "AWS_EC2_METADATA_DISABLED"
 	varKey         = "AWS_ACCESS_KEY_ID"
-	varSecret      = "AWS_SECRET_ACCESS_KEY" //nolint:gosec // a name
+	varSecret      = "AWS_SECRET_ACCESS_KEY" //nolint:gosec // a variable name, not a secret
 )
 
 // roleVars lists the environment variables that tell a container where to get the credentials of its IAM
@@ -182,7 +182,7 @@ func (p *processProvider) RetrieveWithCredContext(*credentials.CredContext) (cre
 	ctx, cancel := context.WithTimeout(context.Background(), processTimeout)
 	defer cancel()
 	var stderr bytes.Buffer
-	c := exec.CommandContext(ctx, "sh", "-c", p.command) //nolint:gosec // the operator's own profile says so
+	c := exec.CommandContext(ctx, "sh", "-c", p.command) //nolint:gosec // the command comes from the user's own profile
 	c.Stderr, c.WaitDelay = &stderr, time.Second
 	out, err := c.Output()
 	if err != nil {

@@ -101,7 +101,7 @@ func compress(data []byte) []byte {
 	if err != nil {
 		panic(err) // only invalid options cause an error
 	}
-	defer w.Close() //nolint:errcheck // nothing is written by it
+	defer w.Close() //nolint:errcheck // EncodeAll does not use the stream
 	return w.EncodeAll(data, nil)
 }
 
@@ -124,7 +124,7 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer r.Close() //nolint:errcheck // read to its end, or given up
+	defer r.Close() //nolint:errcheck // only read from
 	text, err := io.ReadAll(io.LimitReader(r, backup.MaxManifestBytes+1))
 	if len(text) > backup.MaxManifestBytes {
 		err = fmt.Errorf("it expands beyond the limit of %d MiB for a manifest", backup.MaxManifestBytes>>20)

@@ -265,7 +265,7 @@ func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.R
 	if err != nil {
 		return errors.Join(damage, err)
 	}
-	defer in.Close() //nolint:errcheck // read to its end, or given up
+	defer in.Close() //nolint:errcheck // only read from
 	records := backup.NewReader(in)
 	for {
 		r, err := records.Next()

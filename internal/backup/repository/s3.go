@@ -100,7 +100,7 @@ func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) 
 		if err != nil {
 			return err
 		}
-		defer object.Close() //nolint:errcheck // read to its end, or given up
+		defer object.Close() //nolint:errcheck // only read from
 		data, err = io.ReadAll(object)
 		return err
 	})
