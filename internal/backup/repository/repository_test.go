@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -173,7 +174,7 @@ func TestFlippedBits(t *testing.T) {
 		t.Fatal(files, err)
 	}
 	random := rand.New(rand.NewPCG(1, 1))
-	for range 1000 {
+	for range trials.Of(1000) {
 		file := files[random.IntN(len(files))]
 		data, err := os.ReadFile(file)
 		if err != nil {
