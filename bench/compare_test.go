@@ -83,7 +83,8 @@ func TestCompare(t *testing.T) {
 			t.Errorf("done after %v: not every start had time to settle", took)
 		}
 		reads, writes := r.Rows[0].Cells, r.Rows[1].Cells
-		if !isNear(reads[0].Throughput, 4000) || !isNear(reads[1].OfSkeleton, 0.5) || !isNear(reads[0].StarlingOver, 0.5) || reads[0].Rounds != 2 {
+		if !isNear(reads[0].Throughput, 4000) || !isNear(reads[1].OfSkeleton, 0.5) || !isNear(reads[0].StarlingOver, 0.5) ||
+			reads[0].Rounds != 2 {
 			t.Errorf("reads: %+v", reads)
 		}
 		if writes[3].Variant != "starling sync" || !isNear(writes[3].Throughput, 1000) || !isNear(writes[3].OfSkeleton, 0.5) {

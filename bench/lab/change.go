@@ -207,7 +207,8 @@ func (r *ChangeReport) checkGoals(t *Table) {
 		if p.Moved > 0 {
 			moved = formatFloat(p.Moved)
 		}
-		t.addRow(p.Load.Name, formatFloat(p.Seconds)+" s", formatFloat(p.Both)+" s", moved, formatFloat(p.OverP99), formatCount(p.Failed), goalStatus(p.Met))
+		t.addRow(p.Load.Name, formatFloat(p.Seconds)+" s", formatFloat(p.Both)+" s", moved, formatFloat(p.OverP99),
+			formatCount(p.Failed), goalStatus(p.Met))
 	}
 	t.addLinef("goals: both layouts active for at most %g s, at most %g times the minimum moved, p99 within %g times that before, no failures",
 		changeBoth, changeMoved, changeP99)

@@ -185,7 +185,8 @@ func comparisonTable(r *bench.Report) (t Table) {
 	noisy := false
 	for _, row := range r.Rows {
 		for _, c := range row.Cells {
-			t.addRow(row.Name, c.Variant, formatCount(c.Throughput), formatCount(c.Slowest), formatCount(c.Fastest), known(c.P50), known(c.P99), known(c.P999),
+			t.addRow(row.Name, c.Variant, formatCount(c.Throughput), formatCount(c.Slowest), formatCount(c.Fastest), known(c.P50),
+				known(c.P99), known(c.P999),
 				known(c.Per100k), known(c.OfSkeleton), known(c.StarlingOver), known(c.Others), c.Failed+c.Missing)
 			noisy = noisy || c.Others > noiseThreshold
 		}

@@ -122,7 +122,8 @@ func (r *ReturnReport) checkGoals(all replicaSummary, t *Table) {
 	r.OverP99 = bench.Ratio(r.Return.Latency.P99, r.Healthy.Latency.P99)
 	r.Met = all.Divergent+all.Missing == 0 && r.Converged <= returnSeconds && r.OverP99 <= returnP99 && r.Return.Counts.Failed() == 0
 	t.addRow("MISSED", "READY", "CONVERGED", "P99 /HEALTHY", "KEYS", "DIVERGENT", "MISSING", "GOALS")
-	t.addRow(formatCount(r.Missed), formatFloat(r.Ready)+" s", formatFloat(r.Converged)+" s", formatFloat(r.OverP99), formatCount(all.Keys), all.Divergent, all.Missing,
+	t.addRow(formatCount(r.Missed), formatFloat(r.Ready)+" s", formatFloat(r.Converged)+" s", formatFloat(r.OverP99),
+		formatCount(all.Keys), all.Divergent, all.Missing,
 		goalStatus(r.Met))
 	t.addLinef("goals: converged within %g s, p99 within %g times healthy meanwhile, no failures, all replicas equal",
 		returnSeconds, returnP99)

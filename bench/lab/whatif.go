@@ -112,7 +112,8 @@ func (c *WhatIf) measureRow(ctx context.Context, t *trial, row *WhatIfRow) error
 	}
 	if i := slices.IndexFunc(got.ByR, func(o whatif.Option) bool { return o.Now && o.Missed != nil }); i >= 0 {
 		row.Estimate = got.ByR[i]
-		row.Met = row.Estimate.Missed.High >= row.fractionOfReads(row.Missed) && row.Estimate.Missed.Low <= row.fractionOfReads(row.MissedByAnswer)
+		row.Met = row.Estimate.Missed.High >= row.fractionOfReads(row.Missed) &&
+			row.Estimate.Missed.Low <= row.fractionOfReads(row.MissedByAnswer)
 	}
 	t.Logf("w=%d r=%d: %s reads, %s writes", row.W, row.R, formatCount(row.Reads), formatCount(row.Writes))
 	return nil
@@ -195,7 +196,8 @@ func (c *WhatIf) buildTable(r *WhatIfReport) (all Table) {
 		estimate := []any{0, "-", "-", "-"}
 		if e := row.Estimate; e.Missed != nil {
 			estimate = []any{
-				formatCount(e.Samples), percent(e.Missed.Ratio), formatFloat(100*e.Missed.Low) + " to " + percent(e.Missed.High), percent(e.MissedRemote.Ratio),
+				formatCount(e.Samples), percent(e.Missed.Ratio), formatFloat(100*e.Missed.Low) + " to " + percent(e.Missed.High),
+				percent(e.MissedRemote.Ratio),
 			}
 		}
 		all.addRow(slices.Concat([]any{

@@ -127,7 +127,8 @@ func TestMixedKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	v, read := &repository.Repository{Backend: backend, Key: both}, c.read
-	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) || !repository.IsUsageError(err) || c.read > read {
+	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) ||
+		!repository.IsUsageError(err) || c.read > read {
 		t.Errorf("%v, after %d records", err, c.read-read)
 	}
 	other := newCluster("another")

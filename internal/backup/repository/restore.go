@@ -178,7 +178,9 @@ func differingLeaves(entries []backup.Entry, summaries []backup.Summary, partiti
 func IsLost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
 // restorePack restores the wanted records of a pack.
-func (v *Repository) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out RestoreResult, err error) {
+func (v *Repository) restorePack(
+	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target,
+) (out RestoreResult, err error) {
 	var batch []backup.Record
 	size := 0
 	send := func() error {

@@ -63,7 +63,8 @@ func TestStoreRefuses(t *testing.T) {
 	defer server.Close()
 	setStoreEnv(t, server.URL)
 	v := &repository.Repository{Backend: open(t, "s3://backups/shop")}
-	if _, err := v.Create(t.Context(), newFilledCluster(), newFilledCluster().creation()); err == nil || !strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
+	if _, err := v.Create(t.Context(), newFilledCluster(), newFilledCluster().creation()); err == nil ||
+		!strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
 		t.Error(err)
 	}
 }

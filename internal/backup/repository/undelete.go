@@ -28,7 +28,9 @@ type undeleter struct {
 }
 
 // undeletePacks restores the wanted records of each pack, including those that were deleted since.
-func (v *Repository) undeletePacks(ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry) (RestoreResult, error) {
+func (v *Repository) undeletePacks(
+	ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry,
+) (RestoreResult, error) {
 	u := &undeleter{
 		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
 	}
