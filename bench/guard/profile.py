@@ -24,7 +24,7 @@ def measure(which):
     while "\nready:" not in open(log).read():
         time.sleep(0.2)
     said = open(log).read()
-    nodes, admins = ",".join(re.findall(r"pid.*?http://(\S+)", said)), re.findall(r"pid.*? (?:admin|operators) (\S+)", said)  # release 0.3 prints "operators"
+    nodes, admins = ",".join(re.findall(r"pid.*?http://(\S+)", said)), re.findall(r"pid.*? operators (\S+)", said)
     subprocess.run([f"{d}/load", "-nodes", nodes, "-fill", "-keys", keys], check=True)
     with concurrent.futures.ThreadPoolExecutor() as pool:
         profiles = [pool.submit(lambda a: urllib.request.urlopen(f"{a}/debug/pprof/profile?seconds={seconds}", timeout=seconds + 60).read(), a) for a in admins]

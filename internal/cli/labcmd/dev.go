@@ -190,7 +190,7 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 		if e.Redis != "" {
 			redis = "  redis " + e.Redis
 		}
-		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
+		base.Printf(p.out, "%-4s pid %-8d %s  operators %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
 		if p.ready++; p.ready == p.nodes {
 			end := "stops the cluster and deletes its data, which --dir would keep"
 			if p.keepsData {
