@@ -98,6 +98,17 @@ func (c *client) unauthenticatedError() error {
 	return proto.Error("NOAUTH Authentication required.")
 }
 
+// passesWhileLoading reports whether cmd may run although the node has not loaded the access table yet. SELECT and
+// MULTI touch no data, and change the meaning of later commands. If they were refused, a client that has not read the
+// error yet would go on to write to the wrong database, or outside its transaction.
+func (c *call) passesWhileLoading(cmd *command.Spec) bool {
+	switch cmd.Name {
+	case "select", "multi", "discard", "exec":
+		return !c.client.authenticated && access.IsTransient(c.client.visitor.Authenticate())
+	}
+	return false
+}
+
 // authorizeCommand returns an error unless the client's token allows the command in the bucket.
 func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 	needs := access.Read
@@ -108,7 +119,7 @@ func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 		needs, bucket = access.Write, ""
 	case cmd.Flags&(command.Writes|command.NeedsWrite) != 0:
 		needs = access.Write
-	case cmd.Flags&command.NoAuth != 0:
+	case cmd.Flags&command.NoAuth != 0, c.passesWhileLoading(cmd):
 		return nil
 	// The command needs no role. It still needs a valid token, and authentication may have been turned on
 	// since the client connected.

@@ -172,6 +172,14 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 			t.Errorf("%.10s = %s, want LOADING", line, got)
 		}
 	}
+	// A client that does not wait for these replies relies on their effect on its later commands.
+	for _, c := range []struct{ line, want string }{
+		{"SELECT 0", "+OK"}, {"MULTI", "+OK"}, {"DISCARD", "+OK"}, {"MULTI", "+OK"}, {"SET a 1", "-LOADING "}, {"EXEC", "-EXECABORT "},
+	} {
+		if got := roundTrip(t, clientEnd, c.line); !strings.HasPrefix(got, c.want) {
+			t.Errorf("%s = %s, want %s", c.line, got, c.want)
+		}
+	}
 	auth.setAuthentication(false)
 	if got := roundTrip(t, clientEnd, "PING"); got != "+PONG" {
 		t.Errorf("after the access table is loaded, PING = %s, want PONG", got)

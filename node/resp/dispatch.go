@@ -57,7 +57,7 @@ func (c *call) resolveCommand() (*command.Spec, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case cmd.Flags&command.NoAuth == 0 && !c.client.authenticated:
+	case cmd.Flags&command.NoAuth == 0 && !c.client.authenticated && !c.passesWhileLoading(cmd):
 		return nil, c.client.unauthenticatedError()
 	case !c.RESP3 && c.client.subscriptionCount() > 0 && !slices.Contains(subscriberCommands, cmd.Name):
 		return nil, proto.Errorf("Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "+
