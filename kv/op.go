@@ -36,6 +36,9 @@ type Op struct {
 	// writes, at most one succeeds. It requires r + w > n, and a client must treat an unknown outcome as a
 	// failure.
 	Exclusive bool
+	// Force makes VerbRemove write a tombstone even if there is no value. Only the home of a key sets it, and it
+	// is not sent to other nodes.
+	Force bool
 
 	// Amount is the number that VerbAdd adds. If Whole is set, the operation fails unless the sum is an
 	// integer.
@@ -96,7 +99,7 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	case VerbAdd:
 		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		if done.Was || live.End() != 0 {
+		if done.Was || live.End() != 0 || op.Force {
 			r = by.replaceAll(op, live)
 		}
 	case VerbExpire:

@@ -46,6 +46,10 @@ type WriteBuffer struct {
 	expiryOp kv.Op                         // the pending change of the key's expiry; its Verb is 0 if there is none
 	kinds    [kv.ItemStream + 1]collection // the items, indexed by kind; index 0 is unused, see own
 
+	// expiryChanged is set at the home once the expiry has had another value, which WATCH must notice even if a
+	// later write restores the old one.
+	expiryChanged bool
+
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
@@ -383,7 +387,8 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 	if !buf.own.isUnchanged() {
 		add(&buf.own, buf.own.op)
 	}
-	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || buf.own.current.End() != readSet.Expiry || buf.author.TTL != 0) {
+	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || buf.own.current.End() != readSet.Expiry || buf.author.TTL != 0 ||
+		buf.expiryChanged) {
 		add(&buf.own, buf.expiryOp)
 	}
 	if len(ops) > 1 { // a conflict would withdraw only the exclusive value, and leave the other writes
@@ -396,5 +401,5 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 
 // isUnchanged reports whether the item needs no operation in the commit.
 func (i *item) isUnchanged() bool {
-	return i.op.Verb == 0 || i.op.Verb == kv.VerbRemove && !i.existed() && i.stored.End() == 0
+	return i.op.Verb == 0 || i.op.Verb == kv.VerbRemove && !i.op.Force && !i.existed() && i.stored.End() == 0
 }

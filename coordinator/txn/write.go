@@ -114,6 +114,9 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	buf.saveForUndo(it)
 	it.adjustCounts(-1)
 	defer it.adjustCounts(1)
+	if it == &buf.own && buf.author.Home && next.End() != it.current.End() {
+		buf.expiryChanged = true
+	}
 	it.current = next
 	if op.NameTail != "" {
 		it.collection.noteTail(op.Item.Name, op.NameTail)
@@ -122,9 +125,10 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		exclusive := op.Exclusive && merged.Verb == 0
+		// A value that is written and removed in one commit must leave a tombstone, or WATCH would miss both.
+		exclusive, force := op.Exclusive && merged.Verb == 0, buf.author.Home && (done.Was || merged.Force)
 		*merged = *op
-		merged.Exclusive = exclusive
+		merged.Exclusive, merged.Force = exclusive, force && op.Verb == kv.VerbRemove && !it.existed()
 		if it == &buf.own {
 			buf.expiryOp = kv.Op{}
 		}

@@ -145,6 +145,13 @@ func groupLogBugs() []plantedBug {
 			new:  "true {",
 		},
 		{
+			name: "a value that is written and removed leaves no tombstone", breaks: "WATCH notices every change",
+			pkg: "./node/resp/resptest", test: "TestWatchNoticesChangesThatCancelOut",
+			file: "kv/op.go",
+			old:  " || op.Force {",
+			new:  " {",
+		},
+		{
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
 			file: "coordinator/internal/write/home.go",

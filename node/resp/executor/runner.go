@@ -80,7 +80,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if first && err != nil {
 		return false, err
 	}
-	// Undo cannot revert the changes that a series has already kept, so a series checks the size of the
+	// Rollback cannot revert the changes that a series has already kept, so a series checks the size of the
 	// commit itself.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Rollback()
@@ -136,8 +136,8 @@ func (e *execution) needsStoredState(p Procedure) bool {
 // writeBuffer is the store of a procedure. It buffers the changes to one key or one group of keys.
 type writeBuffer interface {
 	command.Store
-	// Savepoint protects the changes so far from Undo, and reports whether there were new ones. Undo reverts the
-	// changes since the last Keep. Pending returns the number and size of the uncommitted operations.
+	// Savepoint protects the changes so far from Rollback, and reports whether there were new ones. Rollback reverts
+	// the changes since the last Savepoint. Pending returns the number and size of the uncommitted operations.
 	Savepoint() (changed bool)
 	Rollback()
 	Pending() (ops, size int)

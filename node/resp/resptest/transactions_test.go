@@ -124,6 +124,40 @@ func TestWatch(t *testing.T) {
 }
 
 // Any change to a watched key aborts the transaction, and a command that changes nothing does not.
+func TestWatchNoticesChangesThatCancelOut(t *testing.T) {
+	for _, db := range []string{"0", "8"} {
+		c, other := connect(t), connect(t)
+		c.expect(t, "SELECT "+db, "OK")
+		other.expect(t, "SELECT "+db, "OK")
+		for _, s := range []struct{ before, do, undo string }{
+			{"DEL KEY", "SET KEY 1", "DEL KEY"},
+			{"DEL KEY", "SADD KEY a", "SREM KEY a"},
+			{"DEL KEY", "RPUSH KEY a", "LPOP KEY"},
+			{"RPUSH KEY a", "RPUSH KEY b", "RPOP KEY"},
+			{"SADD KEY a", "SADD KEY b", "SREM KEY b"},
+			{"SADD KEY a c", "SREM KEY a", "SADD KEY a"},
+			{"HSET KEY f 1", "HSET KEY g 1", "HDEL KEY g"},
+			{"ZADD KEY 1 m", "ZADD KEY 2 n", "ZREM KEY n"},
+			{"SET KEY 1", "INCR KEY", "DECR KEY"},
+			{"SET KEY 1", "EXPIRE KEY 100", "PERSIST KEY"},
+			{"SADD KEY a", "EXPIRE KEY 100", "PERSIST KEY"},
+		} {
+			withKey := func(text string) string { return strings.ReplaceAll(text, "KEY", t.Name()) }
+			other.doLine(withKey("DEL KEY"))
+			other.doLine(withKey(s.before))
+			c.doLine(withKey("WATCH KEY"))
+			for _, line := range []string{"MULTI", s.do, s.undo, "EXEC"} { // one commit, as for a pipeline
+				other.doLine(withKey(line))
+			}
+			c.doLine("MULTI")
+			c.doLine("PING")
+			if got := c.doLine("EXEC"); got != "nil" {
+				t.Errorf("database %s: after %s, EXEC missed %s and %s: got %s", db, s.before, s.do, s.undo, got)
+			}
+		}
+	}
+}
+
 func TestWatchNoticesChanges(t *testing.T) {
 	c, other := connect(t), connect(t)
 	for _, s := range []struct{ before, then, want string }{
