@@ -34,7 +34,7 @@ const (
 type Feeder struct {
 	// View returns the view of the layouts that anti-entropy uses.
 	View func() ring.View
-	// RequestRepair asks the node to to pull keys from this node.
+	// RequestRepair makes the node "to" pull keys from this node.
 	RequestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error
 
 	active   atomic.Bool // true while there is at least one follower

@@ -115,7 +115,7 @@ type Mover interface {
 	// PullLeaves fetches and merges all records in the given leaves that this node owns. If it succeeds, all
 	// of them are durable here.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
-	// RequestRepair asks the node to to pull keys from the node from. held has the same meaning as for Pull.
+	// RequestRepair makes the node "to" pull keys from the node "from". held has the same meaning as for Pull.
 	// room is the number of keys that the node accepts in the next request. If room is 0, the caller should
 	// wait for pause.
 	RequestRepair(

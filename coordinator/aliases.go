@@ -105,7 +105,7 @@ type (
 	// List is a request to list the keys of a bucket.
 	List = list.List
 	// ListResult is one page of the result of a [List].
-	ListResult = list.ListResult
+	ListResult = list.Result
 	// ListedKey is one key in a listing.
 	ListedKey = list.ListedKey
 )

@@ -458,7 +458,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 			increment := Mutation{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
 			key, receipt := counter.Of(cart), counter.Of(cart).Receipt(increment.WriteID)
 			var merged kv.Record
-			var receipts []kv.Record
+			receipts := make([]kv.Record, 0, 2)
 			for _, n := range owners[:2] {
 				if _, err := n.Mutate(context.Background(), increment); err != nil {
 					t.Fatal(err)

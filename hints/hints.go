@@ -78,7 +78,7 @@ type Peers interface {
 	// Connected reports whether there is an open connection to the node, and is always true for this node. It
 	// must not block.
 	Connected(id kv.NodeID) bool
-	// RequestRepair asks the node to to pull keys from the node from and merge them. If fallback is set, the
+	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. If fallback is set, the
 	// source's fallback records are included. If both nodes are this node, it merges its fallback records
 	// into its own records.
 	//

@@ -31,7 +31,7 @@ type Owners interface {
 
 // Peers sends repair requests to other nodes.
 type Peers interface {
-	// RequestRepair asks the node to to pull keys from the node from and merge them. held reports, per key,
+	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. held reports, per key,
 	// whether the result is durable on that node. A busy node returns an error, or a room of 0.
 	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)

@@ -28,8 +28,11 @@ func TestShouldCount(t *testing.T) {
 		{"an item", ItemQuery{CountIfEmpty: true, Items: one}, kv.Record{}, ItemResult{Items: []kv.Record{value}}, false},
 		{"an empty range", ItemQuery{CountIfEmpty: true, Ranges: ranges}, value, ItemResult{Pages: []Page{{}}}, true},
 		{
-			"a range", ItemQuery{CountIfEmpty: true, Ranges: ranges}, kv.Record{},
-			ItemResult{Pages: []Page{{Records: []kv.Record{deleted, value}}}}, false,
+			"a range",
+			ItemQuery{CountIfEmpty: true, Ranges: ranges},
+			kv.Record{},
+			ItemResult{Pages: []Page{{Records: []kv.Record{deleted, value}}}},
+			false,
 		},
 		{"a digest match", ItemQuery{CountIfEmpty: true, Ranges: ranges}, kv.Record{}, ItemResult{Pages: []Page{{DigestMatch: true}}}, false},
 	} {

@@ -50,7 +50,7 @@ complete -c starling -f -a '(__starling_complete)'
 }
 
 // Run prints the completion script for the shell.
-func (c *completionCmd) Run(env *base.Env) error { //nolint:unparam // kong requires this signature
+func (c *completionCmd) Run(env *base.Env) error {
 	base.Printf(env.Stdout, "%s", completions[c.Shell])
 	return nil
 }
@@ -84,7 +84,13 @@ func completeLine(command *kong.Node, line string) []string {
 			}
 		}
 	}
-	var all []string
+	all := listCandidates(command, pending, typed)
+	return slices.DeleteFunc(all, func(word string) bool { return word == "" || !strings.HasPrefix(word, typed) })
+}
+
+// listCandidates returns the words that may follow a command: the values of a pending flag, flags, arguments or
+// subcommands.
+func listCandidates(command *kong.Node, pending *kong.Flag, typed string) (all []string) {
 	switch {
 	case pending != nil:
 		all = pending.EnumSlice()
@@ -101,7 +107,7 @@ func completeLine(command *kong.Node, line string) []string {
 			}
 		}
 	}
-	return slices.DeleteFunc(all, func(word string) bool { return word == "" || !strings.HasPrefix(word, typed) })
+	return all
 }
 
 func flagNames(f *kong.Flag) []string {

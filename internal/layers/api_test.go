@@ -53,7 +53,7 @@ func listAPI(t *testing.T) []string {
 	}
 	lines = append(lines, listNodeAPI(load("node").Scope())...)
 	kv, seen := load("kv").Scope(), make(map[string]bool)
-	for i := 0; i < len(lines); i++ { //nolint:intrange // lines grows
+	for i := 0; i < len(lines); i++ { // the loop appends to lines
 		for _, m := range kvName.FindAllStringSubmatch(lines[i], -1) {
 			if seen[m[1]] {
 				continue

@@ -11,7 +11,7 @@ type Verdict uint8
 
 // The results of [ClassifyOld].
 const (
-	// An operator must decide, because the record may hold either a lost write or a value that was deleted
+	// Keep leaves the decision to an operator, because the record may hold either a lost write or a value that was deleted
 	// and garbage-collected.
 	Keep    Verdict = iota
 	Drop            // the record holds nothing new

@@ -21,8 +21,8 @@ const (
 	KindLeave  Kind = "leave"  // let the nodes hand off their data and leave
 	KindSet    Kind = "set"    // change the weight or zone of the nodes
 	KindRemove Kind = "remove" // declare the nodes permanently lost
-	// Replace the first node with the second. Given one name, replace that member with a new node of the same
-	// name.
+	// KindReplace replaces the first node with the second. Given one name, it replaces that member with a new
+	// node of the same name.
 	KindReplace Kind = "replace"
 	KindCancel  Kind = "cancel" // undo the change in progress
 	KindPause   Kind = "pause"  // pause the change in progress

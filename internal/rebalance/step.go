@@ -47,8 +47,8 @@ const (
 	ReasonOtherView                  // the member knows different layouts than the others
 	ReasonUnregistered               // too few members have recorded the member's latest start
 	ReasonCopying                    // the member is still merging the partitions that it owns or will own
-	// The member is leaving, but still holds fallback records, quarantined records or records from an earlier
-	// layout.
+	// ReasonHandoff means that the member is leaving, but still holds fallback records, quarantined records or
+	// records from an earlier layout.
 	ReasonHandoff
 	ReasonPaused // an operator paused the change; no member is at fault
 )

@@ -90,7 +90,7 @@ func (w *world) hasConverged() bool {
 		}
 	}
 	lacksValues := func(m *machine) bool { return len(w.unreadableValues(m)) > 0 }
-	return w.allInSync() && !(w.valuesCorrupted && slices.ContainsFunc(w.members(), lacksValues))
+	return w.allInSync() && (!w.valuesCorrupted || !slices.ContainsFunc(w.members(), lacksValues))
 }
 
 // allInSync reports whether every member is up and in sync.

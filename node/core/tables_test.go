@@ -19,8 +19,13 @@ func TestSyncSchedule(t *testing.T) {
 		back  kv.NodeID
 		next  kv.NodeID // 0 if no sync is due
 	}{
-		{0, 0, 3}, {time.Second, 0, 0}, {time.Second, 3, 3}, {time.Second, 0, 0},
-		{syncInterval, 0, 4}, {syncInterval, 0, 1}, {time.Second, 0, 0},
+		{0, 0, 3},
+		{time.Second, 0, 0},
+		{time.Second, 3, 3},
+		{time.Second, 0, 0},
+		{syncInterval, 0, 4},
+		{syncInterval, 0, 1},
+		{time.Second, 0, 0},
 	} {
 		now = now.Add(c.after)
 		delete(down, c.back)

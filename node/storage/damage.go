@@ -65,11 +65,11 @@ func (s *Store) leavesIn(r engine.Range) []leafID {
 	s.trees.mu.RUnlock()
 	var ids []leafID
 	for partition := range partitions {
-		if from, to := keys.PartitionRange(uint16(partition)); !r.Overlaps(engine.Range{from, to}) {
+		if from, to := keys.PartitionRange(uint16(partition)); !r.Overlaps(engine.Range{From: from, To: to}) {
 			continue
 		}
 		for leaf := range merkle.Leaves {
-			if from, to := keys.LeafRange(uint16(partition), uint8(leaf)); r.Overlaps(engine.Range{from, to}) {
+			if from, to := keys.LeafRange(uint16(partition), uint8(leaf)); r.Overlaps(engine.Range{From: from, To: to}) {
 				ids = append(ids, leafID{uint16(partition), uint8(leaf)})
 			}
 		}
@@ -117,7 +117,7 @@ func overlapsIndex(lost []engine.Range) bool {
 func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 	for _, r := range lost {
 		for _, sp := range spaces {
-			if from, to := sp.Range(); r.Overlaps(engine.Range{from, to}) {
+			if from, to := sp.Range(); r.Overlaps(engine.Range{From: from, To: to}) {
 				return true
 			}
 		}

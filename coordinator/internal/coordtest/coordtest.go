@@ -59,7 +59,7 @@ func View(tb rapid.TB, layouts ...*ring.Layout) ring.View {
 
 // DrawView returns a random view of one to three consecutive layouts. Some of their members are marked as down.
 func DrawView(t *rapid.T) ring.View {
-	var layouts []*ring.Layout
+	layouts := make([]*ring.Layout, 0, 3)
 	var prev *ring.Layout
 	for version := range rapid.Uint64Range(1, 3).Draw(t, "layouts") {
 		members := Members(rapid.IntRange(1, 20).Draw(t, "members"))

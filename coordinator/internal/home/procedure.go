@@ -315,23 +315,9 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 // runProcedures runs the first of the procedures, and as many of the others as fit into the same atomic
 // change.
 func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure, b bucket.Entry) error {
-	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
+	fresh, err := hr.selectNew(ctx, all, &b)
 	if err != nil {
-		return message.NotStarted(err)
-	}
-	var fresh []*queuedProcedure
-	for _, q := range all {
-		if q.done = hr.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, &b) {
-			// The first attempt may have run under a lease, before the bucket had homes. If no home has
-			// written the key yet, any replica may hold that attempt's receipt.
-			q.err = hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, own.Home == nil && !own.Absent())
-			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
-				return q.err
-			}
-		}
-		if !q.done {
-			fresh = append(fresh, q)
-		}
+		return err
 	}
 	if len(fresh) < len(all) { // a repair may have brought a stored reply that was never committed
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
@@ -359,6 +345,29 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	}
 	t.startEffects()
 	return nil
+}
+
+// selectNew returns the procedures that have not run before. It gives the others their stored replies, or errors.
+func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure, b *bucket.Entry) ([]*queuedProcedure, error) {
+	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
+	if err != nil {
+		return nil, message.NotStarted(err)
+	}
+	var fresh []*queuedProcedure
+	for _, q := range all {
+		if q.done = hr.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, b) {
+			// The first attempt may have run under a lease, before the bucket had homes. If no home has
+			// written the key yet, any replica may hold that attempt's receipt.
+			q.err = hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, own.Home == nil && !own.Absent())
+			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
+				return nil, q.err
+			}
+		}
+		if !q.done {
+			fresh = append(fresh, q)
+		}
+	}
+	return fresh, nil
 }
 
 func procedureBodies(all []*queuedProcedure) [][]byte {

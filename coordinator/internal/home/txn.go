@@ -144,7 +144,7 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 // The home's own store has every change of this term, but may lack keys that it has not caught up with. A
 // quorum has those keys. So the home merges its own names with a quorum's, and where they differ it catches
 // up and reads its own store.
-func (t *Txn) List(ctx context.Context, l list.List) (page list.ListResult, err error) {
+func (t *Txn) List(ctx context.Context, l list.List) (page list.Result, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
 	}
@@ -160,7 +160,7 @@ func (t *Txn) List(ctx context.Context, l list.List) (page list.ListResult, err 
 	for _, m := range names {
 		if !m.Agreed {
 			if m.Presence, err = t.readPresence(ctx, kv.Key{Bucket: t.Key.Bucket, Name: m.Name}); err != nil {
-				return list.ListResult{}, err
+				return list.Result{}, err
 			}
 		}
 		if !m.IsAbsent() {

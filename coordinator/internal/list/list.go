@@ -38,8 +38,8 @@ type List struct {
 	Removed bool
 }
 
-// ListResult is one page of a bucket's keys.
-type ListResult struct {
+// Result is one page of a bucket's keys.
+type Result struct {
 	Keys []ListedKey
 	// Next is the After for the next page, or empty on the last page. A page with few or no keys may still have a
 	// successor.
@@ -62,7 +62,7 @@ const (
 
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
-func (ls *Lister) List(ctx context.Context, l List) (ListResult, error) {
+func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
 	if l.N != 0 { // an explicit n counts only the first n replicas
@@ -72,18 +72,18 @@ func (ls *Lister) List(ctx context.Context, l List) (ListResult, error) {
 		l.Options, err = ls.ResolveOptions(key, l.Options)
 	}
 	if err != nil {
-		return ListResult{}, message.WithoutOutcome(err)
+		return Result{}, message.WithoutOutcome(err)
 	}
 	if l.Limit = cmp.Or(l.Limit, message.MaxList); l.Limit < 1 || l.Limit > message.MaxList {
-		return ListResult{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
+		return Result{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
 	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
-		return ListResult{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
+		return Result{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
 	ctx, cancel := ls.WithTimeout(ctx, l.Timeout)
 	defer cancel()
-	out := ListResult{Next: l.After}
+	out := Result{Next: l.After}
 	for {
 		var more bool
 		err := ls.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
@@ -95,7 +95,7 @@ func (ls *Lister) List(ctx context.Context, l List) (ListResult, error) {
 		})
 		switch {
 		case err != nil:
-			return ListResult{}, ls.CountFailure(message.WithoutOutcome(err))
+			return Result{}, ls.CountFailure(message.WithoutOutcome(err))
 		case !more:
 			out.Next = ""
 			return out, nil
@@ -107,7 +107,7 @@ func (ls *Lister) List(ctx context.Context, l List) (ListResult, error) {
 
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
 // follow.
-func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *ListResult) (more bool, err error) {
+func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Result) (more bool, err error) {
 	// The log record is read first: a pending write that leaves it meanwhile is then in the replicas' lists.
 	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {

@@ -43,6 +43,8 @@ func drawCount(n int) *rapid.Generator[quorum.Count] {
 //	a new
 //	b fails  asks c
 //	c old    reached: new behind c
+//
+//nolint:dupword // the example names node c twice
 func TestReadScripts(t *testing.T) {
 	coordtest.RunScripts(t, "testdata/read*.txt", *update, runReadScript)
 }

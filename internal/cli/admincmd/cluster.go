@@ -126,7 +126,7 @@ func (*removalConfirmation) IsBool() bool { return true }
 
 // Decode takes the next word as a list of node names unless it is a flag. If "remove n5 --yes n6" treated n6
 // as a second node to remove, a mistyped confirmation would remove both.
-func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error { //nolint:unparam // implements kong.MapperValue
+func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error {
 	c.given = true
 	if !ctx.Scan.Peek().IsValue() {
 		return nil

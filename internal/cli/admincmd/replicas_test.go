@@ -81,9 +81,9 @@ func TestReplicaReportsAddUp(t *testing.T) {
 // A dump that is truncated, out of order or outside the requested range is an error.
 func TestDumpsAreChecked(t *testing.T) {
 	for _, c := range []struct{ name, lines, want string }{
-		{"cut off", dumpLineJSON(0, "k", "1", "") + `{"bucket":`, "see its log"},
-		{"out of order", dumpLineJSON(1, "k", "1", "") + dumpLineJSON(0, "k", "1", ""), "is out of order"},
-		{"not asked for", dumpLineJSON(0, "k", "1", "") + dumpLineJSON(9, "k", "1", ""), "was not requested"},
+		{"cut off", dumpLineJSON(0) + `{"bucket":`, "see its log"},
+		{"out of order", dumpLineJSON(1) + dumpLineJSON(0), "is out of order"},
+		{"not asked for", dumpLineJSON(0) + dumpLineJSON(9), "was not requested"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(c.lines)) }))
@@ -130,7 +130,7 @@ func (*stallingBody) Close() error { return nil }
 
 // A node that stalls before or during its response times out, with the exit code for no response.
 func TestStalledNodeTimesOut(t *testing.T) {
-	for _, began := range []string{"", dumpLineJSON(0, "k", "1", "")} {
+	for _, began := range []string{"", dumpLineJSON(0)} {
 		for name, call := range map[string]func(context.Context) error{
 			"look": func(ctx context.Context) error { return base.GetJSON(ctx, "http://n1:1/cluster", new(schema.Cluster)) },
 			"dump": func(ctx context.Context) error {
@@ -159,7 +159,7 @@ func TestStalledNodeTimesOut(t *testing.T) {
 }
 
 // dumpLineJSON returns one line of a /replica response.
-func dumpLineJSON(partition int, key, hash, target string) string {
+func dumpLineJSON(partition int) string {
 	const line = `{"bucket":"b","key":%q,"item_kind":"","partition":%d,"target":%q,"hash":%q,"n_max":2}` + "\n"
-	return fmt.Sprintf(line, key, partition, target, hash)
+	return fmt.Sprintf(line, "k", partition, "", "1")
 }

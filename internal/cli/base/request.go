@@ -17,8 +17,9 @@ import (
 
 const (
 	// RequestTimeout is the default time limit for an admin or cluster-state request.
-	RequestTimeout   = 5 * time.Second
-	MaxResponseBytes = 16 << 20 // size limit for a JSON response
+	RequestTimeout = 5 * time.Second
+	// MaxResponseBytes limits the size of a JSON response.
+	MaxResponseBytes = 16 << 20
 )
 
 var defaultHTTPClient = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}

@@ -32,7 +32,7 @@ const (
 // AfterApply is a kong hook that records whether the node was given a name, a directory, seeds or a secret.
 // Even an empty value or a misspelled variable counts, because such a node is meant to join a cluster and
 // must not create its own.
-func (c *ServeCmd) AfterApply(k *kong.Context) error { //nolint:unparam // kong requires this signature
+func (c *ServeCmd) AfterApply(k *kong.Context) error {
 	_, c.hasIdentity = os.LookupEnv(base.SecretVariable)
 	c.unknownVariables = findUnknownVariables(k.Model, os.Environ())
 	isMisspelled := func(variable string) bool {

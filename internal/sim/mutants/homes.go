@@ -127,7 +127,7 @@ func groupLogBugs() []plantedBug {
 			name: "a home ignores a procedure that ran under a lease", breaks: "a script runs once while homes are turned on",
 			pkg: coordinator, test: "TestProcedureRetriedAcrossTurningHomesOn",
 			file: "coordinator/internal/home/procedure.go",
-			old:  "q.isRetry && isNearSwitch(q.ID, &b) {",
+			old:  "q.isRetry && isNearSwitch(q.ID, b) {",
 			new:  "false {",
 		},
 		{

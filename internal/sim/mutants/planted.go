@@ -162,6 +162,10 @@ func requestBugs() []plantedBug {
 			file: "coordinator/internal/home/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
+			// The commit would also fail, because it expects no receipt.
+			and: []edit{{
+				"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {",
+			}},
 		},
 		{
 			name: "a procedure's reads are not validated", breaks: "the items that a procedure read are unchanged when it commits", scene: "copied",

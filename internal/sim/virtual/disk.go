@@ -79,10 +79,10 @@ func (d *Disk) readTime(key []byte) time.Duration {
 	return minReadTime + smallJitter(random.Mix(d.Seed, random.HashString(string(key))))
 }
 
-// cache is the record cache for one start of a node. In every 100 ms it evicts a different quarter of the
+// RecordCache is the record cache for one start of a node. In every 100 ms it evicts a different quarter of the
 // keys. A cache hit takes as long as a disk read, because whether a record was cached in time may depend on
 // the Go scheduler.
-type cache struct {
+type RecordCache struct {
 	memory.Cache
 
 	disk  *Disk
@@ -90,10 +90,10 @@ type cache struct {
 }
 
 // NewCache returns an empty record cache for the given start of the node.
-func (d *Disk) NewCache(start int) *cache { return &cache{disk: d, start: uint64(start)} }
+func (d *Disk) NewCache(start int) *RecordCache { return &RecordCache{disk: d, start: uint64(start)} }
 
 // HasGet implements [engine.Cache].
-func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
+func (c *RecordCache) HasGet(dst, key []byte) ([]byte, bool) {
 	tenth := uint64(time.Now().UnixMilli() / 100)
 	if random.Mix(c.disk.Seed, c.start, random.HashString(string(key)), tenth)%4 == 0 {
 		c.Del(key)

@@ -23,6 +23,7 @@ type Handler func(x *Exchange) error
 // Port is a bit set of the server's ports. A connection belongs to exactly one, and a route to one or both.
 type Port uint8
 
+// The ports of a server.
 const (
 	DataPort Port = 1 << iota
 	AdminPort

@@ -85,7 +85,7 @@ func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 // engine must not discard damaged data in such a range.
 func IsIrreplaceable(r engine.Range) bool {
 	for _, s := range []Space{SpaceMeta, SpaceStore} {
-		if from, to := s.Range(); r.Overlaps(engine.Range{from, to}) {
+		if from, to := s.Range(); r.Overlaps(engine.Range{From: from, To: to}) {
 			return true
 		}
 	}
