@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
@@ -180,7 +181,7 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		if _, err := owners[1].Mutate(context.Background(), Mutation{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
-		synctest.Wait() // let background replication finish
+		w.sleep(time.Minute) // until the write has left the log record, where the takeover would find it
 		owners[0].setFault(nodeFault{})
 		// Make the node take the group over first. A later takeover would run the procedure again, and hide a
 		// stale read.

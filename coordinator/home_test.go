@@ -584,6 +584,7 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		w.sleep(time.Minute)
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], set(item("new"), ""))
+		w.sleep(5 * time.Second) // the write leaves the log record, and is still among the recent items
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})
@@ -591,7 +592,7 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		if got := mustMutate(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
 			t.Error("the home has not caught up with the new member")
 		}
-		if took := time.Since(begun); took > 250*time.Millisecond {
+		if took := time.Since(begun); took > 170*time.Millisecond { // the pages alone take 90 ms
 			t.Errorf("catching up took %v, as if it read every page of members", took)
 		}
 	})
