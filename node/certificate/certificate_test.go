@@ -60,7 +60,7 @@ func TestOwnCertificateIsRenewed(t *testing.T) {
 	if !currentLeaf(t, source).Equal(first) {
 		t.Error("renewed too early")
 	}
-	for range 12 { // about one year
+	for range 12 { // the iterations advance the clock by about one year in total
 		now = now.Add(30 * 24 * time.Hour)
 		roots, err := secrets.Roots()
 		if err != nil {
@@ -178,8 +178,8 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// While a read of the files hangs, as on a dead network mount, handshakes use the previously loaded
-// certificate.
+// While reading the certificate files hangs, as on a dead network mount, TLS handshakes must use the
+// previously loaded certificate.
 func TestHungFiles(t *testing.T) {
 	certFile, keyFile := filepath.Join(t.TempDir(), "cert.pem"), filepath.Join(t.TempDir(), "key.pem")
 	now := time.Now()

@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	// pollInterval is how often the files are checked for changes.
+	// pollInterval is how often the certificate and key files are checked for changes.
 	pollInterval = time.Second
-	// firstReadTimeout limits the first read of the files. hungAfter is how long a later read may hang before
-	// State reports it.
+	// firstReadTimeout limits the first read of the certificate and key files. hungAfter is how long a later
+	// read may hang before [Files.State] reports a problem.
 	firstReadTimeout, hungAfter = 30 * time.Second, 10 * time.Second
 )
 
@@ -29,11 +29,11 @@ type Files struct {
 	content *filewatch.Files[content]
 }
 
-// content is the result of the last read of the files.
+// content is the result of the last read of the certificate and key files.
 type content struct {
 	last     *tls.Certificate
-	versions [2]version // versions of the certificate file and the key file at that read
-	err      error      // error from that read; nil if it produced a valid key pair
+	versions [2]version // modification time and size of the certificate file and the key file when they were read
+	err      error      // error from reading the files; nil if they held a valid key pair
 }
 
 // version detects changes to a file by its modification time and size.
@@ -70,7 +70,8 @@ func (f *Files) reloadIfChanged(c content) content {
 	if c.err == nil && c.last != nil && present == c.versions {
 		return c
 	}
-	// An invalid pair is read again on every poll, because the two files are not replaced atomically.
+	// An invalid key pair is read again on every poll, because the operator may have replaced only one of the
+	// two files so far.
 	pair, err := tls.LoadX509KeyPair(f.certificate, f.key)
 	if err != nil {
 		err = fmt.Errorf("%s and %s are not a valid certificate and key: %w", f.certificate, f.key, err)
@@ -79,7 +80,7 @@ func (f *Files) reloadIfChanged(c content) content {
 	return content{last: &pair, versions: present}
 }
 
-// versionOf returns the version of a file, or the zero version if the file is inaccessible.
+// versionOf returns a file's modification time and size, or the zero value if the file is inaccessible.
 func versionOf(path string) version {
 	info, err := os.Stat(path)
 	if err != nil {

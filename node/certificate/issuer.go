@@ -28,14 +28,16 @@ const (
 	// lifetime is how long an issued certificate is valid, and renewAfter is the age at which it is replaced.
 	lifetime   = 90 * 24 * time.Hour
 	renewAfter = 30 * 24 * time.Hour
-	// skew is how far a client's clock may lag. Certificates are backdated by this amount.
+	// skew is how far a client's clock may be behind this node's. Certificates are backdated by this amount,
+	// so that such a client accepts them.
 	skew = 24 * time.Hour
 )
 
 // Issuer issues the node's certificate from the CA that is derived from the cluster secret. It is safe for
 // concurrent use.
 type Issuer struct {
-	// Secrets returns the current cluster secrets. The CA of the first one signs the certificate.
+	// Secrets returns the current cluster secrets. The certificate is signed by the CA that is derived from
+	// the first secret.
 	Secrets func() secret.Set
 	// Names returns the node's name and the hosts at which clients reach it.
 	Names func() Names
@@ -142,7 +144,7 @@ func (n *Names) addHost(host string) {
 func (n *Names) addInterfaces() {
 	all, err := net.InterfaceAddrs()
 	if err != nil {
-		return // without the interface list, keep only the explicit names
+		return // the network interfaces cannot be listed, so add none of their addresses
 	}
 	for _, a := range all {
 		if prefix, err := netip.ParsePrefix(a.String()); err == nil && !prefix.Addr().IsUnspecified() {

@@ -59,8 +59,9 @@ func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Propagation, 
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })
 }
 
-// updateTable applies fn to the access table. It first syncs with the other nodes, so that the update is
-// ordered after theirs. It returns once all live nodes have the update, or after accessSyncTimeout.
+// updateTable applies fn to the table of access tokens. It first merges the other nodes' tables, so that this
+// update supersedes their earlier ones. It returns once all live nodes have the update, or after
+// accessSyncTimeout.
 func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Propagation, err error) {
 	_, err = t.syncBeforeUpdate(ctx)
 	if err == nil {

@@ -53,13 +53,14 @@ func (p repairAdapter) PullValue(ctx context.Context, from kv.NodeID, key kv.Key
 	return p.client.PullValue(ctx, from, key, v)
 }
 
-// PendingSources returns the replicas from which this node still has to merge the partition to be in sync.
+// PendingSources returns the replicas whose copy of the partition this node must still merge to catch up
+// after data loss. epoch identifies that loss, and must be passed to RecordMerge.
 func (p repairAdapter) PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	return p.ledger.PendingSources(partition, owners)
 }
 
-// RecordMerge records that the partition has been merged from a source replica, which may allow records to leave
-// quarantine.
+// RecordMerge records that this node has merged a source replica's copy of the partition. That may release
+// records that were quarantined after a disk rollback.
 func (p repairAdapter) RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error {
 	if err := p.ledger.RecordMerge(partition, source, starts, epoch); err != nil {
 		return err
@@ -68,8 +69,9 @@ func (p repairAdapter) RecordMerge(partition uint16, source kv.NodeID, starts, e
 	return nil
 }
 
-// CopyHomeEpochs raises this node's home epochs to those of the source, so that it rejects outdated home nodes as the
-// source does. Heed is the last step of every complete merge, so it also calls onMerged.
+// CopyHomeEpochs copies the source's home epochs where they are higher. A home is the replica that orders a
+// key's writes, and its epoch lets this node reject a former home. CopyHomeEpochs is the last step of merging
+// whole partitions, so it also calls onMerged.
 func (p repairAdapter) CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	heeded, err := p.client.HomeEpochs(ctx, source, partitions)
 	for i := 0; i < len(heeded) && err == nil; i++ {
@@ -81,7 +83,7 @@ func (p repairAdapter) CopyHomeEpochs(ctx context.Context, source kv.NodeID, par
 	return p.repairs.onMerged(ctx, source, partitions)
 }
 
-// ReapNumber returns the partition's reap number, which counts its garbage collection rounds.
+// ReapNumber returns the number of the partition's latest tombstone garbage collection round.
 func (p repairAdapter) ReapNumber(partition uint16) uint64 { return p.replica.ReapNumber(partition) }
 
 // Root returns one hash of the roots of all the partition's Merkle trees.
@@ -93,10 +95,11 @@ func (p repairAdapter) Root(partition uint16) uint64 {
 	return sum
 }
 
-// View returns the pending view, so that garbage collection includes joining nodes.
+// View returns the ring layouts including the proposed one, so that tombstone garbage collection includes
+// joining nodes.
 func (p repairAdapter) View() ring.View { return p.pendingLayouts.PendingView() }
 
-// InSync reports whether the node is admitted and in sync in the partition.
+// InSync reports whether the node accepts records and is not catching up on the partition after data loss.
 func (p repairAdapter) InSync(partition uint16) bool {
 	return p.admission.Registered() && p.ledger.InSync(partition, p.Owners(partition, kv.MaxN))
 }
@@ -104,7 +107,7 @@ func (p repairAdapter) InSync(partition uint16) bool {
 // Restoring reports whether a backup is being restored, which suspends garbage collection.
 func (p repairAdapter) Restoring() bool { return p.restore.inProgress(p.world.Now()) }
 
-// StartsDigest returns a digest of the start numbers of all members, as far as this node knows them.
+// StartsDigest returns a digest of how often each member has started, as far as this node knows.
 func (p repairAdapter) StartsDigest() uint64 {
 	members := p.View().Members()
 	ids := make([]kv.NodeID, len(members))
@@ -114,13 +117,13 @@ func (p repairAdapter) StartsDigest() uint64 {
 	return p.ledger.StartsDigest(ids)
 }
 
-// Owners returns the first n replicas of a partition in every active layout.
+// Owners returns the first n replicas of a partition in every active ring layout.
 func (p repairAdapter) Owners(partition uint16, n int) []kv.NodeID {
 	return p.views.Current().Owners(ring.Partition(partition), n)
 }
 
 // hintPlacement tells hinted handoff which nodes are the replicas of a partition. It leaves out removed
-// nodes, even while a layout still lists them. It implements [hints.Ownership].
+// nodes, even while a ring layout still lists them. It implements [hints.Ownership].
 type hintPlacement struct{ *membership.PendingLayouts }
 
 // Owners returns the first n replicas of a partition, without removed nodes.
@@ -128,12 +131,12 @@ func (p hintPlacement) Owners(partition uint16, n int) []kv.NodeID {
 	return p.ActiveView().Owners(ring.Partition(partition), n)
 }
 
-// Digest returns the digest of the view that Owners uses.
+// Digest returns a digest of the ring layouts from which Owners takes the replicas.
 func (p hintPlacement) Digest() uint64 { return p.ActiveView().Digest() }
 
-// suspectLeaves tracks the Merkle tree leaves that may be damaged. The ledger keeps them in memory, and the
-// store persists those whose damage could not be found again after a restart. It implements
-// [antientropy.SuspectLeaves].
+// suspectLeaves tracks the Merkle tree leaves whose records may be damaged. The recovery tracker keeps the
+// marks in memory. The store also persists a mark if the damage could not be detected again after a restart.
+// It implements [antientropy.SuspectLeaves].
 type suspectLeaves struct{ *Core }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged.
@@ -146,8 +149,8 @@ func (d suspectLeaves) IsSuspect(partition uint16, leaf uint8) bool {
 	return d.ledger.IsSuspect(partition, leaf)
 }
 
-// ClearSuspect clears the mark of a repaired leaf. The store orders any later damage after this call, so that new
-// damage is not cleared by mistake.
+// ClearSuspect marks a repaired Merkle tree leaf as undamaged. The store serializes this with reports of new
+// damage, so that these are not cleared by mistake.
 func (d suspectLeaves) ClearSuspect(partition uint16, leaf uint8) {
 	if err := d.store.TrustLeaf(partition, leaf); err != nil {
 		d.world.Log.Debug("could not record that a leaf was repaired; it will be repaired again after a restart",
@@ -163,17 +166,19 @@ type reapPeers struct {
 
 	self   kv.NodeID
 	member *reap.Member
-	// epochOf returns the highest epoch of a partition's home node that this node knows.
+	// epochOf returns the highest epoch (leadership term) that this node knows for a partition's home, the
+	// replica that orders its writes.
 	epochOf func(partition uint16) uint64
 }
 
-// Confirm asks a member to confirm that the records of a garbage collection round may be removed.
+// Confirm asks a member to agree that the tombstones in a garbage collection round may be removed.
 func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	if to == p.self {
 		return p.member.Confirm(ctx, req)
 	}
-	// Raise the member's epoch first. An outdated home node that holds none of the records could otherwise
-	// start a new log from stale data once the records are removed.
+	// First make the member reject former homes (replicas that ordered the partition's writes), by raising
+	// its epoch. Once the records are removed, a former home that holds none of them could otherwise start a
+	// new log from stale data.
 	if number := p.epochOf(req.Partition); number != 0 {
 		if err := p.RaiseHomeEpoch(ctx, to, req.Partition, number); err != nil {
 			return reap.Reply{}, err
@@ -182,7 +187,7 @@ func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) 
 	return p.Client.Confirm(ctx, to, req)
 }
 
-// Apply tells a member to remove the records that all members have confirmed.
+// Apply tells a member to remove the tombstones that all members have agreed to garbage-collect.
 func (p reapPeers) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	if to == p.self {
 		return p.member.Apply(ctx, req)
@@ -200,8 +205,9 @@ func newFeeder(c *Core) *antientropy.Feeder {
 	})
 }
 
-// recordSource serves this node's records to other nodes. It registers a node that copies a partition with
-// the feeder, so that the node also learns of later writes. It implements [peer.Source].
+// recordSource serves this node's records to other nodes. When a node copies a partition, recordSource
+// subscribes it to notifications of later writes, which [antientropy.Feeder] sends. It implements
+// [peer.Source].
 type recordSource struct {
 	*replica.Replica
 

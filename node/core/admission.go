@@ -31,14 +31,15 @@ type admission struct {
 	core         *Core
 	open         atomic.Bool
 	wakeup       chan struct{}
-	tablesSynced atomic.Bool // whether the shared tables were synced with some member since the start
+	tablesSynced atomic.Bool // whether the bucket and access tables were synced with a member since startup
 
-	isMember atomic.Bool // whether this node belongs to an active layout
-	// syncedProposal is the last proposed layout for which all members have sent their reap numbers.
+	isMember atomic.Bool // whether an active ring layout lists this node
+	// syncedProposal is the last proposed ring layout for which all members have reported their progress in
+	// tombstone garbage collection.
 	syncedProposal atomic.Pointer[ring.Layout]
 
 	mu          sync.Mutex
-	reapNumbers map[uint16]uint64 // highest reap number received from any member, by partition
+	reapNumbers map[uint16]uint64 // latest tombstone garbage collection round that any member has reported, by partition
 }
 
 var _ replica.SyncTracker = (*admission)(nil)
@@ -50,8 +51,8 @@ func newAdmission(c *Core) *admission {
 // Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
-// Registered reports whether the node accepts requests and, if it is joining, has the reap numbers of all
-// members.
+// Registered reports whether the node accepts requests. A joining node must also have learned every member's
+// progress in tombstone garbage collection.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
@@ -60,7 +61,7 @@ func (a *admission) MarkSuspect(partition uint16, leaf uint8) {
 	a.core.repairs.exchanger.ScheduleCheck(partition, leaf)
 }
 
-// close stops the node from accepting records until the members have confirmed its start again.
+// close stops the node from accepting records until the members have acknowledged its startup again.
 func (a *admission) close() {
 	a.open.Store(false)
 	a.wake()
@@ -68,9 +69,10 @@ func (a *admission) close() {
 
 func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announceStart reports this start of the node to a member. The member's confirmation counts only after this
-// node has fetched the member's layouts, bucket table, access table, clocks and reap numbers, because a
-// rolled-back disk lacks most of them. The layouts also determine how many confirmations are needed.
+// announceStart tells a member that this node has started. The member's acknowledgment counts only after this
+// node has fetched the member's ring layouts, bucket table, access table, clocks and tombstone garbage
+// collection rounds, because a rolled-back disk lacks most of them. The layouts also determine how many
+// acknowledgments are needed.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)
@@ -100,8 +102,8 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 	return nil
 }
 
-// fetchReapNumbers requests a member's reap numbers, and keeps the highest number of each partition in
-// memory.
+// fetchReapNumbers asks a member for each partition's latest tombstone garbage collection round, and keeps
+// the highest round seen in memory.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
 	numbers, err := a.core.client.ReapNumbers(ctx, member)
 	if err != nil {
@@ -116,9 +118,9 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 	return nil
 }
 
-// needsReapNumbers reports whether a proposed layout adds this node to the cluster, and some member has not
-// sent its reap numbers since the proposal. The node needs them because earlier garbage collection rounds did
-// not include it.
+// needsReapNumbers reports whether this node is joining the cluster and must still ask some member for its
+// reap numbers (the latest tombstone garbage collection round of each partition). Rounds before the join was
+// proposed did not include this node, so only replies since then count.
 func (a *admission) needsReapNumbers() bool {
 	if a.isMember.Load() {
 		return false
@@ -136,8 +138,9 @@ func (a *admission) needsReapNumbers() bool {
 	return is
 }
 
-// syncReapNumbers makes sure that every member knows the proposed layout, and then fetches and stores its
-// reap numbers. A member that knows the proposal includes this node in all later garbage collection rounds.
+// syncReapNumbers sends every member the proposed ring layout, and then fetches and stores the member's
+// latest tombstone garbage collection rounds. A member that knows the proposal includes this node in all
+// later rounds, so none is missed.
 func (a *admission) syncReapNumbers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
 	defer cancel()
@@ -158,15 +161,16 @@ func (a *admission) syncReapNumbers(ctx context.Context) error {
 }
 
 const (
-	// admissionPollInterval is how often a starting node checks whether enough members have confirmed its
-	// start.
+	// admissionPollInterval is how often a starting node checks whether enough members have acknowledged its
+	// startup.
 	admissionPollInterval = 10 * time.Millisecond
-	// A joining node waits reapSyncRetryDelay between attempts to fetch all reap numbers, and gives each
-	// attempt reapSyncTimeout.
+	// A joining node must fetch every member's progress in tombstone garbage collection. reapSyncRetryDelay
+	// is the pause between attempts, and reapSyncTimeout limits each attempt.
 	reapSyncRetryDelay, reapSyncTimeout = 250 * time.Millisecond, 10 * time.Second
 )
 
-// Run admits the node whenever the conditions for that are met, until ctx is done.
+// Run lets the node accept records as soon as enough members have acknowledged its startup. It keeps watching
+// until ctx is done.
 func (a *admission) Run(ctx context.Context) {
 	for {
 		var poll <-chan time.Time // stays nil, and so blocks, while there is nothing to retry
@@ -199,7 +203,8 @@ func (a *admission) Run(ctx context.Context) {
 	}
 }
 
-// storeReapNumbers durably raises this node's reap numbers to the highest that the members have sent.
+// storeReapNumbers durably raises each partition's tombstone garbage collection round to the highest that a
+// member has reported.
 func (a *admission) storeReapNumbers(ctx context.Context) error {
 	a.mu.Lock()
 	numbers := maps.Clone(a.reapNumbers)
@@ -215,8 +220,9 @@ func (a *admission) storeReapNumbers(ctx context.Context) error {
 	return nil
 }
 
-// checkLostWrites checks how the store's log ended, and records data loss if writes are missing unexpectedly.
-// A killed process loses no writes, and a power failure may lose only writes that were not synced.
+// checkLostWrites checks whether writes are missing from the end of the store's log, and records data loss if
+// the last shutdown does not explain that. A killed process loses no writes, and a power failure may lose
+// only writes that were not synced.
 func (c *Core) checkLostWrites() error {
 	sameBoot, err := c.ledger.SameBoot()
 	if err != nil {

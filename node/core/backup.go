@@ -35,8 +35,8 @@ func (b backupService) ownsAll(partitions []uint16) bool {
 	})
 }
 
-// Summarize merges the partitions from their other replicas, and returns the Merkle tree and the reap number
-// (garbage collection round) of each.
+// Summarize first brings the partitions up to date from their other replicas. It then returns each
+// partition's Merkle tree and latest tombstone garbage collection round.
 func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
 	if !b.ownsAll(partitions) {
 		return nil, errNotOwned
@@ -51,7 +51,7 @@ func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]ba
 	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
 		out[i] = backup.Summary{Partition: int(p), Reap: b.replica.StoredReapNumber(p)}
-		out[i].Tree = b.store.Tree(p, 0) // the tree must be read after the reap number
+		out[i].Tree = b.store.Tree(p, 0) // must be read after the garbage collection round above
 		out[i].Unreachable, out[i].Preceding = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
@@ -64,8 +64,8 @@ func (b backupService) nodeNames(ids []kv.NodeID) (out []string) {
 	return out
 }
 
-// precedingReplicas returns the replicas that come before this node in a partition's preference list. With
-// several active layouts, it uses the layout in which this node comes earliest.
+// precedingReplicas returns the replicas that come before this node in a partition's preference list. During
+// a rebalancing, it uses the ring layout in which this node comes earliest.
 func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	found := false
 	for _, l := range b.views.Current().Active() {
@@ -97,8 +97,8 @@ func countDeletions(e bucket.Entry) uint64 {
 	return e.Generation - 1
 }
 
-// Read calls fn with each encoded record in the requested Merkle tree leaves. It pauses between records while
-// the node serves clients.
+// Read calls fn with each encoded record in the requested Merkle tree leaves. While the node is serving
+// clients, it pauses between records to give them priority.
 func (b backupService) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
 	if !b.ownsAll([]uint16{uint16(want.Partition)}) {
 		return errNotOwned
@@ -209,8 +209,8 @@ func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) 
 	return out, nil
 }
 
-// RecordBackup records that a backup was completed. A time in the future, from a clock that is ahead, is replaced by
-// the current time, because later backups would otherwise appear older.
+// RecordBackup records that a backup was completed. If the backup's time is in the future, it uses the
+// current time instead, because later backups would otherwise appear older.
 func (b backupService) RecordBackup(made schema.BackupInfo) error {
 	if now := b.world.Now(); made.Time.After(now) {
 		made.Time = now.UTC()
@@ -254,16 +254,16 @@ func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
 // work, and the pauses grow with the scheduler lag (the delay of timers).
 const (
 	workQuantum = time.Millisecond // amount of backup work between two pauses
-	// maxPauseFactor is the largest ratio of a pause to the work before it, and also the initial ratio when
-	// clients appear. It is high because a record costs the receivers of a backup several times as much as
-	// the node that reads it.
+	// maxPauseFactor limits a backup's pause to this multiple of the time that it has just worked. Throttling
+	// also starts at this factor when client requests arrive. It is high because receiving a record costs
+	// several times as much as reading it here.
 	maxPauseFactor = 32
 	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
 	// dead if it is silent for minutes.
 	maxPause       = 10 * time.Second
-	adjustInterval = 250 * time.Millisecond // minimum time between two changes of the pause factor
-	// The pauses shrink while the scheduler lag is below lowLag, which clients do not notice, and grow while
-	// it is above highLag.
+	adjustInterval = 250 * time.Millisecond // minimum time between two adjustments of how much backups are throttled
+	// A backup's pauses shrink while timers fire less than lowLag late, a delay that clients do not notice.
+	// They grow while the delay exceeds highLag.
 	lowLag, highLag = 800 * time.Microsecond, 1200 * time.Microsecond
 )
 
@@ -271,13 +271,13 @@ const (
 // for concurrent use.
 type pacer struct {
 	mu         sync.Mutex
-	factor     int       // ratio of a pause to the work before it; 0 while there are no clients
+	factor     int       // a backup pauses this many times as long as it has worked; 0 while there are no clients
 	adjustedAt time.Time // when factor last changed
-	resumeAt   time.Time // when the pauses for all work so far are over
+	resumeAt   time.Time // when the pauses that all backup streams have accumulated so far end
 }
 
-// nextPause returns how long a stream must pause after it has worked for the given time. lag is the scheduler
-// lag, or 0 if the node has no clients.
+// nextPause returns how long a backup stream must pause after it has worked for the given time. lag is how
+// late timers fire, or 0 if the node has no clients.
 func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -308,7 +308,8 @@ type pacedStream struct {
 	worked time.Duration
 }
 
-// pauseIfDue stops measuring work, and sleeps if at least workQuantum has accumulated since the last pause.
+// pauseIfDue stops timing the backup stream's work. It sleeps if the stream has worked for at least
+// workQuantum since its last pause.
 func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	now := time.Now()
 	if s.worked += now.Sub(s.began); s.worked < workQuantum {

@@ -31,7 +31,8 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 		return bucket.Entry{}, errClockNotSynced
 	}
 	e, known := c.bucketTable.Current().Get(name)
-	// Such a bucket must be created explicitly, because creation checks that all members can store it.
+	// A bucket whose name ends in [kv.GroupSlot] must be created explicitly, because creation checks that all
+	// members can store it.
 	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -45,13 +46,15 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 // writes of each key. It implements [replica.Homed].
 type homedBuckets struct{ *Core }
 
-// HasHomes reports whether the bucket's keys have home nodes.
+// HasHomes reports whether the bucket is linearizable: each key has a home, the one replica that orders its
+// writes.
 func (b homedBuckets) HasHomes(name string) bool {
 	e, _ := b.bucketTable.Current().Get(name)
 	return e.HasHomes
 }
 
-// EnableHomes records in the bucket table that the bucket's keys have home nodes.
+// EnableHomes marks the bucket as linearizable in the bucket table, so that one replica (the home) orders
+// each key's writes.
 func (b homedBuckets) EnableHomes(name string) error {
 	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.EnableHomes(name), nil })
 }
@@ -114,9 +117,9 @@ func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 	return names
 }
 
-// updateTable applies fn to the bucket table and sends the result to the other nodes. It first syncs with
-// them, so that the update is ordered after theirs. It returns the names of the nodes that it could not
-// reach.
+// updateTable applies fn to the bucket table and sends the result to the other nodes. It first merges their
+// tables, so that this update supersedes their earlier ones. It returns the names of the nodes that it could
+// not reach.
 func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (bucket.Table, error)) (unreached []string, err error) {
 	_, err = b.syncBeforeUpdate(ctx)
 	if err == nil {

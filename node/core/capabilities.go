@@ -34,7 +34,7 @@ type capability struct {
 // previousSchema is the newest storage format that the previous release can read.
 const previousSchema = kv.SchemaTimes
 
-// schemaCapability returns the capability to store records in the given storage format.
+// schemaCapability describes a storage format as a feature that all members must support before it is used.
 func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 	return capability{
 		feature: feature, enabled: func() bool { return c.store.HasSchema(schema) }, enable: func() error { return c.store.RaiseSchema(schema) },
@@ -47,8 +47,8 @@ func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 
 // allowItems returns nil if all members can store counters, collections and expiry times.
 func (c *Core) allowItems(ctx context.Context) error {
-	// The request may have computed an expiry time from a clock that is not synchronized yet, and the clock
-	// could be adjusted while the members are queried.
+	// Reject the request if the clock is not synchronized yet. The request may have computed an expiry time
+	// from that clock, which could be adjusted while the members are queried.
 	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}
@@ -58,7 +58,8 @@ func (c *Core) allowItems(ctx context.Context) error {
 // allowLists returns nil if all members can store lists and streams.
 func (c *Core) allowLists(ctx context.Context) error {
 	a := c.schemaCapability(kv.SchemaLists, "lists and streams")
-	// One release introduced both formats, so there is no need to query the members.
+	// Lists came in the same release as linearizable buckets (SchemaHomes). If those are enabled, all members
+	// support lists too.
 	if !a.enabled() && c.store.HasSchema(kv.SchemaHomes) {
 		return a.markEnabled()
 	}
@@ -66,8 +67,8 @@ func (c *Core) allowLists(ctx context.Context) error {
 }
 
 // allowLarge returns nil if all members can store long item names and very large atomic changes. Otherwise it
-// rejects the change as too large, just as release 0.3 does, so that callers still split the commands that
-// can be split.
+// returns the same "too large" error as release 0.3, on which callers split a command into smaller ones where
+// they can.
 func (c *Core) allowLarge(ctx context.Context) error {
 	if c.store.HasSchema(kv.SchemaLarge) {
 		return nil
@@ -103,8 +104,8 @@ func (c *Core) requireCapability(ctx context.Context, a capability) error {
 		return nil
 	}
 	members := slices.Clone(c.pendingLayouts.PendingView().Members())
-	// Query connected members first: one of them may already have enabled the feature, which settles the
-	// question.
+	// Query connected members first. If one of them has already enabled the feature, all members support it,
+	// and the others need not be asked.
 	slices.SortStableFunc(members, func(a, b ring.Member) int {
 		return cmp.Compare(c.connectionRank(a.ID), c.connectionRank(b.ID))
 	})
@@ -198,7 +199,8 @@ func (c *Core) allowSlots(ctx context.Context) error {
 	old := false
 	err := c.requireCapability(ctx, capability{
 		feature: "new buckets whose names end in " + kv.GroupSlot, enabled: c.knowsAllUpgraded,
-		// Nothing needs to be stored: the existence of the bucket proves that the feature is enabled.
+		// No flag needs to be stored on disk, because the existence of a bucket that uses the feature proves
+		// that it is enabled.
 		enable: func() error { return nil },
 		query: func(ctx context.Context, member kv.NodeID) (supported, enabled bool, err error) {
 			supported, enabled, err = c.queryRelease(ctx, member)

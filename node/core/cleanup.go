@@ -13,18 +13,20 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// cleanupAdapter connects the cleanup of unowned records, which follows a rebalancing, to the store and to
-// the other nodes. It implements [cleanup.Local] and [cleanup.Peers].
+// cleanupAdapter serves the cleanup after a rebalancing, which removes the records that this node is not a
+// replica of anymore. It connects that cleanup to the store and to the other nodes, and implements
+// [cleanup.Local] and [cleanup.Peers].
 type cleanupAdapter struct{ repairAdapter }
 
-// Count returns the number of records in the partition whose replication factor is less than below.
+// Count returns the number of records in the partition whose replication factor is less than the argument
+// below.
 func (s cleanupAdapter) Count(partition uint16, below uint8) uint64 {
 	return s.store.CountBelow(partition, below)
 }
 
-// Scan calls fn with the records of a partition, and hands damaged leaves to anti-entropy. Anti-entropy
-// compares them with the other replicas, and removes damaged records that no replica would replace because
-// this node does not own them.
+// Scan calls fn with the records of a partition, and reports damaged Merkle tree leaves to anti-entropy.
+// Anti-entropy compares those leaves with the other replicas. It removes damaged records that this node does
+// not own, because no replica would send a replacement.
 func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	err := s.repairAdapter.Scan(partition, after, fn)
 	for _, leaf := range storage.DamagedLeaves(err) {
@@ -97,14 +99,14 @@ func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) (
 	return held, err
 }
 
-// countHeldForOthers returns the number of records that must leave this node before it may leave the cluster:
-// records in quarantine, and records that it holds as a fallback for other nodes.
+// countHeldForOthers returns the number of records that this node must hand off before it may leave the
+// cluster: quarantined records, and records that it holds as a fallback node in a sloppy quorum.
 //
-// For a leaving node it also counts unowned records from an earlier rebalancing, because the node may hold
-// their last copy. Before it returns zero for a leaving node, it checks the disk and not only the counters.
-// Other nodes skip that check, which is slow after many deletions.
+// For a leaving node, it also counts records left over from an earlier rebalancing, because they may be the
+// last copies. It also checks the disk before it returns zero, instead of trusting the counters. Other nodes
+// skip that check, which is slow after many deletions.
 //
-// Hints are not counted. A hint names a record that this node owns, and all other replicas merge those
+// Hints are not counted. A hint refers to a record that this node owns, and all other replicas merge those
 // records before the node may leave.
 func (c *Core) countHeldForOthers() uint64 {
 	count := c.repairs.quarantine.Len()
@@ -122,7 +124,7 @@ func (c *Core) countHeldForOthers() uint64 {
 	if err == nil {
 		err = c.store.ScanQuarantineAfter(0, kv.Key{}, func(kv.Slot, kv.Record) error { return errFound })
 	}
-	if err != nil { // a record was found, or the disk could not be read
+	if err != nil { // the scan stops with an error if it finds a record or cannot read the disk
 		count = 1
 	}
 	return count + uint64(len(targets))

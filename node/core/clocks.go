@@ -23,22 +23,23 @@ const (
 	// A node compares its clocks with those of all members every clockSyncInterval. It checks every
 	// clockPollInterval whether its own system clock has jumped.
 	clockSyncInterval, clockPollInterval = 10 * time.Second, time.Second
-	clockTimeout                         = time.Second // limit for reading the clocks of one node
+	clockTimeout                         = time.Second // timeout for requesting another node's clock readings
 	clockStepThreshold                   = clockTimeout / 2
 	// clockQuorumTimeout is how long a starting node waits for the clock readings of a majority of the
 	// members. After that it uses the readings that it has.
 	clockQuorumTimeout = 10 * time.Second
 )
 
-// errClockNotSynced rejects requests while the node would have to set and check expiry times by its own
-// system clock only.
+// errClockNotSynced rejects requests until the node's clock is synchronized with the cluster, because expiry
+// times would depend on the local system clock only.
 var errClockNotSynced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node has just started and has not synchronized its clock yet: use another node, or try again in a moment",
 }
 
-// NewClock returns the hybrid logical clock of a node. It reads the system clock now only once, and then
-// advances monotonically, so that it does not jump when the system clock is set.
+// NewClock returns the hybrid logical clock of a node. It reads the system clock only once, through the
+// function now. From then on it advances monotonically, so that it does not jump when the system clock is
+// set.
 func NewClock(now func() time.Time) *kv.Clock {
 	at, begun := now(), time.Now()
 	return kv.NewClock(func() time.Time { return at.Add(time.Since(begun)) })
@@ -55,11 +56,10 @@ type clockSync struct {
 	warned   string
 }
 
-// systemOffset returns how far the system clock is ahead of the node's monotonic clock.
-//
-// On a busy machine, milliseconds can pass between reading the two clocks, so it takes several samples and
-// uses the tightest. Otherwise the timestamps of two nodes would be off by that much, and an overwrite could
-// leave siblings behind.
+// systemOffset returns how far the system clock is ahead of the node's monotonic clock. On a busy machine,
+// milliseconds can pass between reading the two clocks, so it takes several samples and uses the one with the
+// shortest gap. Otherwise the timestamps of two nodes would be off by that much, and an overwrite could leave
+// siblings behind.
 func (c *clockSync) systemOffset() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()
@@ -92,7 +92,8 @@ func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	c.readings[node] = kv.Reading{
 		Machine: got.Wall.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Synchronized,
 	}
-	// Until the other node has synchronized, its hybrid clock only repeats its system clock.
+	// Use the other node's hybrid clock only if it is synchronized. Until then it merely copies that node's
+	// system clock.
 	if got.Synchronized {
 		c.core.world.Clock.Hear(got.Hybrid)
 	}

@@ -58,25 +58,26 @@ type World struct {
 	Log  *zap.Logger
 }
 
-// Options holds the settings of a core. A zero Repairs selects the defaults.
+// Options holds the settings of a [Core]. If the field Repairs is zero, the repairs use their default
+// schedule.
 type Options struct {
-	Storage  storage.Options // Open takes the fields Random and Now from the World
+	Storage  storage.Options // Open sets Storage.Random and Storage.Now from the World
 	Defaults coordinator.Defaults
 	// Sync makes the node sync a write to disk before acknowledging it, unless the request chooses otherwise.
 	Sync bool
 	// Emptied is true if the data directory is an empty replacement for the node's lost directory.
 	Emptied bool
-	// FormerID is the id that the data directory had before that node left the cluster. The records of that
-	// node are moved to quarantine. FormerID is zero if there was no such node, or if the records have been
-	// moved.
+	// FormerID is the id of a node that used this data directory and then left the cluster. That node's
+	// records are moved to quarantine, where they are not served. FormerID is zero if there was no such node,
+	// or if the records have been moved.
 	FormerID kv.NodeID
 	// JoinManual prevents a node that is not a member from joining the cluster automatically.
 	JoinManual bool
 	// RequireAuth turns authentication on for the cluster, unless an operator has ever turned it on or off.
 	RequireAuth bool
 	Repairs     RepairOptions
-	// Runner executes procedures, such as Lua scripts, on this node's keys. If it is nil, the node executes
-	// none.
+	// Runner executes procedures: Redis commands and scripts that run atomically at one replica. If it is
+	// nil, the node executes none.
 	Runner coordinator.Runner
 	// Turn is passed on to [coordinator.Config]. A simulation uses it to order requests that resume at the
 	// same instant.
@@ -131,7 +132,7 @@ type Core struct {
 	restore        restoreState
 	discovery      Discovery
 	lastViewMu     sync.Mutex // guards lastView
-	lastView       ring.View  // the view that recordDepartures processed last
+	lastView       ring.View  // the ring layouts that recordDepartures last checked for departed nodes
 
 	running  sync.WaitGroup  // the goroutines that Connect started
 	stopping context.Context //nolint:containedctx // cancelled when Close begins
@@ -195,7 +196,7 @@ func (c *Core) openViews() (err error) {
 	if err == nil {
 		c.views.SetForeignCheck(func(in ring.View) bool { return c.pendingLayouts.IsForeign(in, c.id) })
 	}
-	// This callback must be registered first, so that the others see the departures.
+	// Register this callback first, so that later callbacks already see which nodes have left the cluster.
 	c.views.OnChange(func(ring.View) { c.recordDepartures() })
 	return err
 }
@@ -217,8 +218,8 @@ func (c *Core) openTables() (err error) {
 	return c.accessTable.Change(func(t access.Table) (access.Table, error) { return t.SetByDefault(), nil })
 }
 
-// openLedger records this start of the node. If the disk was replaced or has lost writes, it marks the node
-// as out of sync.
+// openLedger opens the recovery tracker and records that the node has started once more. If the disk was
+// replaced or has lost writes, it marks the node as needing to catch up.
 func (c *Core) openLedger() (err error) {
 	c.ledger, err = recovery.Open(recovery.TrackerConfig{
 		Self: c.id, Metadata: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
@@ -236,8 +237,8 @@ func (c *Core) openLedger() (err error) {
 	return errors.Join(c.checkLostWrites(), c.store.ScanDamagedLeaves(c.ledger.MarkSuspect))
 }
 
-// markSuspect schedules a check of a Merkle tree leaf. If the disk has definitely lost records of the leaf,
-// the leaf is also distrusted until it is repaired.
+// markSuspect schedules a check of a possibly damaged Merkle tree leaf. If lost is true, the disk has
+// definitely lost records, and the leaf is also distrusted until it is repaired.
 func (c *Core) markSuspect(partition uint16, leaf uint8, lost bool) {
 	if lost {
 		c.ledger.MarkSuspect(partition, leaf)
@@ -303,11 +304,12 @@ func (c *Core) Options() Options { return c.opts }
 // Clock returns the node's hybrid logical clock.
 func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 
-// PendingLayouts returns the holder of the proposed layout and of the list of nodes that have left the cluster.
+// PendingLayouts returns the stored topology changes: the proposed next ring layout, and the nodes that have
+// left the cluster.
 func (c *Core) PendingLayouts() *membership.PendingLayouts { return c.pendingLayouts }
 
-// Registered is like [Core.IsAdmitted], but is also false while a joining node still has to learn the reap
-// numbers (the progress of tombstone garbage collection) of all members.
+// Registered reports whether the node accepts records, like [Core.IsAdmitted]. A joining node must also have
+// learned every member's progress in tombstone garbage collection.
 func (c *Core) Registered() bool { return c.admission.Registered() }
 
 // Coordinator returns the coordinator, which executes client requests. It is nil before Connect.
@@ -319,7 +321,7 @@ func (c *Core) Replica() *replica.Replica { return c.replica }
 // Store returns the store that holds the node's records.
 func (c *Core) Store() *storage.Store { return c.store }
 
-// Views returns the holder of the node's view, that is, of the layouts that assign partitions to nodes.
+// Views returns the object that stores the node's ring layouts, which assign partitions to nodes.
 func (c *Core) Views() *membership.Views { return c.views }
 
 // Repair runs anti-entropy on the selected data with the other replicas. See [antientropy.Exchanger.Repair].
@@ -338,12 +340,12 @@ func (c *Core) Quarantine() *quarantine.Quarantine { return c.repairs.quarantine
 // have been called.
 func (c *Core) Backups() admin.Backups { return backupService{c} }
 
-// IsAdmitted reports whether the node accepts records. It does so once enough members have confirmed its
-// start.
+// IsAdmitted reports whether the node accepts records. It does so once enough members have acknowledged its
+// startup.
 func (c *Core) IsAdmitted() bool { return c.admission.Ready() }
 
-// Tracker returns the recovery tracker, which knows the node's starts and the partitions in which it is in
-// sync.
+// Tracker returns the recovery tracker, which counts the node's restarts and knows which partitions must
+// catch up after data loss.
 func (c *Core) Tracker() *recovery.Tracker { return c.ledger }
 
 // Close stops the background work, then the coordinator and the transport, and finally closes the store. It
@@ -394,7 +396,7 @@ func (h *deferredHandler) Handle(ctx context.Context, req *transport.Request) {
 	req.Refuse("the node is starting")
 }
 
-// clusterView gives the coordinator and the peer client access to the layouts and to failure detection.
+// clusterView gives the coordinator and the peer client access to the ring layouts and to failure detection.
 type clusterView struct {
 	views *membership.Views
 	alive func(kv.NodeID) bool
@@ -406,7 +408,7 @@ func (c clusterView) Learn(v ring.View) error { return c.views.Follow(v) }
 
 func (c clusterView) Alive(id kv.NodeID) bool { return c.alive(id) }
 
-// PartitionOf returns the partition of a key. It returns 0 before the node knows a layout.
+// PartitionOf returns the partition of a key. It returns 0 until the node has learned a ring layout.
 func (c *Core) PartitionOf(key kv.Key) ring.Partition {
 	return c.views.Current().Partition(key.Hash())
 }

@@ -18,13 +18,13 @@ import (
 type Discovery interface {
 	// Alive reports whether the failure detector considers a node alive.
 	Alive(id kv.NodeID) bool
-	// KnownNodes returns the members of the view that have ever been seen, and the live nodes of the same
-	// cluster that are not members. Each entry holds the node's own description of itself.
+	// KnownNodes returns the members in v that discovery has ever seen, and the live nodes of the same
+	// cluster that are not members. Each entry holds what that node has announced about itself.
 	KnownNodes(v ring.View) []ring.Member
 }
 
 // allNodes returns every node that may serve requests, sorted by id: members, joining nodes, and other live
-// nodes. A member that has never been seen is described as in the layouts.
+// nodes. For a member that gossip has never seen, it uses the entry in the ring layouts.
 func (c *Core) allNodes() []ring.Member {
 	ahead := c.pendingLayouts.PendingView()
 	all := slices.Concat(c.discovery.KnownNodes(ahead), ahead.Members())

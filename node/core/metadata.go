@@ -23,13 +23,14 @@ const (
 )
 
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It
-// implements [membership.Journal] for the view, and [membership.PeerStore].
+// implements [membership.Journal] for the ring layouts, and [membership.PeerStore] for the list of other
+// nodes.
 type metadataStore struct{ store *storage.Store }
 
-// Load returns the stored view.
+// Load returns the stored view, the encoded set of ring layouts that the node knows.
 func (f metadataStore) Load() ([]byte, error) { return f.store.GetMeta(metadataView) }
 
-// Update replaces the stored view by the result of fn, serialized with record writes.
+// Update replaces the stored ring layouts with the result of fn. The update is serialized with record writes.
 func (f metadataStore) Update(fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(metadataView, fn)
 }
@@ -67,7 +68,7 @@ func (f metadataEntry) Update(fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(f.name, fn)
 }
 
-// recoveryMetadata stores the metadata of the recovery ledger and of the quarantine. It implements
+// recoveryMetadata stores the metadata with which a node detects and recovers from data loss. It implements
 // [recovery.MetadataStore] and [quarantine.MetadataStore].
 type recoveryMetadata struct{ metadataStore }
 

@@ -27,10 +27,10 @@ import (
 type migration struct {
 	bucketAdmin
 
-	announced map[string]announcement // the latest change of n that all nodes know, by bucket name
+	announced map[string]announcement // the latest change of the replication factor that all nodes know, by bucket name
 }
 
-// announcement records when all nodes were first found to know a change of a bucket's replication factor.
+// announcement records when this node first saw that all nodes know a bucket's new replication factor.
 type announcement struct {
 	version bucket.Stamp
 	since   time.Time
@@ -60,8 +60,8 @@ func (m *migration) drainPeriod() time.Duration {
 	return cmp.Or(m.opts.Repairs.OldWrites, maxWriteDuration)
 }
 
-// advanceBucket migrates this node's records of a bucket if that is due, and records the progress in the
-// bucket table.
+// advanceBucket migrates this node's records of a bucket to a new replication factor, once that is safe. It
+// records the progress in the bucket table.
 func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	ahead := m.pendingLayouts.PendingView()
 	if _, member := ahead.Member(m.id); !member {
@@ -87,8 +87,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	return err
 }
 
-// oldWritesDrained reports whether all writes to a bucket now use its current replication factor. The first
-// call that reaches all nodes starts the waiting period.
+// oldWritesDrained reports whether all writes that used a bucket's old replication factor must have finished.
+// The waiting period for them starts when a call first finds that all nodes know the new factor.
 func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.Entry) bool {
 	if h := m.announced[name]; h.version == e.Last {
 		return time.Since(h.since) >= m.drainPeriod()
@@ -131,7 +131,7 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 var errPageFull = errors.New("the page is full")
 
 // scanUnmigrated returns a page of the bucket's records whose replication factor is below n, with the factor
-// raised to n. The next page starts after the key next, which is zero on the last page.
+// raised to n. The result next is the key after which to continue, or zero on the last page.
 func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
 	number := m.replica.ReapNumber(partition)
 	err = m.store.ScanLeaves(partition, 0, merkle.Leaves-1, after, func(key kv.Key, r kv.Record, _ uint64) error {
@@ -152,7 +152,7 @@ func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, 
 	return page, next, err
 }
 
-// mergePage merges a page of rewritten records back into the local store.
+// mergePage merges a page of records, whose replication factor has been raised, back into the local store.
 func (m *migration) mergePage(ctx context.Context, page []kv.Parcel) error {
 	if len(page) == 0 {
 		return nil

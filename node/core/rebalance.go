@@ -16,10 +16,11 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// layoutService exchanges layouts and rebalancing status with other nodes. It implements [peer.Layouts].
+// layoutService exchanges ring layouts and rebalancing status with other nodes. It implements [peer.Layouts].
 type layoutService struct{ *Core }
 
-// Exchange merges the layouts that another node has sent, and replies with this node's layouts and status.
+// Exchange merges the ring layouts that another node has sent, and replies with this node's layouts and
+// rebalancing status.
 func (l layoutService) Exchange(_ context.Context, from kv.NodeID, w rebalance.SyncMessage) (rebalance.Reply, error) {
 	reply, err := l.courier.Handle(w)
 	if err == nil && w.Ready && w.ViewDigest == reply.Message.ViewDigest && w.ProspectDigest == reply.Message.ProspectDigest {
@@ -28,8 +29,8 @@ func (l layoutService) Exchange(_ context.Context, from kv.NodeID, w rebalance.S
 	return reply, err
 }
 
-// Sync syncs the active and pending layouts with another node, so that both have stored the same. It
-// returns that node's rebalancing status.
+// Sync exchanges the active and proposed ring layouts with another node, so that both have stored the same
+// ones. It returns that node's rebalancing status.
 func (c *Core) Sync(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
 	if to == c.id {
 		return layoutService{c}.statusWithSizes(), nil
@@ -37,11 +38,11 @@ func (c *Core) Sync(ctx context.Context, to kv.NodeID) (rebalance.Status, error)
 	return c.courier.Sync(ctx, to, c.client.ExchangeLayouts)
 }
 
-// layoutHolder gives the code that sends layouts between nodes access to this node's layouts. It implements
+// layoutHolder exposes this node's ring layouts to the code that syncs them between nodes. It implements
 // [rebalance.Holder].
 type layoutHolder struct{ layoutService }
 
-// Known returns the active and the pending layouts that are stored on this node's disk.
+// Known returns the active ring layouts and the pending topology changes, as stored on this node's disk.
 func (h layoutHolder) Known() (ring.View, ring.Prospect) { return h.durableLayouts() }
 
 // Status returns this node's rebalancing status, including its data size and free space.
@@ -50,21 +51,23 @@ func (h layoutHolder) Status() rebalance.Status { return h.statusWithSizes() }
 // Ready reports whether this node is ready for the next step of the rebalancing.
 func (h layoutHolder) Ready() bool { return h.repairs.rebalancer.Ready() }
 
-// KnownLayouts returns the active and the pending layouts that are stored on this node's disk.
+// KnownLayouts returns the active ring layouts and the pending topology changes, as stored on this node's
+// disk.
 func (c *Core) KnownLayouts() (ring.View, ring.Prospect) { return layoutService{c}.durableLayouts() }
 
-// durableLayouts returns the active and the pending layouts that are stored on this node's disk.
+// durableLayouts returns the active ring layouts and the pending topology changes, as stored on this node's
+// disk.
 func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 	return l.views.Durable(), l.pendingLayouts.Durable()
 }
 
-// Learn merges another node's view and pending layout into this node's own.
+// Learn merges another node's active ring layouts (view) and proposed changes (pending) into this node's own.
 //
-// It merges the pending layout first, so that a node which only the next proposal names does not appear to
-// have been dropped. It merges the pending layout again after the view, because the view may withdraw a
-// different proposal that seemed newer.
+// It merges pending first, so that a node listed only in the proposed layout does not seem to have left. It
+// merges pending again after view, because view may withdraw a competing proposal that had taken precedence.
 //
-// The node accepts its own removal only from a side of the cluster that wins against its own side.
+// If pending removes this node, and the two sides of a network partition have removed each other, Learn fails
+// unless the sender's side wins.
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
@@ -92,8 +95,8 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 	return s
 }
 
-// currentStatus returns the node's rebalancing status. The fields about being in sync refer to the pending
-// view whose digest is in the field Ahead.
+// currentStatus returns the node's rebalancing status. It reports how far the node has caught up with the
+// ring layouts, including the proposed one, whose digest is in the field PendingView.
 func (l layoutService) currentStatus() rebalance.Status {
 	ahead := l.pendingLayouts.PendingView().Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
@@ -112,14 +115,14 @@ func (c *Core) wantsToJoin() bool {
 	return !member && !c.opts.JoinManual && ahead.Newest() != nil
 }
 
-// rebalancerAdapter connects the rebalancer to the node's layouts and to failure detection. It implements
-// [rebalance.Layouts].
+// rebalancerAdapter connects the rebalancer to the node's ring layouts and to failure detection. It
+// implements [rebalance.Layouts].
 type rebalancerAdapter struct{ layoutService }
 
-// Known returns the active and the pending layouts that are stored on this node's disk.
+// Known returns the active ring layouts and the pending topology changes, as stored on this node's disk.
 func (s rebalancerAdapter) Known() (ring.View, ring.Prospect) { return s.durableLayouts() }
 
-// UpdateView durably replaces the node's view by the result of fn.
+// UpdateView durably replaces the node's set of ring layouts with the result of fn.
 func (s rebalancerAdapter) UpdateView(fn func(ring.View) (ring.View, error)) error {
 	return s.views.Change(fn)
 }
@@ -137,8 +140,8 @@ func (c *Core) Newcomers() []ring.Member {
 	})
 }
 
-// Admit proposes a layout that adds the newcomers. It applies the same checks as for an operator's join
-// request.
+// Admit proposes a ring layout that adds the given nodes to the cluster. It applies the same checks as for an
+// operator's join request.
 func (s rebalancerAdapter) Admit(ctx context.Context, newcomers []ring.Member) error {
 	order := rebalance.ChangeRequest{Kind: rebalance.KindJoin}
 	for _, m := range newcomers {
@@ -162,7 +165,8 @@ var errMinority = errors.New("no majority of the members is reachable, and the o
 // accepted.
 func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) error {
 	view, before := layoutService{c}.durableLayouts()
-	// A forced removal without a new layout takes effect before any member is contacted.
+	// If nodes are removed without a majority and no new ring layout is proposed, the removal takes effect
+	// here before any member is contacted.
 	if minority && p.Proposed == nil {
 		p = p.Decided(view, before, []kv.NodeID{c.id})
 	}
@@ -188,9 +192,9 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	return errors.Join(err, c.withdrawProposal(p.Proposed))
 }
 
-// withdrawProposal cancels a proposed layout, unless that layout has become active. A member can tell
-// reliably, because an old layout is retired only after all members have confirmed the new one. A node that
-// is not a member cannot tell, so it leaves the proposal to the members that have received it.
+// withdrawProposal cancels a proposed ring layout, unless it has become active. A member can safely decide
+// that locally, because the old layout stays in use until all members have confirmed the new one. A node that
+// is not a member cannot, so it leaves the proposal to the members that have received it.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return nil
@@ -203,8 +207,8 @@ func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	})
 }
 
-// revocablePart returns p without its removals, which cannot be undone. If p proposes no layout, it returns p
-// unchanged.
+// revocablePart returns the topology change p without its node removals, which cannot be undone. If p
+// proposes no ring layout, it returns p unchanged.
 func revocablePart(p ring.Prospect) ring.Prospect {
 	if p.Proposed != nil {
 		p.Gone, p.Few = nil, nil
@@ -212,7 +216,7 @@ func revocablePart(p ring.Prospect) ring.Prospect {
 	return p
 }
 
-// watchLayouts registers the callbacks that react to changes of the active and pending layouts.
+// watchLayouts registers the callbacks that react to changes of the active and proposed ring layouts.
 func (c *Core) watchLayouts() {
 	c.views.OnChange(func(ring.View) { c.onLayoutChange() })
 	c.pendingLayouts.OnChange(func() {
@@ -224,8 +228,8 @@ func (c *Core) watchLayouts() {
 	c.quarantineIfNotJoining()
 }
 
-// recordDepartures permanently records the nodes that have dropped out of the view since the last call. It
-// also logs when this node becomes a member.
+// recordDepartures permanently records the nodes that have disappeared from the ring layouts since the last
+// call. It also logs when this node becomes a member.
 func (c *Core) recordDepartures() {
 	c.lastViewMu.Lock()
 	before, now := c.lastView, c.views.Durable()
@@ -241,20 +245,20 @@ func (c *Core) recordDepartures() {
 	}
 }
 
-// onLayoutChange wakes every component that depends on the layouts.
+// onLayoutChange wakes every component that depends on the ring layouts.
 func (c *Core) onLayoutChange() {
 	c.quarantineIfNotJoining()
 	c.ledger.WakeAnnouncer()
 	c.admission.wake()
 	c.repairs.exchanger.Wake()
-	c.repairs.quarantine.Wake() // the node may now own keys that are in quarantine
+	c.repairs.quarantine.Wake() // this node may have become a replica of keys that it holds in quarantine
 	c.repairs.rebalancer.Wake()
 	c.repairs.cleaner.Wake()
 	c.repairs.rivals.wake()
 }
 
-// errRemovesSelf rejects a change request that removes the node that received it. That node would exit before
-// it could pass the request on.
+// errRemovesSelf rejects a request to remove the very node that received it. That node would exit before it
+// could tell the other members.
 var errRemovesSelf = errors.New("a node cannot remove itself: send the request to another node with --endpoint")
 
 // ApplyPlan starts the rebalancing that a plan describes, by proposing it to the members. It fails if too few
@@ -277,12 +281,12 @@ func (c *Core) ApplyPlan(ctx context.Context, p rebalance.Plan) error {
 	return errors.New("a concurrent change request took precedence: run starling cluster to see it")
 }
 
-// errNotMember rejects a change request at a node outside the cluster. Rebalancing does not wait for such a
-// node, so its state may be out of date.
+// errNotMember rejects a topology change that was sent to a node outside the cluster. Rebalancing does not
+// wait for such a node, so its state may be out of date.
 var errNotMember = errors.New("this node is not a member, so its state may be outdated: send the request to a member with --endpoint")
 
-// updateView applies the plan's changes to the active layouts, if it has any. It stores the plan's proposed
-// layout first, for the reason given at [layoutHolder.Learn].
+// updateView applies the plan's changes to the active ring layouts, if it has any. It stores the plan's
+// proposed layout first, so that a node listed only there does not seem to have left.
 func (c *Core) updateView(p rebalance.Plan) error {
 	if !p.ChangesView() {
 		return nil
@@ -303,13 +307,14 @@ func (c *Core) updateView(p rebalance.Plan) error {
 	return err
 }
 
-// Survey asks all known nodes for their rebalancing status. Afterward this node and the nodes that replied know the same layouts.
+// Survey asks all known nodes for their rebalancing status. As a side effect, it syncs the ring layouts with
+// the nodes that reply.
 func (c *Core) Survey(ctx context.Context) rebalance.ClusterState {
 	return c.surveyNodes(ctx, c.allNodes())
 }
 
-// surveyNodes asks the given nodes, which must include all members, for their rebalancing status. Afterward
-// this node and the nodes that replied know the same layouts.
+// surveyNodes asks the given nodes, which must include all members, for their rebalancing status. As a side
+// effect, it syncs the ring layouts with the nodes that reply.
 func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.ClusterState {
 	statuses := c.repairs.rebalancer.Poll(ctx, all)
 	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
@@ -352,7 +357,7 @@ func (c *Core) Rebalancing() *schema.Change {
 	}
 	now := c.repairs.rebalancer.Progress()
 	if now.Target != next.Hash() {
-		return out // the rebalancer has not measured any progress toward this layout yet
+		return out // no progress toward the new ring layout has been measured yet
 	}
 	out.Seconds, out.StalledSeconds = now.Age.Seconds(), now.Stalled.Seconds()
 	out.Left, out.Replicas, out.Bytes = now.Remaining, now.Replicas, now.Bytes

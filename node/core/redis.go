@@ -57,13 +57,15 @@ func (m pubsubRelay) SubscriberCounts(ctx context.Context, words []byte) (replie
 	return replies
 }
 
-// RedisMessages returns the link over which the Redis server reaches the pub/sub clients of other nodes.
+// RedisMessages returns the interface through which the Redis server reaches the pub/sub clients of other
+// nodes.
 func (c *Core) RedisMessages() resp.Messages { return pubsubRelay{c} }
 
 // RedisScripts returns the cluster-wide cache of the Lua scripts of Redis clients.
 func (c *Core) RedisScripts() resp.Scripts { return clusterScripts{c} }
 
-// RedisHomes returns the link between blocked Redis clients and the homes (the sequencing replicas) of the keys that they wait for.
+// RedisHomes returns the interface through which a client that is blocked on a key, as in BLPOP, reaches the
+// key's home: the replica that orders its writes.
 func (c *Core) RedisHomes() resp.Homes { return blockingRelay{c} }
 
 // clusterScripts shares Lua scripts among all live nodes, because a Redis client may load a script on one
@@ -73,7 +75,7 @@ type clusterScripts struct{ *Core }
 // Keep compiles a script and caches it on this node only.
 func (s clusterScripts) Keep(source string) (*lua.Script, error) { return s.opts.Scripts.Load(source) }
 
-// Load caches a script on all live nodes. A node that misses it fetches it when it is needed.
+// Load caches a Lua script on all live nodes. A node that does not receive it now fetches it on first use.
 func (s clusterScripts) Load(ctx context.Context, source string) (*lua.Script, error) {
 	kept, err := s.Keep(source)
 	if err == nil {
@@ -99,7 +101,7 @@ func (s clusterScripts) Find(ctx context.Context, sha string) *lua.Script {
 	return nil
 }
 
-// scriptBatchSize is the largest number of SHAs in one request to other nodes.
+// scriptBatchSize is the largest number of Lua script hashes in one request to other nodes.
 const scriptBatchSize = 1000
 
 // Known reports for each SHA whether any live node has that script.
@@ -167,8 +169,9 @@ func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 	})
 }
 
-// Heartbeat tells a home node that this node's blocked clients are still waiting, except for the tickets in gone.
-// It reports whether that node still knows the waiting clients.
+// Heartbeat tells a key's home (the replica that orders its writes) that this node's blocked Redis clients
+// are still waiting, except those whose tickets are listed in gone. It reports whether the home still has
+// them queued.
 func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
 	return w.client.SendHeartbeat(ctx, to, peer.Heartbeat{Number: visit, Gone: gone})
 }
@@ -176,7 +179,7 @@ func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC
 // HomeOf returns the key's home: the node that orders its writes.
 func (w blockingRelay) HomeOf(key kv.Key) kv.NodeID { return w.coordinator.HomeOf(key) }
 
-// Reached returns a hash that changes whenever the layout or the set of reachable members changes.
+// Reached returns a hash that changes whenever the ring layout or the set of reachable members changes.
 func (w blockingRelay) Reached() uint64 {
 	v := w.views.Current()
 	b := binary.BigEndian.AppendUint64(nil, v.Digest())

@@ -18,7 +18,6 @@ import (
 
 // errGone ends the process of a node that has left the cluster, was removed, or whose join was cancelled. The
 // node's id is never used again, but its data directory can start as a new node.
-
 var errGone = fmt.Errorf("%w: it left the cluster, was removed, or its join was cancelled", transport.ErrGone)
 
 // handleRejection interprets an error with which a member has permanently rejected this process's handshake.
@@ -77,8 +76,8 @@ func (c *Core) quitIfGone() {
 }
 
 // quarantineIfNotJoining moves all records to quarantine if the node copied them to join the cluster and the
-// join was cancelled. A node that is not a member may forward requests, but must hold no records. Tombstone
-// garbage collection does not include it, so its copies could bring deleted values back if it joined later.
+// join was cancelled. A node that is not a member may forward requests, but must hold no records. It takes no
+// part in tombstone garbage collection, so its copies could bring deleted values back if it joined later.
 func (c *Core) quarantineIfNotJoining() {
 	ahead := c.pendingLayouts.PendingView()
 	_, member := ahead.Member(c.id)
@@ -113,15 +112,15 @@ type rivalFinder struct {
 
 func newRivalFinder(c *Core) *rivalFinder {
 	r := &rivalFinder{Core: c, wakeup: make(chan struct{}, 1)}
-	// The stored state may already list rivals from before this start.
+	// Check right away, because the stored state may already list nodes that were removed without a majority.
 	r.wake()
 	return r
 }
 
 func (r *rivalFinder) wake() { notify.Set(r.wakeup) }
 
-// errRival rejects layouts from the losing side of a network partition, after both sides have removed each
-// other.
+// errRival rejects ring layouts from the losing side of a network partition, after both sides have removed
+// each other from the cluster.
 var errRival = errors.New("the two nodes have removed each other, and the sender must exit")
 
 const (
@@ -129,10 +128,10 @@ const (
 	rivalContactTimeout  = 2 * time.Second
 )
 
-// Run contacts each rival in turn, and repeats that periodically until ctx is done.
+// Run periodically contacts each node that was removed without a majority, until ctx is done.
 func (r *rivalFinder) Run(ctx context.Context) {
 	var known []kv.NodeID
-	moved := make(map[kv.NodeID]bool) // rivals whose address now belongs to a different node
+	moved := make(map[kv.NodeID]bool) // removed nodes whose address now belongs to a different node
 	var timer <-chan time.Time
 	for {
 		select {
@@ -163,8 +162,8 @@ func (r *rivalFinder) removedByMinority() []kv.NodeID {
 	return ids
 }
 
-// contactRival connects to a node that was removed by a minority. It reports whether a different node now
-// listens at that node's address.
+// contactRival connects to a node that was removed without the approval of a majority. It reports whether a
+// different node now listens at that node's address.
 func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved bool) {
 	ctx, cancel := context.WithTimeout(ctx, rivalContactTimeout)
 	defer cancel()
@@ -173,12 +172,13 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 	return ok && refused.Reason == transport.ReasonWrongNode
 }
 
-// resolveMutualRemoval handles the claim of a rival node that it and a minority of the members have removed
-// this node. Either this node or the rival's side must leave the cluster, and [ring.Prospect.Yields] decides
-// which.
+// resolveMutualRemoval handles the case that the two sides of a network partition have removed each other.
+// The node rival reports that the members listed in the last argument have removed this node. One side must
+// leave the cluster, and [ring.Prospect.Yields] decides which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	// Sync with the members before giving up: this node may not have learned of its own side's removals yet.
+	// Sync with the members before accepting this node's removal. They may have removed the other side too,
+	// without this node knowing yet.
 	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()
@@ -194,9 +194,9 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
 
-// forgetMinorityLayouts discards the layouts that the data directory's former node knew, if that node's side
-// of a network partition had removed other nodes without a majority. That side may have lost, and the
-// directory now starts as a new node of the winning side.
+// forgetMinorityLayouts runs when a data directory starts again under a new node id. It discards the stored
+// ring layouts if the former node's side of a network partition had removed other nodes without a majority.
+// That side may have lost, and the new node belongs to the winning side.
 func (c *Core) forgetMinorityLayouts() error {
 	entry := metadataEntry{c.metadata(), metadataPendingLayout}
 	stored, err := entry.Load()

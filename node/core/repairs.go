@@ -25,18 +25,18 @@ import (
 // it.
 type RepairOptions struct {
 	// Exchange is the time between two anti-entropy exchanges with the same node. SecondLook is how long a
-	// difference must persist before it is repaired. Scrub is the duration of one verification pass over the
-	// whole disk.
+	// difference between replicas must persist before it is repaired. Scrub is the duration of one
+	// verification pass over the whole disk.
 	Exchange, SecondLook, Scrub time.Duration
-	// Chapter is the minimum time between two checkpoints, with which a node reports its progress to the
-	// other members. A rollback of the disk by less than that may go unnoticed. Package recovery describes
-	// when a longer one can. The default is 10 s.
+	// Chapter is the minimum time between two checkpoints. A node reports each checkpoint to the other
+	// members, so that they can detect if its disk is later rolled back. A rollback by less than Chapter may
+	// go unnoticed; see package recovery for other such cases. The default is 10 s.
 	Chapter time.Duration
 	// Patience is how long a starting node waits for the members that could tell whether its disk was rolled
-	// back. See package recovery. A core waits forever if it is zero.
+	// back. Zero means forever. See package recovery.
 	Patience time.Duration
-	// Reap sets when tombstones, expired values and unused clock entries are garbage-collected. ReapEvery is
-	// the time between two scans for them.
+	// Reap sets when tombstones, expired values and unused version vector entries are garbage-collected.
+	// ReapEvery is the time between two scans for them.
 	Reap      reap.Rules
 	ReapEvery time.Duration
 	// OldWrites is how long writes may still use a bucket's old replication factor after all nodes have
@@ -44,8 +44,8 @@ type RepairOptions struct {
 	OldWrites time.Duration
 }
 
-// defaultChapter is the default time between checkpoints. Each checkpoint costs one synced metadata write on
-// every member.
+// defaultChapter is the default time between the checkpoints that let other members detect a rollback of this
+// node's disk. Each checkpoint costs one synced metadata write on every member.
 const defaultChapter = 10 * time.Second
 
 // repairs holds the background components that keep a node consistent with the others. They do not know one
@@ -170,7 +170,8 @@ func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n
 func (c *Core) ReapStats() reap.Stats { return c.repairs.reaper.Stats() }
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
-// quarantine, raises the node's start number above beyond, and returns the new start number.
+// quarantine, where they are not served. It then raises the node's restart counter above the argument beyond,
+// and returns the new count.
 func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
 	if _, err := c.repairs.quarantine.QuarantineAll(ctx); err != nil {
@@ -217,8 +218,8 @@ type RepairStats struct {
 	AntiEntropy antientropy.Stats
 	Reap        reap.Stats
 	Cleanup     cleanup.Stats
-	FedKeys     uint64 // number of freshly written keys that were announced to nodes copying from this node
-	Quarantined uint64 // number of records in quarantine
+	FedKeys     uint64 // number of newly written keys that were reported to nodes copying partitions from this node
+	Quarantined uint64 // number of records that are set aside after a disk rollback
 }
 
 // RepairStats returns the current counters of all repair mechanisms. It must be called after Connect.
@@ -230,8 +231,9 @@ func (c *Core) RepairStats() RepairStats {
 	}
 }
 
-// OnMerged registers a function that is called when whole partitions have been merged from a source node, before the merge counts toward
-// catching up or rebalancing. If fn fails, the merge is repeated. OnMerged must be called before Connect.
+// OnMerged registers fn to be called each time this node has merged whole partitions from another node. The
+// merge counts as progress in recovery or rebalancing only after fn succeeds, and is repeated if fn fails.
+// OnMerged must be called before Connect.
 func (c *Core) OnMerged(fn func(ctx context.Context, source kv.NodeID, partitions []uint16) error) {
 	c.repairs.onMerged = fn
 }

@@ -36,8 +36,8 @@ type testNode struct {
 	ledger *fakeLedger
 }
 
-// fakeLedger is the recovery state of a node that is in sync. A test can mark the node as unregistered, and
-// the replica can mark leaves as suspect.
+// fakeLedger is a fake recovery tracker for a node that has lost no data. A test can mark the node's startup
+// as not yet acknowledged, and the replica can mark Merkle tree leaves as damaged.
 type fakeLedger struct {
 	mu           sync.Mutex
 	unregistered bool
@@ -72,7 +72,7 @@ func (d *fakeLedger) MarkSuspect(partition uint16, leaf uint8) {
 	d.suspect[[2]int{int(partition), int(leaf)}] = true
 }
 
-// testCluster is a set of test nodes that share one fixed layout.
+// testCluster is a set of test nodes that share one fixed ring layout.
 type testCluster struct {
 	t     testing.TB
 	view  ring.View
@@ -241,9 +241,10 @@ func TestPullWholePartition(t *testing.T) {
 	}
 }
 
-// A node rejects pulled records that were read under a lower reap number (garbage collection round) than its
-// own. The source then adopts the higher number and reads them again. An unregistered source must not adopt
-// it, because it may have forgotten that it confirmed the round, so its records stay rejected.
+// A node must reject pulled records if the source is at an earlier tombstone garbage collection round. The
+// source then advances to the node's round and reads them again. A source whose startup the cluster has not
+// acknowledged must not advance, because it may have forgotten that it confirmed the round. Its records stay
+// rejected.
 func TestPullRaisesSourceReapNumber(t *testing.T) {
 	keys := numberedKeys(3)
 	for _, leaves := range []bool{false, true} {
@@ -281,8 +282,8 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 	}
 }
 
-// A node accepts records from a source with a higher reap number (garbage collection round), because they
-// cannot contain anything that was collected earlier.
+// A node must accept records from a source that is at a later tombstone garbage collection round, because
+// they cannot contain data that has already been collected.
 func TestPullFromHigherReapNumber(t *testing.T) {
 	m := newTestCluster(t, 3)
 	source, puller := m.nodes[0], m.nodes[1]
@@ -357,7 +358,7 @@ func TestPullValue(t *testing.T) {
 		t.Fatalf("lost values: %v, want one", got)
 	}
 	v := held.Live[0]
-	for _, id := range []kv.NodeID{2, 3} { // node 2 is the damaged node itself, and node 3 is empty
+	for _, id := range []kv.NodeID{2, 3} { // neither can supply the value: node 2 is the damaged node itself, and node 3 is empty
 		if err := broken.client.PullValue(m.ctx, id, key, v); err == nil || len(lost()) != 1 {
 			t.Errorf("node %v supplied a value that it does not hold", id)
 		}
@@ -440,15 +441,16 @@ func TestRepairRequests(t *testing.T) {
 			t.Errorf("fallback %v: held %v, error %v, stored record %v", fallback, held, err, rec)
 		}
 	}
-	// A node can also pull from its own fallback records, if it is a replica of the key.
+	// A replica of the key can also pull from itself, to take over the records that it stored as a fallback
+	// node in a sloppy quorum.
 	if held, _, _, err := c.client.RequestRepair(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
 		t.Errorf("pull from itself: held %v, %v", held, err)
 	}
 }
 
-// The garbage collector raises a member's home epoch to its own before it asks the member to confirm a round.
-// Otherwise the member could act as an outdated home node, and start a new log from stale data once the log
-// record is removed.
+// Before a member confirms a tombstone garbage collection round, it must learn the latest epoch of the
+// partition's home, the replica that orders writes. Otherwise it could act as an outdated home, and start a
+// new log from stale data once the log record is removed.
 func TestReapingRaisesEpochs(t *testing.T) {
 	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]
@@ -456,7 +458,7 @@ func TestReapingRaisesEpochs(t *testing.T) {
 		t.Fatal(err)
 	}
 	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
-	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // the test's nodes serve no garbage collection rounds, so the call itself fails
+	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // Confirm fails on these test nodes, but must raise the epoch first
 	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}

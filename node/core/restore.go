@@ -20,8 +20,8 @@ import (
 	"github.com/starling-kv/starling/node/replica"
 )
 
-// Restore merges records from a backup and returns the outcome for each. If deleted is true, it also writes
-// back the records that were deleted after the backup.
+// Restore merges records from a backup and reports what happened to each. If the argument deleted is true, it
+// also writes back the records that were deleted after the backup.
 func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord, deleted bool) []admin.RestoreOutcome {
 	fates := b.mergeBackup(ctx, records)
 	if deleted {
@@ -74,16 +74,16 @@ func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin
 	partition := uint16(b.PartitionOf(l.Key))
 	current := b.replica.ReapNumber(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
-		// The bucket was deleted after the backup. A mismatched reap number makes the record count as deleted
-		// too.
+		// The bucket was deleted after the backup, so treat the record as deleted. To do that, pretend that
+		// tombstones were garbage-collected since the backup.
 		reapNumber = current + 1
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
 		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 	}
-	// A merge cannot bring back a value that this replica has seen deleted, even if the merge would change
-	// other parts of the record.
+	// If this replica has seen the value's deletion, a merge cannot bring the value back, even if it would
+	// change other parts of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
 	if !deleted && !mustKeep(present, l.Record) && reap.ClassifyOld(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
 		return admin.RestoreOutcome{Status: admin.RestoreMerged}
@@ -95,8 +95,9 @@ func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin
 	return admin.RestoreOutcome{Status: fate}
 }
 
-// mergeRecords merges the records at the given positions into the local store, as if they were delayed
-// replication messages. It then replicates them, and updates fates for those that fail.
+// mergeRecords merges the backup records with the given indexes into the local store, as if they were delayed
+// replication messages. It then replicates them, and records any failures in fates, which holds each record's
+// result.
 func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, positions []int) {
 	encoded := make([]kv.Parcel, len(positions))
 	for n, i := range positions {
@@ -114,7 +115,8 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			// Garbage collection ran in the meantime. Any number other than the current one signals that.
+			// Tombstones were garbage-collected in the meantime, so decide again. Passing any round number
+			// other than the current one tells decideFate that.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.RestoreOutcome{
@@ -195,7 +197,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.Ba
 }
 
 // pushToReplica asks another replica to fetch records from this node, and retries until ctx is done or the
-// replica fails. It returns the positions of the records that the replica still lacks, and stores hints for
+// replica fails. It returns the indexes of the records that the replica still lacks, and stores hints for
 // them.
 func (b backupService) pushToReplica(
 	ctx context.Context, owner kv.NodeID, records []admin.BackupRecord, positions []int,
@@ -236,14 +238,14 @@ const (
 	pushRetryDelay = 50 * time.Millisecond
 )
 
-// In a linearizable bucket, each record carries the epoch of the home node that wrote it. A merge keeps the
-// record with the higher epoch and discards the other. The epochs in a backup may come from another cluster,
-// where they say nothing about which write was later. The functions below keep a restore from replacing newer
-// data for that reason.
+// In a linearizable bucket, one replica (the home) orders a key's writes, and each record carries the epoch
+// of the home that wrote it. A merge keeps the record with the higher epoch and discards the other. The
+// epochs in a backup may come from another cluster, so they say nothing about which write was later. The
+// functions below keep such epochs from making a restore replace newer data.
 
-// raiseEpochs raises this node's home epochs to those of the backup records, and waits for the writes that
-// the store has already accepted. Any client write is then either visible to [mustKeep], or has a higher
-// epoch than the backup.
+// raiseEpochs raises this node's epochs (the terms of the replicas that order writes) to those in the backup
+// records, and waits for writes in progress. After that, every client write is either stored already, where
+// [mustKeep] sees it, or wins a merge against the backup by its higher epoch.
 func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
@@ -258,18 +260,19 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRe
 	return b.replica.RaiseHomeEpochs(ctx, epochs)
 }
 
-// mustKeep reports whether merging a record from a backup could discard something that the backup does not
-// contain: a write, the stored reply to a later request, or pending writes that may have been committed.
+// mustKeep reports whether merging the backup record saved into the local record present could lose
+// something: a newer write, the stored reply to a later request, or pending writes that may have been
+// committed.
 func mustKeep(present, saved kv.Record) bool {
-	if present.Home == nil && saved.Home == nil { // without home nodes, a merge keeps concurrent writes
+	if present.Home == nil && saved.Home == nil { // outside linearizable buckets, a merge keeps concurrent writes and loses nothing
 		return false
 	}
 	return !saved.Clock.Dominates(present.Clock) || present.LastAnswered().After(saved.LastAnswered()) ||
 		len(present.Pending()) > 0 && kv.CompareVersions(present, saved) != 0
 }
 
-// dropOutdatedWrites edits a log record from a backup. It removes the pending writes that would replace newer
-// data when the key's home node applies them.
+// dropOutdatedWrites edits a backed-up log record, which lists the pending writes of an atomic change to
+// several keys. It removes the writes that would replace newer data when they are applied.
 func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
@@ -285,7 +288,8 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 		if err != nil {
 			return err
 		}
-		// Release 0.3 also lists a write of the log record itself. The caller has already checked that one.
+		// In a backup from release 0.3, the pending writes include one to the log record itself. Keep it,
+		// because the caller has already checked that record.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}
@@ -317,7 +321,7 @@ func (c *Core) openRestore() error {
 	if err != nil {
 		return fmt.Errorf("load the state of the last restore: %w", err)
 	}
-	lastActive, _ := binary.Uvarint(stored) // yields 0 if nothing is stored
+	lastActive, _ := binary.Uvarint(stored) // yields 0 (no restore in progress) if nothing is stored
 	c.restore.lastActive.Store(int64(lastActive))
 	return nil
 }

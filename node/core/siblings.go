@@ -19,7 +19,7 @@ type siblingTracker struct {
 	mu    sync.Mutex
 	since map[kv.Key]time.Time // when each key was last stored with siblings
 	order []kv.Key             // the keys in order of arrival; a ring buffer once it is full
-	next  int                  // index in order of the oldest key, which is evicted next
+	next  int                  // index of the oldest key in the slice above; that key is evicted next
 }
 
 // noteRecord remembers the key of a record that the store is about to commit, if the record has siblings. It
@@ -73,7 +73,7 @@ func (c *Core) KeysWithSiblings() []schema.KeyWithSiblings {
 		}
 		r, err := c.store.Get(kv.Slot{Partition: uint16(c.PartitionOf(key)), Key: key})
 		if err != nil {
-			continue // a read of the key will report the error
+			continue // skip the key; a client that reads it will get the error
 		}
 		if values, _ := r.Visible(now); len(values) > 1 {
 			out = append(out, schema.KeyWithSiblings{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})

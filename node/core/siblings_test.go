@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The tracker holds a bounded number of keys, and keeps the most recent ones.
+// The tracker of keys with siblings must stay within its size limit by evicting the oldest keys.
 func TestSiblingTrackerEvictsOldest(t *testing.T) {
 	var s siblingTracker
 	r := kv.Record{}

@@ -35,11 +35,11 @@ import (
 // over.
 
 const (
-	// snapshotAttempts is the number of attempts after which an inconsistent snapshot is returned, marked as
-	// unsettled.
+	// snapshotAttempts is how often a backup tries to take a consistent snapshot. After that, it gets the
+	// last one, marked as Unsettled.
 	snapshotAttempts = 5
-	// snapshotIdleTime is how long an unused snapshot is kept. The backup command may wait five minutes for
-	// an object store.
+	// snapshotIdleTime is how long an unused snapshot is kept. It is long because the backup command may
+	// stall for five minutes while it waits for an object store.
 	snapshotIdleTime = 10 * time.Minute
 	// maxSnapshots limits the open snapshots. A backup needs one snapshot for every 64 partitions or fewer.
 	maxSnapshots = 8192
@@ -92,8 +92,8 @@ func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]bac
 // Release frees a snapshot that a backup has finished reading.
 func (b backupService) Release(snapshot uint64) { b.snapshots.release(snapshot) }
 
-// takeSnapshot merges partitions from their other replicas and takes a snapshot. It marks the partitions in
-// which the snapshot may be inconsistent as unsettled.
+// takeSnapshot brings partitions up to date from their other replicas, and takes a snapshot of the store. It
+// sets Unsettled for the partitions in which the snapshot may hold only part of an atomic change.
 func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Summary, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
@@ -119,7 +119,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 			looks[i].Unsettled, looks[i].NoQuorum = true, true
 			continue
 		}
-		if b.replica.HomeEpoch(p) == 0 { // no home node has ever written to the partition
+		if b.replica.HomeEpoch(p) == 0 { // the partition has never had a linearizable write, so any snapshot is consistent
 			continue
 		}
 		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
@@ -141,9 +141,9 @@ func (b backupService) homedReplicaCounts() []int {
 	return counts.All()
 }
 
-// mergedQuorum reports whether a merge that missed some nodes has still reached a member of every majority of
-// the partition's replicas, for each replication factor and each active layout. This node's own store does
-// not count while it recovers from data loss.
+// mergedQuorum reports whether this node has merged a partition from enough replicas to overlap every
+// majority, given the nodes that it missed. That must hold for each replication factor and each active ring
+// layout. This node's own store does not count while it recovers from data loss.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
@@ -163,8 +163,9 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	return true
 }
 
-// changedByOtherHome reports whether a record in the given leaves has changed between two snapshots, and was
-// written by a home node with a different epoch than the given one.
+// changedByOtherHome reports whether a record in the given Merkle tree leaves was changed between two
+// snapshots by another home (the replica that orders a key's writes). It recognizes another home by an epoch
+// that differs from the given one.
 func changedByOtherHome(
 	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
 ) (bool, error) {
@@ -174,7 +175,8 @@ func changedByOtherHome(
 			return ctx.Err()
 		}
 		old, err := before.Digest(kv.Slot{Partition: partition, Key: key})
-		// a record that was corrupt may have been repaired by the merge
+		// A record that was corrupt in the earlier snapshot counts as changed, because it may have been
+		// repaired since.
 		if err == nil && old != digest || errors.Is(err, storage.ErrCorrupt) {
 			return errChanged
 		}

@@ -47,8 +47,8 @@ func (c *Core) knowsTables() bool {
 	return true
 }
 
-// isFounder reports whether this node is a member of the cluster's first layout and has kept its disk. Such a
-// node cannot have missed an earlier table update.
+// isFounder reports whether this node is a member of the cluster's first ring layout and has kept its disk.
+// Such a node cannot have missed an earlier update of the bucket or access table.
 func (c *Core) isFounder() bool {
 	newest := c.views.Current().Newest()
 	if newest == nil || newest.Version() > 1 || c.opts.Emptied {
@@ -131,7 +131,8 @@ func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool
 		case r.down[m.ID] && !due:
 			next, due = m, true
 		case r.down[m.ID]:
-			// Only one node is returned per call. Keep this one marked, so that a later call picks it.
+			// Only one node is returned per call. Keep this one marked as down, so that a later call sees it
+			// come back and picks it.
 			down[m.ID] = true
 		}
 	}
@@ -172,8 +173,8 @@ func (s tableSyncer[T]) syncAll(ctx context.Context) (h syncResult) {
 	return h
 }
 
-// syncBeforeUpdate syncs the table with all live nodes, so that a following update is ordered after theirs.
-// It fails if the node has not joined a cluster.
+// syncBeforeUpdate syncs the table with all live nodes, so that this node's next update supersedes their
+// earlier ones. It fails if the node has not joined a cluster.
 func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error) {
 	if s.pendingLayouts.PendingView().Newest() == nil {
 		return syncResult{}, &kv.Error{
@@ -186,8 +187,8 @@ func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error
 
 // TableStatus describes how current the node's bucket and access tables are, shortly after its start.
 type TableStatus struct {
-	Known       bool // the node has received the tables at some time, or founded the cluster
-	Synced      bool // the node has synced the tables with at least one member since its start
+	Known       bool // the node has received the bucket and access tables at some time, or founded the cluster
+	Synced      bool // the node has synced those tables with at least one member since startup
 	OthersAlive bool // at least one other node appears to be alive
 }
 

@@ -17,7 +17,7 @@ func TestSyncSchedule(t *testing.T) {
 	for _, c := range []struct {
 		after time.Duration
 		back  kv.NodeID
-		next  kv.NodeID // 0 if no sync is due
+		next  kv.NodeID // node expected to be synced with next; 0 if no sync is due
 	}{
 		{0, 0, 3},
 		{time.Second, 0, 0},

@@ -44,8 +44,8 @@ type currentValues struct {
 	tombstone bool
 }
 
-// compareValues compares a record from a backup with the current values of its key. If the outcome is
-// [admin.RestoreDeleted], it also returns the values to write again.
+// compareValues compares a record from a backup with the current values of its key. If it finds that values
+// were deleted ([admin.RestoreDeleted]), it also returns the values to write again.
 //
 // Under last write wins, a value is restored only if the key has none. With siblings, it is also restored
 // beside newer values, unless the cluster knows that it was overwritten. A counter is never restored beside
@@ -62,8 +62,8 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.RestorePresent
 	var missing []kv.Version
-	// Iterate backward because a counter is the first visible value. It must be written last, so that
-	// increments continue from it.
+	// Iterate backward, because a counter's value comes first in saved but must be written last, so that
+	// later increments continue from it.
 	for _, v := range slices.Backward(saved) {
 		counter := !old.Holds(v.Dot)
 		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
@@ -89,10 +89,10 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 	})
 }
 
-// classifyRecord returns the outcome for a backup record that cannot be merged, by comparing it with this
-// replica's copy of the key.
+// classifyRecord decides whether a backup record that cannot be merged is present, changed, expired or
+// deleted, by comparing it with this replica's copy of the key.
 func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
-	if l.Key.Kind == kv.ItemReceipt { // a receipt only detects retries, and holds no client data
+	if l.Key.Kind == kv.ItemReceipt { // a receipt record only detects retried increments, and holds no client data to restore
 		return admin.RestorePresent, nil
 	}
 	own, err := b.readLocal(l.Key.Own())
@@ -141,8 +141,9 @@ func (b backupService) policyOf(name string) bucket.Policy {
 	return bucket.Siblings
 }
 
-// undeleteRecords restores the records whose outcome in fates is [admin.RestoreDeleted], and updates fates. If
-// one record of a batch fails, all of them fail, so that the sender repeats the whole batch.
+// undeleteRecords restores the records that fates marks as deleted since the backup, and stores each new
+// result in fates. If one record of a batch fails, all of them fail, so that the sender repeats the whole
+// batch.
 func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
@@ -162,7 +163,7 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Back
 		})
 		from = to
 	}
-	_ = workers.Wait() // the workers report their errors in fates
+	_ = workers.Wait() // always nil: the workers store each error with its record's result
 }
 
 // keyUndelete restores one batch of deleted records that all belong to the same key.
@@ -175,7 +176,7 @@ type keyUndelete struct {
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
-	kinds   []kv.ItemKind // the kinds of data that the key currently holds in the cluster
+	kinds   []kv.ItemKind // the data types (plain value, set, hash and so on) that the key currently holds in the cluster
 }
 
 var errChainWithoutBatch = errors.New("this starling command is too old to restore a deleted list or stream: " +
@@ -188,7 +189,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	if !slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
 		return nil
 	}
-	if u.batch = u.records[0].Batch; u.batch == nil { // the backup command of release 0.3 sends no description of the key
+	if u.batch = u.records[0].Batch; u.batch == nil { // the backup command of release 0.3 does not group records into batches by key
 		if backup.IsListOrStream(u.records[0].Key) {
 			return errChainWithoutBatch
 		}
@@ -250,7 +251,8 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	if u.kinds, err = u.coordinator.KindsOf(ctx, u.options, u.key); err != nil {
 		return err
 	}
-	// Skip a Redis key that was created again with another type, because it would end up with two types.
+	// Skip a Redis key that has since been re-created with another data type, because restoring would give it
+	// two types.
 	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.HasKind(k) }) {
 		u.setFate(admin.RestoreSuperseded, positions...)
 		return nil
@@ -269,8 +271,9 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	return nil
 }
 
-// writeOptions returns the options for rewriting a record: a synced quorum, with the record's old replication
-// factor. It uses the bucket's factor instead if that is at least as high, or if the bucket is linearizable.
+// writeOptions returns the options for writing a backup record again: a quorum write that is synced to disk.
+// It keeps the record's old replication factor, unless the bucket's factor is at least as high or the bucket
+// is linearizable.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.HasHomes || e.N >= o.N) {
@@ -299,7 +302,8 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	}
 	for _, v := range missing {
 		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
-		if v.Value.Expires != 0 && !u.holdsItems() { // a TTL would make the key's current items expire with the value
+		// restore the TTL only if the key has no collection items, which would expire with it
+		if v.Value.Expires != 0 && !u.holdsItems() {
 			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
 		}
 		if _, err := u.coordinator.Put(ctx, put); err != nil {
@@ -316,7 +320,7 @@ func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.BackupRecor
 		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
 	}
 	premise := coordinator.PreconditionNoItems
-	if u.holdsItems() { // the key's current items must keep their expiry
+	if u.holdsItems() { // do not change the expiry of the collection items that the key holds now
 		got, err := u.coordinator.Query(ctx, coordinator.Query{Options: u.options, Key: u.key, NoValues: true})
 		if err != nil {
 			return admin.RestoreFailed, err
@@ -334,7 +338,8 @@ func (u *keyUndelete) holdsItems() bool {
 	return slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return k != 0 })
 }
 
-// countFitting returns how many records from the start of positions fit into one write.
+// countFitting returns how many of the records with the given indexes fit into one write, counting from the
+// first.
 func (u *keyUndelete) countFitting(positions []int) int {
 	size := 0
 	for n, i := range positions {
@@ -377,8 +382,8 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: "clients keep writing the items that are being restored: run the restore again"}
 }
 
-// findMissingItems reads the given items from a quorum. It returns the positions of the missing items and the
-// operations that restore them, and sets the outcome of all other items.
+// findMissingItems reads the given collection items from a quorum. It returns the indexes of the missing
+// items and the operations that restore them. For all other items, it records the result of the restore.
 func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (missing []int, ops []coordinator.Op, err error) {
 	look := coordinator.Query{Options: u.options, Key: u.key, NoValues: true}
 	for _, i := range positions {

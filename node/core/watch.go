@@ -57,7 +57,7 @@ func (c *Core) CanWatch(ctx context.Context) error {
 	return c.requireCapability(ctx, supported)
 }
 
-// Watch calls deliver with the changes in a bucket that follow the cursor. See [watch.Hub.Follow].
+// Watch calls deliver with the changes in a bucket, starting after the given cursor. See [watch.Hub.Follow].
 func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error {
 	if err := c.CanWatch(ctx); err != nil {
 		return err

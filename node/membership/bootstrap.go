@@ -17,13 +17,13 @@ import (
 const stableTime = time.Second
 
 // chooseFounders selects the members of a new cluster from the live nodes, which include this one. It runs on
-// the bootstrapping node while that node knows no layout. If the cluster cannot be created yet, it returns no
-// members and a description of what it is waiting for.
+// the bootstrapping node while that node knows no ring layout. If the cluster cannot be created yet, it
+// returns no members and a description of what it is waiting for.
 //
-// No other node learns of the first layout until it is durable here. So a node that crashed before that point
-// can safely continue with the cluster id that it was bound to, and a cluster never has two first layouts. A
-// node that lost the layout along with its disk must not continue. It detects that case because other nodes
-// are already bound to a cluster.
+// A cluster must never have two first layouts. No other node learns of the first layout until it is durable
+// here, so a node that crashed before then can safely retry with its stored cluster id. A node that lost the
+// layout along with its disk must not retry. It detects that case because other nodes already belong to a
+// cluster.
 func chooseFounders(self identity, expect int, live []Peer) (members []Peer, waitReason string) {
 	ids := make(map[kv.NodeID]bool)
 	for _, p := range live {
@@ -44,8 +44,8 @@ func chooseFounders(self identity, expect int, live []Peer) (members []Peer, wai
 	return live, ""
 }
 
-// runBootstrap tries to create the cluster. It returns once this node knows a layout, whether it created that
-// layout or learned it.
+// runBootstrap tries to create the cluster. It returns once this node knows a ring layout, whether it created
+// that layout or learned it from another node.
 func (g *Gossip) runBootstrap() {
 	tick := time.NewTicker(stableTime / 4)
 	defer tick.Stop()
@@ -75,8 +75,8 @@ func (g *Gossip) runBootstrap() {
 	}
 }
 
-// createFirstLayout creates the cluster's first layout from peers. The cluster id becomes durable first, then
-// the layout, and only then is the layout announced.
+// createFirstLayout creates the cluster's first ring layout, with peers as its members. It stores the cluster
+// id durably, then the layout, and only then announces the layout.
 func (g *Gossip) createFirstLayout(peers []Peer) error {
 	cluster, bound := g.views.Cluster()
 	if !bound {

@@ -79,7 +79,7 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 		if _, bound := c.views.Cluster(); bound {
 			t.Error("a cluster was created")
 		}
-		// Follow the advice in the message: restart one node without Bootstrap.
+		// Restarting one of the two bootstrapping nodes without Bootstrap must let the cluster form.
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()
@@ -103,7 +103,7 @@ func TestBootstrapResumesAfterCrash(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		fault membershiptest.Fault
-		bound bool // whether the node is bound to a cluster after the crash
+		bound bool // whether the node has stored a cluster id when it crashes
 	}{
 		{name: "before the cluster is bound", fault: membershiptest.BeforeBind},
 		{name: "before the layout is committed", fault: membershiptest.BeforeView, bound: true},
@@ -146,8 +146,8 @@ func TestBootstrapResumesAfterCrash(t *testing.T) {
 	}
 }
 
-// The node that created the cluster loses its disk. It must not create a second first layout, because the
-// other nodes are already bound to the cluster.
+// When the node that created the cluster loses its disk, it must not bootstrap a second cluster, because the
+// other nodes already belong to the first.
 func TestBootstrapWithALostDisk(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)

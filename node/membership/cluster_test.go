@@ -56,7 +56,7 @@ func (w *world) random() uint64 {
 	return w.rng.Uint64()
 }
 
-// node is a test node: a disk, an address, and the Gossip of its latest start, if any.
+// node is a test node: a disk, an address and, once started, its most recent Gossip instance.
 type node struct {
 	*membership.Gossip
 	w         *world
@@ -136,7 +136,7 @@ func (n *node) hasLogged(text string) bool {
 }
 
 // startCluster starts count nodes, the first of which bootstraps the cluster. It waits until all have the
-// layout and see each other alive.
+// ring layout and see each other alive.
 func (w *world) startCluster(count int) []*node {
 	w.t.Helper()
 	nodes := make([]*node, count)
@@ -152,7 +152,7 @@ func (w *world) startCluster(count int) []*node {
 	return nodes
 }
 
-// allAgree reports whether all nodes are ready and have the same durable view.
+// allAgree reports whether all nodes are ready and have stored the same ring layouts.
 func allAgree(nodes ...*node) bool {
 	for _, n := range nodes {
 		if ready, _ := n.Ready(); !ready || n.views.Durable().Digest() != nodes[0].views.Durable().Digest() {
@@ -224,7 +224,8 @@ func peerOf(n, other *node) membership.Peer {
 	return membership.Peer{}
 }
 
-// allKnowStart reports whether all the others know the current start number of n.
+// allKnowStart reports whether all the other nodes have learned of n's latest restart, by its restart
+// counter.
 func allKnowStart(n *node, others ...*node) bool {
 	for _, o := range others {
 		if peerOf(o, n).Start != n.cfg.Start {

@@ -39,7 +39,7 @@ type metadata struct {
 	peerAddress string
 	clientURL   string
 	zone        string
-	bootstraps  bool // the node is configured to create a cluster, and is not yet bound to one
+	bootstraps  bool // the node is configured to create a cluster, and does not belong to one yet
 	leaving     bool // the node is shutting down gracefully
 }
 
@@ -112,7 +112,8 @@ func readClusterID(r *wire.Reader) (id ring.ClusterID) {
 	return id
 }
 
-// validate returns an error if m has a value that is not allowed in a layout, or is not safe to display.
+// validate returns an error if a field of m is not allowed for a member of a ring layout, or is not safe to
+// display.
 func (m metadata) validate() error {
 	switch {
 	case !isHostPort(m.peerAddress):
@@ -125,7 +126,7 @@ func (m metadata) validate() error {
 	return nil
 }
 
-// isValidName reports whether s is allowed as a node or zone name in a layout.
+// isValidName reports whether s is a valid node name or zone name.
 func isValidName(s string) bool {
 	const allowed = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
 	return s != "" && len(s) <= ring.MaxNameLen && strings.Trim(s, allowed) == ""
@@ -155,7 +156,8 @@ func isGraphicASCII(s string) bool {
 // Memberlist's limit is 20 MiB, which includes its own list of up to 700 bytes per node.
 const maxStateLen = 12 << 20
 
-// maxViewLen is the largest encoded view that fits into a gossipState along with the other fields.
+// maxViewLen is the size limit, in bytes, of the encoded ring layouts in a gossipState. It leaves room for
+// the other fields.
 const maxViewLen = maxStateLen - 128*maxPeers
 
 // gossipState is the data that this package adds to memberlist's state exchange (push/pull) between two
@@ -174,18 +176,18 @@ type gossipState struct {
 	cluster ring.ClusterID
 	digest  uint64
 	live    []binding // nodes that the sender considers alive, including itself
-	view    []byte    // left encoded, because the receiver usually has this view already
+	view    []byte    // the sender's ring layouts; left encoded, because the receiver usually has them already
 }
 
-// binding associates a name with a node id and a start number, which together identify one process.
+// binding associates a node name with a node id and a restart counter, which together identify one process.
 type binding struct {
-	name  string // gossip name, which may be an alias: see [Peer.gossipName]
+	name  string // name in memberlist: the node's name, or name.id while it replaces a member of that name
 	id    kv.NodeID
 	start uint64
 }
 
-// listsAlive reports whether the sender considers the process b alive. If not, the sender has refused that
-// node, considers it dead, or knows only an earlier start of it.
+// listsAlive reports whether the sender of s considers the process b alive. If not, the sender has refused
+// that node, considers it dead, or has not learned of its restart.
 func (s gossipState) listsAlive(b binding) bool { return slices.Contains(s.live, b) }
 
 func bindingsOf(peers []Peer) []binding {
@@ -198,7 +200,7 @@ func bindingsOf(peers []Peer) []binding {
 
 const (
 	stateEncoding = 1
-	maxPeers      = 2 * ring.MaxMembers // leaves room for nodes that are not members of the layout
+	maxPeers      = 2 * ring.MaxMembers // limit on known nodes; leaves room for nodes that gossip but are not cluster members
 )
 
 func (s gossipState) encode() []byte {

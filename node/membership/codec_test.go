@@ -57,7 +57,8 @@ func TestMetadataRoundTrip(t *testing.T) {
 	})
 }
 
-// Different releases exchange these bytes, so changing them requires a new encoding version.
+// The encoding of node metadata must match these bytes. Different releases exchange it, so a change requires
+// a new encoding version.
 func TestMetadataBytes(t *testing.T) {
 	m := metadata{
 		id: 0xa1, start: 7, cluster: ring.ClusterID{1, 2}, digest: 9, weight: 3,
@@ -197,7 +198,7 @@ func TestPeersRoundTrip(t *testing.T) {
 			t.Fatalf("decoded %+v, %v; want %+v", got, err, peers)
 		}
 		for i, want := range peers {
-			// Volatile fields are not stored.
+			// These fields change often and are not stored, so expect their defaults.
 			want.State, want.ViewDigest, want.bootstraps = Dead, 0, false
 			if got[i] != want {
 				t.Fatalf("decoded %+v, want %+v", got[i], want)

@@ -31,8 +31,8 @@ type Config struct {
 	// PeerAddress is the address of this node's peer transport, and ClientURL is the URL for clients.
 	// ClientURL may be empty.
 	PeerAddress, ClientURL string
-	// Zone and Weight are used if this node becomes a member of the cluster's first layout. A node with
-	// weight 0 owns no partitions.
+	// Zone (the failure domain) and Weight (the relative share of the data) are used if this node is a
+	// founding member of the cluster. A node with weight 0 owns no partitions.
 	Zone   string
 	Weight uint32
 
@@ -54,13 +54,13 @@ type Config struct {
 	// SharesName means that this node is replacing a member with the same name. The name must not be longer
 	// than [MaxSharedNameLen].
 	SharesName bool
-	// LearnLayoutFirst applies if this node's name belongs to a member. The node then stores the layout
-	// before it stops because of the conflict, so that its next start knows which member it may replace.
+	// LearnLayoutFirst makes this node store the ring layout before it stops because a member already has its
+	// name. On its next start, the node then knows which member it may replace.
 	LearnLayoutFirst bool
 
-	// Bootstrap makes this node create a new cluster, unless it already knows a layout. It waits until Expect
-	// nodes are alive, including itself, and creates a first layout with Partitions partitions. Bootstrap
-	// must be set on exactly one node of a cluster.
+	// Bootstrap makes this node create a new cluster, unless it already knows a ring layout. It waits until
+	// Expect nodes are alive, including itself, and creates a ring with the number of partitions in the field
+	// Partitions. Bootstrap must be set on exactly one node of a cluster.
 	Bootstrap  bool
 	Expect     int
 	Partitions int
@@ -139,8 +139,8 @@ func (c *Config) validateAddresses() error {
 	return nil
 }
 
-// validateSelf checks the values that this node announces. They must satisfy the rules for layout members,
-// because the node may become one.
+// validateSelf checks the values that this node announces about itself. They must be valid for a member of a
+// ring layout, because the node may become one.
 func (c *Config) validateSelf() error {
 	probe := ring.ClusterID{1}
 	partitions := 1
@@ -199,13 +199,16 @@ func (c *Config) memberlistConfig() (*memberlist.Config, error) {
 	lc.Keyring = ring
 	lc.Label = protocolLabel
 	lc.TCPTimeout = streamTimeout
-	// State exchanges are rare, so compression would gain little, and received data need not be decompressed.
+	// Compression would gain little, because memberlist's full state exchanges are rare. Turning it off also
+	// avoids decompressing received data.
 	lc.EnableCompression = false
-	// A suspicion that fewer than three nodes confirm, as on the minority side of a network partition, takes
-	// at most twice the minimum timeout. The default is six times.
+	// Declare a suspected node dead after at most twice the minimum suspicion timeout, instead of the default
+	// six times. The maximum applies when fewer than three nodes confirm the suspicion, as on the minority
+	// side of a network partition.
 	lc.SuspicionMaxTimeoutMult = 2
-	// In a test of 4,000 restarts in a five-node cluster, the default of 4 left some node unaware of a
-	// restart four times, until the next state exchange. With 6, that never happened.
+	// Retransmit announcements more often than the default multiplier of 4. With the default, 4 of 4,000 test
+	// restarts in a five-node cluster went unnoticed by some node until the next state exchange. With 6, none
+	// did.
 	lc.RetransmitMult = 6
 	// Accept a node at a new address as soon as its old address is declared dead. The node id shows whether
 	// it is the same node.

@@ -14,15 +14,16 @@ import (
 )
 
 // contactLoop keeps this node in touch with all others, because memberlist forgets a dead node entirely after
-// 30 seconds. It starts state exchanges with the seeds, with nodes that are not alive, with nodes whose view
-// of the layouts differs, and with nodes for which either side's information may be stale.
+// 30 seconds. It starts memberlist state exchanges (push/pull) with the seeds, with nodes that are not alive,
+// with nodes that know different ring layouts, and with nodes for which either side's information may be
+// stale.
 type contactLoop struct {
 	*Gossip
 	schedule       *contactSchedule
 	reached        map[string]bool // seeds that have replied at least once
 	results        chan contactResult
 	inFlight       int
-	started        bool // whether the addresses known at startup have been scheduled
+	started        bool // whether the first contacts with the addresses known at startup have been scheduled
 	isolationTimer problemTimer
 }
 
@@ -31,8 +32,8 @@ type contactResult struct {
 	err     error
 }
 
-// These are the fixed values of [contactRequest.cause]. For a node whose view differs, the cause is derived
-// from the two view digests.
+// These values of [contactRequest.cause] say why a node is contacted. If the reason is that the node knows
+// different ring layouts, the value is instead derived from the digests of both nodes' layouts.
 const (
 	causeMissing = 0
 	causeStale   = 1
@@ -69,7 +70,7 @@ func (g *Gossip) runContacts() {
 	}
 }
 
-// wantedContacts returns the addresses that need a state exchange, without duplicates.
+// wantedContacts returns the addresses with which this node should exchange gossip state, without duplicates.
 func (c *contactLoop) wantedContacts() []contactRequest {
 	roster, digest := c.table.snapshot(), c.views.Durable().Digest()
 	live := roster.livePeers()
@@ -170,11 +171,11 @@ func (g *Gossip) lookupAddress(address string) ([]string, error) {
 // node. A direct state exchange corrects this. It is safe for concurrent use.
 type staleTracker struct {
 	mu       sync.Mutex
-	newer    map[string]announcement // restarts that memberlist may have ignored, by gossip name
-	unlisted map[string]bool         // gossip names of the nodes that do not list this process as alive
+	newer    map[string]announcement // restart announcements that memberlist may have discarded as duplicates, by node name
+	unlisted map[string]bool         // names of the nodes that do not consider this process alive
 }
 
-// announcement holds the start number and gossip address that a node has announced.
+// announcement holds the restart counter and gossip address that a node has announced.
 type announcement struct {
 	start   uint64
 	address string
@@ -190,7 +191,7 @@ func (d *staleTracker) noteAnnouncement(name string, l announcement) {
 	d.newer[name] = l
 }
 
-// noteListing records whether the named node lists this process as alive.
+// noteListing records whether the named node considers this process alive.
 func (d *staleTracker) noteListing(name string, listed bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -221,15 +222,16 @@ func (d *staleTracker) staleAddress(p Peer) (address string, stale bool) {
 const (
 	initialBackoff = 2 * time.Second
 	maxBackoff     = 3500 * time.Millisecond
-	// urgentDelay is the longest delay before an urgent contact, which follows a startup or a view change.
-	// The delay is random, and grows with the number of contacts, to spread the load.
+	// urgentDelay is the longest delay before this node contacts others after its startup or a change of the
+	// ring layouts. The actual delay is random, and grows with the number of nodes to contact, to spread the
+	// load.
 	urgentDelay = 200 * time.Millisecond
 )
 
 // maxContacts limits the number of concurrent state exchanges that this node starts.
 const maxContacts = 8
 
-// contactRequest asks for a state exchange with an address.
+// contactRequest asks for a memberlist state exchange (push/pull) with the node at an address.
 type contactRequest struct {
 	address string
 	urgent  bool
@@ -256,9 +258,9 @@ func newContactSchedule(jitter func() uint64) *contactSchedule {
 	return &contactSchedule{entries: make(map[string]*scheduleEntry), jitter: jitter}
 }
 
-// takeDue updates the schedule to match wanted, and returns up to limit addresses that are due, most overdue
-// first. These count as busy until markFinished is called. wake is the latest time at which to call takeDue
-// again. It is zero if no call is needed until something changes.
+// takeDue updates the schedule to hold the requests in wanted, and returns up to limit addresses that are due
+// to be contacted, most overdue first. These count as busy until markFinished is called. The result wake is
+// the latest time at which to call takeDue again, or zero if no call is needed until something changes.
 func (a *contactSchedule) takeDue(now time.Time, wanted []contactRequest, limit int) (due []string, wake time.Time) {
 	a.setWanted(now, wanted)
 	waiting := make([]string, 0, len(a.entries))
@@ -276,7 +278,7 @@ func (a *contactSchedule) takeDue(now time.Time, wanted []contactRequest, limit 
 			return due, e.next
 		}
 		if len(due) == limit {
-			return due, time.Time{} // nothing more can start until a contact finishes
+			return due, time.Time{} // the limit on concurrent contacts is reached, so none can start until one finishes
 		}
 		e.busy = true
 		due = append(due, address)
@@ -284,7 +286,8 @@ func (a *contactSchedule) takeDue(now time.Time, wanted []contactRequest, limit 
 	return due, time.Time{}
 }
 
-// setWanted schedules the requests in wanted, and drops all other entries that are not busy.
+// setWanted schedules the contacts in wanted. It drops all other addresses from the schedule, except those
+// with a contact in progress.
 func (a *contactSchedule) setWanted(now time.Time, wanted []contactRequest) {
 	isWanted := make(map[string]bool, len(wanted))
 	for _, w := range wanted {

@@ -32,14 +32,14 @@ func TestContactSchedule(t *testing.T) {
 
 	expect(0, missing, nil, 2*time.Second)
 	expect(2*time.Second, missing, []string{"x"}, 0)
-	expect(2500*time.Millisecond, missing, nil, 0) // the contact is still in progress
+	expect(2500*time.Millisecond, missing, nil, 0) // x must not be due again while its contact is in progress
 	a.markFinished(at(3*time.Second), "x")
 	expect(3*time.Second, missing, nil, 6500*time.Millisecond)
-	// An urgent request does not wait for the other address's backoff.
+	// An urgent request for y must be due immediately, although x is still backing off.
 	both := []contactRequest{{address: "x"}, {address: "y", urgent: true, cause: 7}}
 	expect(4*time.Second, both, []string{"y"}, 6500*time.Millisecond)
 	a.markFinished(at(5*time.Second), "y")
-	// A new cause resets the backoff.
+	// A request for the same address with a different cause must reset its backoff.
 	both[1].cause = 8
 	expect(5*time.Second, both, []string{"y"}, 6500*time.Millisecond)
 	// An address that is not requested anymore is dropped, but only after its contact has finished.
@@ -55,8 +55,8 @@ func TestContactSchedule(t *testing.T) {
 	}
 }
 
-// An address that stays requested is contacted again at most maxBackoff after its previous contact ended, and
-// the number of concurrent contacts never exceeds the limit.
+// As long as an address is requested, it must be contacted again at most maxBackoff after its previous
+// contact ended. The number of concurrent contacts must never exceed the limit.
 func TestContactScheduleKeepsTrying(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
@@ -109,7 +109,7 @@ func TestStaleTracker(t *testing.T) {
 	expect("")
 	d.noteAnnouncement("n2", announcement{start: 4, address: "new:1"})
 	expect("new:1")
-	known.Start, known.Address = 4, "new:1" // memberlist has accepted the announcement
+	known.Start, known.Address = 4, "new:1" // simulate memberlist accepting the restart announcement
 	expect("")
 	d.noteListing("n2", false)
 	expect("new:1")

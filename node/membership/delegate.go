@@ -51,9 +51,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		return r
 	}
 	if n.Name == d.cfg.gossipName() && m.id != d.cfg.ID && n.Address() == d.address {
-		// This announcement is from an earlier node that had our name and address. Accepting it makes
-		// memberlist refute it with a higher incarnation number. Otherwise the other nodes would consider the
-		// earlier node alive forever, because we answer their probes.
+		// This announcement is from an earlier node that had our name and address. Accept it, so that
+		// memberlist refutes it with a higher incarnation number. Otherwise the other nodes would consider
+		// the earlier node alive forever, because we answer their probes.
 		return nil
 	}
 	roster := d.table.snapshot()
@@ -88,7 +88,7 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 		}
 		m, err := decodeMetadata(n.Meta)
 		if err != nil {
-			continue // NotifyAlive rejects this node later
+			continue // skip a node with malformed metadata; NotifyAlive rejects it later
 		}
 		if r := d.currentIdentity().checkCluster(n.Name, m.cluster, d.table.snapshot()); r != nil {
 			d.recordRefusal(r)
@@ -107,7 +107,7 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) { d.recordPeer(n) }
 func (d delegate) recordPeer(n *memberlist.Node) {
 	m, err := decodeMetadata(n.Meta)
 	if err != nil || n.Name == d.cfg.gossipName() {
-		return // NotifyAlive has rejected bad metadata, and refreshSelf maintains our own entry
+		return // ignore bad metadata, which NotifyAlive has rejected, and this node, which refreshSelf records
 	}
 	p := newPeer(n.Name, n.Address(), m)
 	if before, ok := d.table.snapshot().findByName(n.Name); !ok || before.State != Alive {
@@ -132,14 +132,16 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	notify.Set(d.contactsChanged)
 }
 
-// encodedView caches the encoding of a view, which many state exchanges send.
+// encodedView caches the encoding of this node's ring layouts, because many gossip state exchanges send the
+// same ones.
 type encodedView struct {
 	digest uint64
 	bytes  []byte
 }
 
-// LocalState returns this node's half of a state exchange. It includes the whole view only if the receiver
-// may need it: during a join, or while some live node announces a different view digest.
+// LocalState returns the data that this node sends in a memberlist state exchange. It includes the full ring
+// layouts only if the receiver may need them: during a join, or while some live node announces different
+// layouts.
 func (d delegate) LocalState(join bool) []byte {
 	view, live := d.views.Durable(), d.table.snapshot().livePeers()
 	s := gossipState{sender: d.selfBinding(), digest: view.Digest(), live: bindingsOf(live)}
@@ -150,8 +152,9 @@ func (d delegate) LocalState(join bool) []byte {
 	return s.encode()
 }
 
-// encodeView returns the encoded view, or nil if it is too large for gossip. Such a view still spreads,
-// because a replica returns its view when it rejects a request that was made with a different one.
+// encodeView returns the encoded ring layouts, or nil if they are too large for gossip. They then still
+// spread, because a replica sends its layouts whenever it rejects a request that was routed by different
+// ones.
 func (d delegate) encodeView(view ring.View) []byte {
 	if e := d.encoded.Load(); e != nil && e.digest == view.Digest() {
 		return e.bytes
@@ -168,8 +171,8 @@ func (d delegate) encodeView(view ring.View) []byte {
 	return e.bytes
 }
 
-// MergeRemoteState handles the other node's half of a state exchange. It checks for conflicts over this
-// node's name or id, and queues any new layouts for learning.
+// MergeRemoteState handles the data that another node sent in a memberlist state exchange. It checks for
+// conflicts over this node's name or id, and queues any new ring layouts to be stored.
 func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	s, err := decodeState(b)
 	if err != nil {
@@ -185,7 +188,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 		return
 	}
 	if own.isGone(s.sender.id) {
-		d.recordRefusal(newGoneRefusal(s.sender.name, s.sender.id)) // a removed node may have created layouts on its own
+		// ignore a removed node's state, because it may have created ring layouts on its own
+		d.recordRefusal(newGoneRefusal(s.sender.name, s.sender.id))
 		return
 	}
 	view, merged := d.newerView(s)
@@ -201,8 +205,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	if view.Newest() == nil {
 		return
 	}
-	// Stop without learning a view that gives our name or id to another node. A member does learn it, so that
-	// it knows that it has been replaced.
+	// If the ring layouts give our name or id to another node, stop without storing them. A member does store
+	// them, so that it knows that it has been replaced.
 	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.LearnLayoutFirst {
 		d.reportFatal(err)
 		return
@@ -210,8 +214,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	d.inbox.addView(view)
 }
 
-// newerView returns the view in s, and the result of merging it with this node's view. Both are empty if s
-// has no view, has the same view as this node, or has one that must not be learned.
+// newerView returns the ring layouts in the received state s, and the result of merging them with this
+// node's. Both are empty if s has no layouts, the same ones as this node, or ones that must be rejected.
 func (d delegate) newerView(s gossipState) (view, merged ring.View) {
 	if len(s.view) == 0 || s.digest == d.views.Durable().Digest() {
 		return ring.View{}, ring.View{}
@@ -235,16 +239,17 @@ func (d delegate) newerView(s gossipState) (view, merged ring.View) {
 	return view, merged
 }
 
-// viewInbox holds the received views that are waiting to be stored. It merges them into one, so its size
-// stays bounded even if views arrive faster than the disk stores them.
+// viewInbox holds the views (sets of ring layouts) that gossip has received and that are waiting to be
+// stored. It merges them into one, so its size stays bounded even if views arrive faster than the disk stores
+// them.
 type viewInbox struct {
 	mu      sync.Mutex
 	view    ring.View
 	changed chan struct{}
 }
 
-// addView merges v into the inbox. It drops a view that cannot be merged, because gossip will deliver it
-// again.
+// addView merges the ring layouts in v into those that are waiting to be stored. If the merge fails, it drops
+// v, because gossip will deliver it again.
 func (i *viewInbox) addView(v ring.View) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -262,7 +267,7 @@ func (i *viewInbox) takeView() ring.View {
 	return v
 }
 
-// learnViews stores the views that arrive in the inbox, until Close. It runs on its own goroutine, because
+// learnViews stores the ring layouts that gossip receives, until Close. It runs on its own goroutine, because
 // memberlist's goroutines must not wait for the disk.
 func (g *Gossip) learnViews() {
 	for {

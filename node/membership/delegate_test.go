@@ -14,7 +14,8 @@ func (b fixedBinder) Cluster() (ring.ClusterID, bool) { return ring.ClusterID(b)
 
 func (fixedBinder) Bind(ring.ClusterID) error { return errors.New("already bound") }
 
-// A state exchange includes the view only during a join, or if a live node has a different view.
+// A gossip state exchange must include the ring layouts only during a join, or if a live node has different
+// ones.
 func TestStateCarriesViewIfNeeded(t *testing.T) {
 	id := ring.ClusterID{7}
 	l, err := ring.Compute(id, 1, []ring.Member{{ID: 1, Name: "n1", Address: "n1:1", Weight: 1}}, 1, nil)

@@ -39,7 +39,7 @@ type Gossip struct {
 
 	announced atomic.Pointer[string] // encoded metadata that was last given to memberlist
 	encoded   atomic.Pointer[encodedView]
-	inbox     viewInbox // received views that are waiting to be stored
+	inbox     viewInbox // received ring layouts that are waiting to be stored
 	stale     staleTracker
 	refusals  refusalLog
 	stats     counters
@@ -164,8 +164,8 @@ func (g *Gossip) Resolve(id kv.NodeID) (address string, ok bool) {
 	return m.Address, ok
 }
 
-// Ready reports whether this node can serve requests, and gives the reason if it cannot. The node must belong
-// to a cluster and have durably stored a layout, but need not be a member of that layout.
+// Ready reports whether this node can serve requests, and gives the reason if it cannot. The node must have
+// stored a cluster id and a ring layout, but need not be a member of that layout.
 func (g *Gossip) Ready() (ready bool, reason string) {
 	if err := g.failure.Load(); err != nil {
 		return false, (*err).Error()
@@ -202,12 +202,12 @@ func (g *Gossip) Fatal() <-chan error { return g.fatal }
 // effect.
 func (g *Gossip) reportFatal(err error) {
 	if g.failure.CompareAndSwap(nil, &err) {
-		g.log.Info("this node must stop", zap.Error(err)) // the receiver of Fatal decides how severe this is
+		g.log.Info("this node must stop", zap.Error(err)) // only Info, because whoever reads the Fatal channel decides how severe this is
 		g.fatal <- err
 	}
 }
 
-// currentIdentity returns this node's identity, with its current cluster and layouts.
+// currentIdentity returns this node's name and id, with its current cluster id and ring layouts.
 func (g *Gossip) currentIdentity() identity {
 	i := identity{name: g.cfg.Name, sharesName: g.cfg.SharesName, id: g.cfg.ID, gone: g.cfg.IsGone}.withView(g.views.Current())
 	i.cluster, _ = g.views.Cluster()
@@ -221,9 +221,9 @@ func newestLayout(v ring.View) *ring.Layout {
 	return nil
 }
 
-// currentMetadata returns the metadata that this node should announce. It reads the view before the cluster
-// id. A node is bound to a cluster before it stores a view, so the result never has a view digest without a
-// cluster id.
+// currentMetadata returns the metadata that this node should announce. It reads the ring layouts before the
+// cluster id, which is the reverse of the order in which they are stored. The result thus never has a layout
+// digest without a cluster id.
 func (g *Gossip) currentMetadata() metadata {
 	m := g.cfg.initialMetadata()
 	m.digest = g.views.Durable().Digest()
@@ -234,8 +234,8 @@ func (g *Gossip) currentMetadata() metadata {
 	return m
 }
 
-// viewChanged reacts to a new durable view. It checks this node's identity against the view, and wakes the
-// goroutines that announce and spread the view.
+// viewChanged is called when new ring layouts have been stored. It checks that they do not give this node's
+// name or id to another node, and wakes the goroutines that announce and spread them.
 func (g *Gossip) viewChanged() {
 	if err := g.currentIdentity().checkAgainstLayout(); err != nil {
 		g.reportFatal(err)
@@ -245,7 +245,7 @@ func (g *Gossip) viewChanged() {
 	notify.Set(g.contactsChanged)
 }
 
-// selfBinding returns the gossip name, id and start number of this process.
+// selfBinding returns what identifies this process in gossip: its name, node id and restart counter.
 func (g *Gossip) selfBinding() binding {
 	return binding{name: g.cfg.gossipName(), id: g.cfg.ID, start: g.cfg.Start}
 }
@@ -300,9 +300,9 @@ func (g *Gossip) Close() error {
 	}
 	defer close(g.closed)
 	g.cancel()
-	// A node that is stopping because another node has its name must leave silently, or the others would
-	// think that the other node had left. Announcing is safe under an alias, which is unique, and for a
-	// removed node, which held the name rightfully until its removal.
+	// Announce the shutdown, unless this node is stopping because another node has its name: the others would
+	// think that the other node had left. Announcing is still safe if this node gossips under a unique alias,
+	// or if it was removed and so held the name rightfully until then.
 	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)

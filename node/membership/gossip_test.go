@@ -151,7 +151,7 @@ func TestAllKilledReturn(t *testing.T) {
 			n.kill()
 		}
 		for _, n := range nodes {
-			n.start() // the first node still has Bootstrap set
+			n.start() // the first node still has Bootstrap set, but must not create another cluster
 		}
 		w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAlive(nodes...) })
 		if !allAgree(nodes...) || nodes[0].views.Durable().Digest() != layout {
@@ -224,7 +224,7 @@ func TestResolve(t *testing.T) {
 		if at, ok := n.Resolve(0xdead); ok {
 			t.Errorf("an unknown node resolves to %s", at)
 		}
-		// Add a layout member that gossip has never seen.
+		// Add a member to the ring layout that gossip has never seen.
 		next := nextLayout(t, n.views.Current(), func(members []ring.Member) []ring.Member {
 			return append(members, ring.Member{ID: 0xb1, Name: "stranger", Address: "10.0.0.77:7947", Weight: 1})
 		})

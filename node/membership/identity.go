@@ -69,23 +69,23 @@ func (e *IdentityError) Error() string {
 }
 
 // Yield stops this node from serving, because another process or data directory has taken over its identity.
-// [Gossip.Fatal] receives why. A later Close does not announce the shutdown, since the others would attribute
-// it to the other process.
+// The error is sent to the [Gossip.Fatal] channel. A later Close does not announce the shutdown, since the
+// others would attribute it to the other process.
 func (g *Gossip) Yield(why error) { g.reportFatal(why) }
 
-// identity holds this node's name, id, cluster and layouts, which determine the nodes that it admits. Its
-// methods have no side effects.
+// identity holds this node's name, id, cluster and ring layouts, from which it decides which other nodes to
+// admit to gossip. Its methods have no side effects.
 type identity struct {
 	name       string
 	sharesName bool // whether this node is replacing a member with the same name
 	id         kv.NodeID
-	cluster    ring.ClusterID // cluster that this node is bound to; zero if none
-	layout     *ring.Layout   // newest active layout; nil if none is known
-	older      []*ring.Layout // the other active layouts
+	cluster    ring.ClusterID // cluster that this node belongs to; zero if none yet
+	layout     *ring.Layout   // newest active ring layout; nil if none is known
+	older      []*ring.Layout // older ring layouts that are still active during a rebalancing
 	gone       func(kv.NodeID) bool
 }
 
-// withView returns a copy of i that uses the active layouts of v.
+// withView returns a copy of i with its ring layouts replaced by the active ones in v.
 func (i identity) withView(v ring.View) identity {
 	i.layout, i.older = nil, nil
 	if active := v.Active(); len(active) > 0 {
@@ -97,9 +97,9 @@ func (i identity) withView(v ring.View) identity {
 // isGone reports whether id has been permanently removed from the cluster.
 func (i identity) isGone(id kv.NodeID) bool { return i.gone != nil && i.gone(id) }
 
-// checkNode returns a refusal if the announced node must not be admitted, given the known nodes in others. A
-// name or id belongs to the node that the layout assigns it to, or else to the live node that uses it. A
-// permanently removed node has no claim to its name.
+// checkNode returns an error if an announced node must not be admitted to gossip, given the nodes already
+// known. A name or id belongs to the node that has it in the ring layout, or else to the live node that uses
+// it. A permanently removed node has no claim to its name.
 func (i identity) checkNode(gossipName string, m metadata, others *roster) *refusal {
 	if !isValidName(gossipName) {
 		return newRefusal(BadMetadata, "", "invalid node name %q", gossipName)
@@ -135,7 +135,7 @@ func newGoneRefusal(name string, id kv.NodeID) *refusal {
 	return newRefusal(Gone, name, "node %s is refused: its id %s was permanently removed; restart it to give it a new id", name, id)
 }
 
-// isMember reports whether any active layout contains this node's id.
+// isMember reports whether any active ring layout lists this node's id.
 func (i identity) isMember() bool {
 	return i.layout != nil && slices.ContainsFunc(slices.Concat(i.older, []*ring.Layout{i.layout}), func(l *ring.Layout) bool {
 		_, is := l.Member(i.id)
@@ -143,9 +143,8 @@ func (i identity) isMember() bool {
 	})
 }
 
-// checkCluster returns a refusal if the named node belongs to another cluster. If this node is not yet bound
-// to a cluster, it uses the cluster of the first bound node that it met, so that it never connects two
-// clusters.
+// checkCluster returns an error if the named node belongs to another cluster. If this node has no cluster
+// yet, it compares with the first cluster that it met in gossip, so that it never connects two clusters.
 func (i identity) checkCluster(name string, cluster ring.ClusterID, others *roster) *refusal {
 	none := ring.ClusterID{}
 	own := cmp.Or(i.cluster, others.liveCluster())
@@ -174,8 +173,8 @@ func (i identity) findHolder(name string, shared bool, id kv.NodeID, others *ros
 	return binding{}, false
 }
 
-// findHolderInLayouts returns the layout member that has name or id. While a member is being replaced by a
-// node with the same name, both hold that name, each in a different active layout.
+// findHolderInLayouts returns the member of the ring layouts that has the given name or id. While a member is
+// being replaced by a node with the same name, both hold that name, each in a different active layout.
 func (i identity) findHolderInLayouts(name string, shared bool, id kv.NodeID) (binding, bool) {
 	if i.layout == nil {
 		return binding{}, false
@@ -192,8 +191,8 @@ func (i identity) findHolderInLayouts(name string, shared bool, id kv.NodeID) (b
 	return binding{name: m.Name, id: m.ID}, ok
 }
 
-// checkAgainstLayout returns an [*IdentityError] if the layout assigns this node's name or id to another
-// node. It returns nil for a permanently removed node, which stops because of its removal instead.
+// checkAgainstLayout returns an [*IdentityError] if the ring layout assigns this node's name or id to another
+// node. It returns nil if this node was permanently removed, because it then stops for that reason instead.
 func (i identity) checkAgainstLayout() error {
 	holder, ok := i.findHolderInLayouts(i.name, i.sharesName, i.id)
 	if !ok || i.isGone(i.id) || holder.name == i.name && holder.id == i.id {
@@ -243,10 +242,11 @@ func (i identity) checkAgainstState(s gossipState, live int) error {
 	return nil
 }
 
-// claim holds the facts that decide a conflict between two nodes with the same name or id.
+// claim holds the facts about a node that decide whether it keeps its name or id when another node uses the
+// same one.
 type claim struct {
 	bound bool // whether the node belongs to a cluster
-	live  int  // number of nodes that it considers alive
+	live  int  // number of nodes that the claiming node considers alive
 	id    kv.NodeID
 	name  string
 }
@@ -280,7 +280,8 @@ func parseGossipName(gossipName string, id kv.NodeID) (name string, alias bool) 
 	return name, true
 }
 
-// gossipName returns the name under which memberlist knows this node.
+// gossipName returns the name under which memberlist knows this node: its plain name, or name.id while it
+// replaces a member of the same name.
 func (c *Config) gossipName() string {
 	if c.SharesName {
 		return makeAlias(c.Name, c.ID)

@@ -51,7 +51,8 @@ func requireUntouched(t *testing.T, nodes ...*node) {
 func TestNameOfALiveMember(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
-		// The impostor's seed is first a third node, and then the name's rightful holder.
+		// The node with the duplicate name joins through a third node in the first pass, and through the
+		// name's rightful holder in the second.
 		for i, seed := range []int{1, 2} {
 			n := w.addImpostor(20+i, "n2", seed).start()
 			requireFatal(w, n, "n2", 0xa2)
@@ -78,8 +79,8 @@ func TestNameOfADeadMember(t *testing.T) {
 	})
 }
 
-// Two nodes with the same name join through different members. The layout does not contain the name, so the
-// first node keeps it.
+// Two nodes with the same name join through different members. Neither is in the ring layout, so the first to
+// join must keep the name.
 func TestNameOfALiveNonMember(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
@@ -112,13 +113,13 @@ func TestTwoNewcomersOfOneName(t *testing.T) {
 	})
 }
 
-// Two nodes with the same name meet, and there is no third node to decide between them.
+// When two nodes with the same name meet without a third node to decide between them, exactly one must stop.
 func TestTwoNodesOfOneNameAlone(t *testing.T) {
 	inWorld(t, func(w *world) {
 		a, b := w.addImpostor(20, "n9"), w.addImpostor(21, "n9", 20)
 		a.start()
 		b.start()
-		requireFatal(w, b, "n9", a.cfg.ID) // with otherwise equal claims, the smaller id wins
+		requireFatal(w, b, "n9", a.cfg.ID) // neither node has a better right to the name, so the one with the smaller id keeps it
 		w.sleep(time.Minute)
 		if a.hasLogged("must stop") {
 			t.Error("both nodes have stopped")
@@ -143,7 +144,8 @@ func TestCopiedDirectory(t *testing.T) {
 	})
 }
 
-// A new node replaces a member with the same name. Both are members until the older layout is retired.
+// A new node replaces a member with the same name. Both must count as members until the ring layout with the
+// old node is retired.
 func TestLayoutReassignsName(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
@@ -178,7 +180,7 @@ func TestLayoutReassignsName(t *testing.T) {
 		if id := fatalOf(nodes[1]); id == nil || id.HeldBy != 0xb2 {
 			t.Errorf("fatal error %v, want one that says that n2 belongs to b2", id)
 		}
-		// Once the replaced node has stored the new layout, it refuses to start at all.
+		// Once the replaced node has stored the ring layout that replaces it, it must refuse to start.
 		nodes[1].kill()
 		if err := nodes[1].views.Learn(next); err != nil {
 			t.Fatal(err)
@@ -268,7 +270,7 @@ func TestViewThatCannotBeStored(t *testing.T) {
 	})
 }
 
-// A removed node may have created a layout on its own. The remaining nodes must not learn that layout.
+// A removed node may have created a ring layout on its own. The remaining nodes must ignore that layout.
 func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := []*node{w.addNode(1, 2, 3), w.addNode(2, 1, 3), w.addNode(3, 1, 2)}
@@ -342,9 +344,9 @@ func TestNameIsUsedAgain(t *testing.T) {
 	}
 }
 
-// A new node replaces a member with the same name, in three starts. In the first, it stores the layout and
-// stops. In the second, it uses an alias, and both nodes are alive. In the third, after the member has been
-// removed, it uses the plain name.
+// A new node replaces a member with the same name, which takes three runs of its process. In the first, it
+// stores the ring layout and stops. In the second, it gossips under an alias, and both nodes are alive. In
+// the third, after the member has been removed, it uses the plain name.
 func TestNameIsShared(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var removed atomic.Bool

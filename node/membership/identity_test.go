@@ -189,14 +189,14 @@ func TestChooseFounders(t *testing.T) {
 	boots := alivePeer("n4", 4, ring.ClusterID{})
 	boots.bootstraps = true
 	me, n2, n3 := alivePeer("n1", 1, ring.ClusterID{}), alivePeer("n2", 2, ring.ClusterID{}), alivePeer("n3", 3, ring.ClusterID{})
-	mine := alivePeer("n1", 1, ours) // this node was bound to the cluster before a crash
+	mine := alivePeer("n1", 1, ours) // this node stored the cluster id before it crashed
 	mine.bootstraps = true
 	for _, c := range []struct {
 		name       string
 		expect     int
 		live       []Peer
 		want       int    // expected number of founding members
-		waitReason string // substring of the expected reason for waiting
+		waitReason string // substring of the expected explanation of why bootstrap is waiting
 	}{
 		{name: "one of one", expect: 1, live: []Peer{me}, want: 1},
 		{name: "too few", expect: 3, live: []Peer{me, n2}, waitReason: "expects 3 nodes, but only 2 are alive"},

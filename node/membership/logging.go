@@ -51,7 +51,7 @@ var memberlistLevels = map[string]zapcore.Level{
 	"DEBUG": zapcore.DebugLevel,
 	"INFO":  zapcore.InfoLevel,
 	"WARN":  zapcore.WarnLevel,
-	"ERR":   zapcore.WarnLevel, // memberlist's errors concern other nodes or the network, not this node
+	"ERR":   zapcore.WarnLevel, // only a warning: memberlist's errors concern other nodes or the network, not this node
 	"ERROR": zapcore.WarnLevel,
 }
 
@@ -73,7 +73,8 @@ var routinePrefixes = []string{
 // Write logs one line of memberlist's output.
 func (l logAdapter) Write(b []byte) (int, error) {
 	level, text := parseLogLine(string(b))
-	// Move the sender's address into a field, so that the sampler recognizes repeated messages.
+	// Move the sender's address from the message into a log field, so that zap's sampler recognizes repeated
+	// messages.
 	text, from, _ := strings.Cut(text, " from=")
 	if entry := l.log.Check(level, text); entry != nil {
 		if from != "" {

@@ -49,7 +49,7 @@ func TestMemberlistLogIsSampled(t *testing.T) {
 	}
 }
 
-// A refusal that keeps recurring is logged as a warning, once a minute.
+// When gossip keeps refusing the same node, it must log a warning once a minute.
 func TestRepeatedRefusalsAreWarnings(t *testing.T) {
 	var l refusalLog
 	start := time.Unix(0, 0)
@@ -71,7 +71,7 @@ func TestRepeatedRefusalsAreWarnings(t *testing.T) {
 			warnings++
 		}
 	}
-	if warnings != 3 { // one each after 20, 80 and 140 seconds
+	if warnings != 3 { // expect warnings after 20, 80 and 140 seconds
 		t.Errorf("%d warnings", warnings)
 	}
 	if warns(start.Add(time.Hour), passing) {

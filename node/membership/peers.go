@@ -21,7 +21,7 @@ import (
 // counts as alive.
 type State uint8
 
-// The states of a [Peer]. No state removes a node from a layout.
+// The liveness states of a [Peer]. None of them removes a node from the ring layout.
 const (
 	Alive State = iota
 	Dead        // the node does not respond, or has not been seen since this process started
@@ -53,12 +53,12 @@ type Peer struct {
 	PeerAddress string         // address of the peer transport, host:port
 	ClientURL   string         // URL for clients; may be empty
 	Zone        string         // failure domain; may be empty
-	Weight      uint32         // configured weight; the layout holds the weight in effect
-	Cluster     ring.ClusterID // zero if the node is not yet bound to a cluster
-	ViewDigest  uint64         // digest of the node's durable view: see [ring.View.Digest]
+	Weight      uint32         // configured share of the data; the weight in effect is the one in the ring layout
+	Cluster     ring.ClusterID // zero if the node does not belong to a cluster yet
+	ViewDigest  uint64         // digest of the ring layouts that the node has stored: see [ring.View.Digest]
 
 	bootstraps bool
-	alias      bool // whether the node gossips as name.id, because it is replacing a member with its name
+	alias      bool // whether the node gossips as name.id, because it is replacing a member of the same name
 }
 
 // newPeer returns the Peer for an announcement with the given gossip name, address and metadata.
@@ -96,11 +96,11 @@ func (p Peer) binding() binding {
 	return binding{name: p.gossipName(), id: p.ID, start: p.Start}
 }
 
-// roster is an immutable snapshot of a peerTable.
+// roster is an immutable snapshot of the nodes that gossip has seen, as kept in a peerTable.
 type roster struct {
 	peers []Peer // sorted by gossip name
-	// byID holds indexes into peers. If several entries have the same id, it prefers a live one, and then one
-	// without an alias.
+	// byID maps a node id to its index in peers. If several entries have the same id, it prefers a live one,
+	// and then one that gossips under its plain name.
 	byID map[kv.NodeID]int
 }
 
@@ -136,8 +136,8 @@ func (r *roster) livePeers() []Peer {
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool { return p.State != Alive })
 }
 
-// liveCluster returns the cluster id of the live peers, or zero if none is bound to a cluster. All bound
-// peers have the same id, because nodes of a second cluster are refused.
+// liveCluster returns the cluster id of the live peers, or zero if none has one yet. Their ids cannot differ,
+// because nodes of a second cluster are refused.
 func (r *roster) liveCluster() ring.ClusterID {
 	for _, p := range r.peers {
 		if p.State == Alive && p.Cluster != (ring.ClusterID{}) {
@@ -165,8 +165,8 @@ func (t *peerTable) snapshot() *roster { return t.current.Load() }
 // putPeer adds p, replacing any entry with the same gossip name.
 func (t *peerTable) putPeer(p Peer) { t.refreshPeer(p.gossipName(), func() Peer { return p }) }
 
-// refreshPeer stores the result of latest under gossipName. It calls latest under the lock, so that a
-// concurrent call cannot overwrite a newer result with an older one.
+// refreshPeer replaces the entry for gossipName with the result of the function latest. It calls that
+// function under the lock, so that a concurrent call cannot overwrite a newer result with an older one.
 func (t *peerTable) refreshPeer(gossipName string, latest func() Peer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -195,8 +195,8 @@ func (t *peerTable) markDead(gossipName string) {
 //	for each peer: string gossip name, string gossip address, bytes metadata
 const peersEncoding = 1
 
-// appendPeers appends the encoded peer list to dst. It omits volatile fields such as the view digest, so that
-// the list needs to be saved only rarely.
+// appendPeers appends the encoded peer list to dst. It omits fields that change often, such as the digest of
+// a peer's ring layouts, so that the list needs to be saved only rarely.
 func appendPeers(dst []byte, peers []Peer) []byte {
 	dst = append(dst, peersEncoding)
 	dst = binary.AppendUvarint(dst, uint64(len(peers)))
@@ -288,9 +288,9 @@ func (g *Gossip) runPeerSaver() {
 	}
 }
 
-// isTransient reports whether p is not worth contacting or saving. That applies to a node that is neither
-// alive nor a member of the layout, because it knows where to find the members if it returns. It also applies
-// to an outdated entry, such as an alias, of a node that is alive under another gossip name.
+// isTransient reports whether the peer p is not worth contacting or saving. That applies to a node that is
+// neither alive nor a cluster member, because it can find the members itself if it returns. It also applies
+// to an outdated entry of a node that is alive under another gossip name.
 func (g *Gossip) isTransient(p Peer) bool {
 	layout := newestLayout(g.views.Current())
 	if layout == nil || p.State == Alive {
@@ -303,7 +303,8 @@ func (g *Gossip) isTransient(p Peer) bool {
 	return !member
 }
 
-// peersToSave returns the known peers, without this node and without transient ones.
+// peersToSave returns the peers to remember across restarts: all known nodes except this one and those for
+// which isTransient is true.
 func (g *Gossip) peersToSave() []Peer {
 	var others []Peer
 	for _, p := range g.table.snapshot().peers {

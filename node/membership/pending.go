@@ -12,30 +12,31 @@ import (
 // PendingLayouts durably stores the topology changes that a node's [Views] do not reflect yet: the proposed
 // next layout, and the ids of permanently removed nodes. It is safe for concurrent use.
 type PendingLayouts struct {
-	journal Journal // separate from the journal of the views
+	journal Journal // stores the pending changes; Views stores the active ring layouts in another journal
 	views   *Views
 
-	current atomic.Pointer[ring.Prospect] // written only inside Journal.Update
-	durable atomic.Pointer[ring.Prospect] // never ahead of current
+	current atomic.Pointer[ring.Prospect] // latest pending changes, possibly not yet on disk; written only inside Journal.Update
+	durable atomic.Pointer[ring.Prospect] // pending changes that are synced to disk; never newer than the field current
 
 	pendingCache, antiEntropyCache, activeCache viewCache
 
-	mu        sync.Mutex // serializes writes to durable, and guards listeners
+	mu        sync.Mutex // serializes writes to the field durable, and guards listeners
 	listeners []func()
 }
 
 // viewCache caches the most recent result of deriveView.
 type viewCache struct{ last atomic.Pointer[cachedView] }
 
-// cachedView is a derived view, along with the inputs from which it was computed.
+// cachedView is a set of ring layouts with the pending topology changes applied, along with the inputs from
+// which it was computed.
 type cachedView struct {
-	baseDigest uint64 // digest of the input view
+	baseDigest uint64 // digest of the ring layouts before the pending changes were applied
 	pending    *ring.Prospect
 	view       ring.View
 }
 
-// deriveView returns v with the pending changes in p applied. Removed nodes are always left out, and the
-// proposed layout is added only if withProposal is set.
+// deriveView returns the ring layouts v with the pending topology changes p applied. Removed nodes are always
+// left out, and the proposed layout is added only if withProposal is set.
 func (o *viewCache) deriveView(v ring.View, p *ring.Prospect, withProposal bool) ring.View {
 	if last := o.last.Load(); last != nil && last.baseDigest == v.Digest() && last.pending == p {
 		return last.view
@@ -49,7 +50,7 @@ func (o *viewCache) deriveView(v ring.View, p *ring.Prospect, withProposal bool)
 	return next.view
 }
 
-// OpenPendingLayouts loads the pending changes from journal.
+// OpenPendingLayouts loads the pending topology changes from journal.
 func OpenPendingLayouts(journal Journal, views *Views) (*PendingLayouts, error) {
 	stored, err := journal.Load()
 	if err != nil {
@@ -67,8 +68,8 @@ func OpenPendingLayouts(journal Journal, views *Views) (*PendingLayouts, error) 
 	return ps, nil
 }
 
-// Current returns the known pending changes. It omits a proposal that has become an active layout or was
-// withdrawn.
+// Current returns the pending topology changes. It omits a proposed ring layout that has since become active
+// or was withdrawn.
 func (p *PendingLayouts) Current() ring.Prospect { return p.current.Load().Under(p.views.Current()) }
 
 // Durable is like [PendingLayouts.Current], but returns only the changes that would survive a crash.
@@ -78,8 +79,8 @@ func (p *PendingLayouts) Durable() ring.Prospect { return p.durable.Load().Under
 // true result never reverts.
 func (p *PendingLayouts) IsGone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
 
-// IsForeign reports whether the node self must not learn the view in, because removed nodes created it
-// without self. See [ring.Prospect].
+// IsForeign reports whether the node self must reject the given ring layouts, because nodes that were removed
+// from the cluster created them without it. See [ring.Prospect].
 func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 	return p.current.Load().Foreign(p.views.Current(), in, self)
 }
@@ -87,27 +88,27 @@ func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 // RemovedBy returns the nodes that decided to remove the node id. See [ring.Prospect.RemovedBy].
 func (p *PendingLayouts) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
 
-// PendingView returns the current view with the proposed layout added and the removed nodes left out. Repairs
-// use it, so that new replicas receive their data before they count toward quorums.
+// PendingView returns the current ring layouts, plus the proposed layout and without the removed nodes.
+// Repairs use it, so that new replicas receive their data before they count toward quorums.
 func (p *PendingLayouts) PendingView() ring.View {
 	return p.pendingCache.deriveView(p.views.Current(), p.current.Load(), true)
 }
 
-// ActiveView returns the current view with the removed nodes left out. It does not include the proposed
+// ActiveView returns the current ring layouts without the removed nodes. It does not include the proposed
 // layout.
 func (p *PendingLayouts) ActiveView() ring.View {
 	return p.activeCache.deriveView(p.views.Current(), p.current.Load(), false)
 }
 
-// AntiEntropyView returns the view that replicas use to compare their data. It differs from
+// AntiEntropyView returns the ring layouts by which replicas compare their data. It differs from
 // [PendingLayouts.PendingView] in two ways.
 //
-// It omits a paused proposal, so that no data is copied for it. The exception is when several layouts are
-// active: retiring the older ones depends on progress that is measured under the pending view, and cannot be
-// paused.
+// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for it. It keeps
+// the proposal if several layouts are active, because retiring the older ones cannot be paused, and its
+// progress is measured with the proposal included.
 //
-// It is also built from durable state. Once a view is durable, all writes accepted under earlier views are
-// committed, so the comparison includes them.
+// Second, it uses only layouts that are synced to disk. By then, all writes accepted under earlier layouts
+// are committed, so the comparison includes them.
 func (p *PendingLayouts) AntiEntropyView() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)
@@ -121,9 +122,9 @@ func (p *PendingLayouts) OnChange(f func()) {
 	p.listeners = append(p.listeners, f)
 }
 
-// Learn merges pending changes from another node, and returns once they are durable. If they contain nothing
-// new, it returns without writing. It returns a [*ring.ClusterError] if the proposal belongs to another
-// cluster.
+// Learn merges pending topology changes from another node, and returns once they are durable. If they contain
+// nothing new, it returns without writing. It returns a [*ring.ClusterError] if the proposed layout belongs
+// to another cluster.
 func (p *PendingLayouts) Learn(in ring.Prospect) error {
 	if in.Proposed != nil {
 		if err := p.views.bindCluster(in.Proposed.Cluster()); err != nil {

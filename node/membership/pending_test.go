@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A new proposal has the same version as the withdrawn proposal before it. It must be learned regardless of
-// which of the two has the higher hash.
+// After a proposed ring layout is withdrawn, the next proposal has the same version number. It must be
+// accepted, whichever of the two has the higher hash.
 func TestProposeAgain(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
 	p, err := membership.OpenPendingLayouts(new(membershiptest.Disk), views)
@@ -36,7 +36,8 @@ func TestProposeAgain(t *testing.T) {
 	}
 }
 
-// Anti-entropy ignores a paused proposal, except while an older layout is waiting to be retired.
+// While rebalancing is paused, anti-entropy must ignore the proposed ring layout, unless an older layout is
+// waiting to be retired.
 func TestPause(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
 	p, err := membership.OpenPendingLayouts(new(membershiptest.Disk), views)

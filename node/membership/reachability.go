@@ -77,7 +77,8 @@ func probeSeed(ctx context.Context, list *memberlist.Memberlist, seed string) er
 	return fmt.Errorf("%w: %w", ErrNoPacket, err)
 }
 
-// A callback is the only user message that nodes send through memberlist. Its encoding is:
+// A callback is a message by which one node tests that another's gossip address is reachable. It is the only
+// user message that nodes send through memberlist. Its encoding is:
 //
 //	byte     encoding version, 1
 //	8 bytes  token chosen by the node that requested the callback
@@ -86,8 +87,8 @@ const (
 	callBackLen      = 1 + 8
 )
 
-// callbackRegistry holds the tokens that this node has asked other nodes to send back to it. It is safe for
-// concurrent use.
+// callbackRegistry holds the tokens that this node has asked other nodes to send back, to test that its
+// gossip address is reachable. It is safe for concurrent use.
 type callbackRegistry struct {
 	mu       sync.Mutex
 	expected map[uint64]chan struct{} // by token; the channel is closed when the token arrives
@@ -110,8 +111,8 @@ func (g *Gossip) ExpectCall(token uint64) (called <-chan struct{}, forget func()
 	}
 }
 
-// handleMessage processes a user message from another node. It ignores everything except an expected
-// callback.
+// handleMessage processes a memberlist user message from another node. It ignores the message unless it
+// carries a token that [Gossip.ExpectCall] is waiting for.
 func (c *callbackRegistry) handleMessage(msg []byte) {
 	if len(msg) != callBackLen || msg[0] != callBackEncoding {
 		return
@@ -146,7 +147,7 @@ func (g *Gossip) CallBack(to kv.NodeID, token uint64) error {
 // busy node may be declared dead. It implements [memberlist.PingDelegate].
 type pingTracker struct {
 	mu      sync.Mutex
-	lastAck map[string]time.Time // by gossip name; initially the time at which the node joined
+	lastAck map[string]time.Time // time of each node's last ping acknowledgment, by name; initially when the node joined
 }
 
 // AckPayload implements [memberlist.PingDelegate].

@@ -15,9 +15,9 @@ type SharedTable[T tablesync.Table[T]] struct {
 	journal     Journal
 	prune       func(T) T // returns the table without its expired entries
 
-	current atomic.Pointer[T] // written only inside Journal.Update
-	durable atomic.Pointer[T] // never ahead of current
-	mu      sync.Mutex        // serializes writes to durable
+	current atomic.Pointer[T] // latest table, possibly not yet on disk; written only inside Journal.Update
+	durable atomic.Pointer[T] // table that is synced to disk; never newer than the field current
+	mu      sync.Mutex        // serializes writes to the field durable
 }
 
 // OpenSharedTable loads a table from journal, which must not be used for anything else. description names the
@@ -40,7 +40,8 @@ func OpenSharedTable[T tablesync.Table[T]](
 	return s, nil
 }
 
-// Current returns the table that applies to requests. It costs one atomic load.
+// Current returns the latest table, which requests use even if it is not on disk yet. It costs one atomic
+// load.
 func (s *SharedTable[T]) Current() T { return *s.current.Load() }
 
 // Durable returns the latest version of the table that would survive a crash.

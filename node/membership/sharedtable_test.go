@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 )
 
-// A stored change survives a restart. A change that could not be stored takes effect but is not reported as
-// durable, and is stored by the next successful write.
+// A change to the table must survive a restart once it is stored. If storing fails, the change must take
+// effect without being reported as durable, and the next successful write must store it.
 func TestSharedTableSurvivesRestart(t *testing.T) {
 	disk := new(membershiptest.Disk)
 	b := openBuckets(t, disk)

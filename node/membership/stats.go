@@ -14,7 +14,7 @@ import (
 type Stats struct {
 	Refused        map[Reason]uint64 // refused announcements and state exchanges, by reason
 	Contacts       uint64            // state exchanges that this node started in addition to memberlist's periodic ones
-	ContactsFailed uint64            // number of Contacts that failed
+	ContactsFailed uint64            // number of the state exchanges counted in Contacts that failed
 	StreamsRefused uint64            // incoming connections closed because of the connection limit
 }
 
@@ -37,13 +37,14 @@ func (g *Gossip) Stats() Stats {
 	return s
 }
 
-// The first refusal of a node for a given reason is logged at info level, because that node usually notices
-// the problem and exits, or is waiting to replace a member that is down. Refusals that continue for
-// refusalWarnAfter are logged as a warning, once per refusalInterval.
+// These constants control how gossip logs the nodes that it refuses. The first refusal of a node for a given
+// reason is logged at info level, because that node usually notices the problem and exits, or is waiting to
+// replace a member that is down. Refusals that continue for refusalWarnAfter are logged as a warning, once
+// per refusalInterval.
 const (
 	refusalInterval  = time.Minute
 	refusalWarnAfter = 20 * time.Second
-	maxRefusals      = 256 // most refusal series that a refusalLog remembers
+	maxRefusals      = 256 // largest number of (refused node, reason) pairs that a refusalLog remembers
 )
 
 // refusalLog remembers recent refusals of other nodes, to limit how often they are logged.
@@ -61,7 +62,7 @@ type refusalKey struct {
 // without a refusal.
 type refusalSeries struct{ first, last, warned time.Time }
 
-// addRefusal records r, and reports whether and at which level to log it.
+// addRefusal records that gossip has refused a node, and reports whether and at which level to log that.
 func (l *refusalLog) addRefusal(now time.Time, r *refusal) (level zapcore.Level, log bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -89,8 +90,8 @@ func (l *refusalLog) clearNameConflict(name string) {
 	delete(l.series, refusalKey{name, TakenName})
 }
 
-// NameConflicts returns the node names that a node with the wrong id, and thus another data directory, has
-// tried to use within the given time.
+// NameConflicts returns the node names that a second node, with a different id and data directory, has tried
+// to use within the given time.
 func (g *Gossip) NameConflicts(within time.Duration) (names []string) {
 	g.refusals.mu.Lock()
 	defer g.refusals.mu.Unlock()
@@ -103,7 +104,8 @@ func (g *Gossip) NameConflicts(within time.Duration) (names []string) {
 	return names
 }
 
-// recordRefusal counts a refusal, and logs it unless the same refusal was logged recently.
+// recordRefusal counts that gossip has refused a node, and logs it unless the same refusal was logged
+// recently.
 func (g *Gossip) recordRefusal(r *refusal) {
 	g.stats.refused[r.reason].Add(1)
 	if level, log := g.refusals.addRefusal(time.Now(), r); log {

@@ -128,7 +128,7 @@ func (g *guardedTransport) Shutdown() error {
 type guardedConn struct {
 	net.Conn
 	transport *guardedTransport
-	poolEntry *preauth.Entry // nil for an outgoing connection
+	poolEntry *preauth.Entry // entry in the pool that limits incoming connections; nil for an outgoing connection
 }
 
 func (c *guardedConn) Close() error {

@@ -31,7 +31,8 @@ func (p *pipeTransport) DialAddressTimeout(_ memberlist.Address, timeout time.Du
 
 func (p *pipeTransport) Shutdown() error { p.shutdowns++; return nil }
 
-// A connection beyond the limit evicts an open connection. Closed connections do not count toward the limit.
+// An incoming connection beyond the connection limit must evict an open one. Closed connections must not
+// count toward the limit.
 func TestTransportLimitsConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipeTransport{streams: make(chan net.Conn)}
@@ -46,7 +47,7 @@ func TestTransportLimitsConnections(t *testing.T) {
 		for range maxStreams - 1 {
 			open()
 		}
-		for range 2 { // closing a connection twice must free only one slot
+		for range 2 { // closing a connection twice must lower the count of open connections only once
 			first.Close()
 		}
 		second, _ := open()

@@ -11,8 +11,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Journal durably stores one value, such as a node's encoded view. Its updates are serialized with the node's
-// data writes, so every write that commits after a new layout was learned is checked against that layout.
+// Journal durably stores one value, such as a node's encoded ring layouts. Its updates are serialized with
+// the node's data writes, so every write that commits after a new layout was stored is checked against that
+// layout.
 type Journal interface {
 	// Load returns the value that the last Update stored, or nil if there is none.
 	Load() ([]byte, error)
@@ -32,16 +33,15 @@ type Binder interface {
 	Bind(id ring.ClusterID) error
 }
 
-// ErrViewNotDurable means that [Views.Learn] put a view into effect but could not store it. The node enforces
-// the new layouts, but may forget them in a restart. The next view that is stored successfully includes them,
-// for example after space is freed on a full disk. After a failed sync, however, the store accepts no writes
-// until the node restarts.
+// ErrViewNotDurable means that [Views.Learn] put new ring layouts into effect but could not store them, so
+// the node may forget them in a restart. The next successful update stores them too, for example after space
+// is freed on a full disk. After a failed sync, however, the store accepts no writes until the node restarts.
 var ErrViewNotDurable = errors.New("the cluster layout could not be stored: free some space on the node's disk, " +
 	"or repair the disk and restart the node")
 
 // ErrNoLayout means that [Views.Learn] or [Views.Change] rejected a change, because it would leave no active
-// layout. This can happen after a network partition, if one side removed the other and the other continued on
-// its own, so that each has retired the other's layout.
+// ring layout. This can happen after a network partition in which each side continued with its own layout and
+// retired the other's.
 var ErrNoLayout = errors.New("the cluster has split into two sides that have retired each other's layouts: " +
 	"restart the nodes of the smaller side with new, empty data directories, and keep the old directories, " +
 	"which may hold the only copy of data written on that side")
@@ -56,15 +56,16 @@ type Views struct {
 	journal Journal
 	binder  Binder
 
-	current atomic.Pointer[ring.View] // written only inside Journal.Update
-	durable atomic.Pointer[ring.View] // never ahead of current
+	current atomic.Pointer[ring.View] // ring layouts in effect, possibly not yet on disk; written only inside Journal.Update
+	durable atomic.Pointer[ring.View] // ring layouts that are synced to disk; never newer than the field current
 	failed  atomic.Bool
 	foreign atomic.Pointer[func(ring.View) bool]
 
-	mu        sync.Mutex // serializes writes to durable, and guards the next three fields
+	mu        sync.Mutex // serializes writes to the field durable, and guards the next three fields
 	listeners []func(ring.View)
-	learning  map[uint64]*staggeredEvent // by view digest; fires when the attempt to store that view ends
-	changed   *staggeredEvent            // fires when the current view changes
+	// attempts in progress to store new ring layouts, by digest; each event fires when its attempt ends
+	learning map[uint64]*staggeredEvent
+	changed  *staggeredEvent // fires when the ring layouts in effect change
 
 	followers sync.WaitGroup
 }
@@ -88,8 +89,8 @@ func (m *staggeredEvent) addWaiter() time.Duration {
 	return time.Duration(m.waiting) * wakeInterval
 }
 
-// OpenViews loads the view from journal. It fails if the stored view is damaged, or belongs to a different
-// cluster than the data directory.
+// OpenViews loads the node's ring layouts from journal. It fails if they are damaged, or belong to a
+// different cluster than the data directory.
 func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	stored, err := journal.Load()
 	if err != nil {
@@ -112,29 +113,32 @@ func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	return v, nil
 }
 
-// Current returns the view against which requests are checked. It costs one atomic load.
+// Current returns the ring layouts against which requests are checked, which may not be on disk yet. It costs
+// one atomic load.
 func (v *Views) Current() ring.View { return *v.current.Load() }
 
-// Durable returns the latest view that would survive a crash. Only this view may be announced to other nodes.
+// Durable returns the latest ring layouts that would survive a crash. Only these may be announced to other
+// nodes.
 func (v *Views) Durable() ring.View { return *v.durable.Load() }
 
-// Cluster returns the id of the cluster that this node is bound to, or false if there is none.
+// Cluster returns the id of the cluster that this node belongs to, or false if there is none yet.
 func (v *Views) Cluster() (ring.ClusterID, bool) { return v.binder.Cluster() }
 
-// OnChange registers f to be called with each new durable view. f runs on the goroutine that stored the view,
-// with no lock held. Calls from different goroutines may be late or out of order, so use [Views.Durable] to
-// get the latest view.
+// OnChange registers f to be called whenever new ring layouts have become durable. f runs on the goroutine
+// that stored them, with no lock held. Calls from different goroutines may be late or out of order, so use
+// [Views.Durable] to get the latest layouts.
 func (v *Views) OnChange(f func(ring.View)) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.listeners = append(v.listeners, f)
 }
 
-// ErrForeign means that [Views.Learn] rejected a view because of the check set with [Views.SetForeignCheck].
+// ErrForeign means that [Views.Learn] rejected ring layouts because nodes that were removed from the cluster
+// created them. See [Views.SetForeignCheck].
 var ErrForeign = errors.New("the layouts were created by removed nodes, and exclude this node")
 
-// SetForeignCheck makes Learn fail with [ErrForeign] for every view for which f returns true. f must not
-// block.
+// SetForeignCheck sets the function that recognizes ring layouts created by removed nodes. Learn fails with
+// [ErrForeign] if f returns true. f must not block.
 func (v *Views) SetForeignCheck(f func(ring.View) bool) { v.foreign.Store(&f) }
 
 func (v *Views) isForeign(in ring.View) bool {
@@ -142,8 +146,9 @@ func (v *Views) isForeign(in ring.View) bool {
 	return f != nil && (*f)(in)
 }
 
-// Learn merges in into this node's view, and returns once the result is durable. If in contains nothing new,
-// it returns without writing. A node that belongs to no cluster yet is first bound to the view's cluster.
+// Learn merges the given view (a set of ring layouts) into this node's view, and returns once the result is
+// durable. If there is nothing new, it returns without writing. A node that belongs to no cluster yet first
+// stores the view's cluster id as its own.
 //
 // Learn returns a [*ring.ClusterError] if the view belongs to another cluster. It can also fail with
 // [ErrForeign], [ErrNoLayout], [ring.ErrViewFull] or an error of the journal. If the journal fails after the
@@ -176,8 +181,9 @@ func (v *Views) Learn(in ring.View) error {
 	}
 }
 
-// Follow is like Learn, but returns as soon as the view is in effect, so that a request need not wait for the
-// sync. Data that the node stores afterwards cannot become durable before the view does.
+// Follow merges ring layouts like Learn, but returns as soon as they are in effect, so that a request need
+// not wait for the disk sync. Data that the node stores afterwards cannot become durable before the layouts
+// do.
 func (v *Views) Follow(in ring.View) error {
 	learned := make(chan error, 1)
 	for started := false; ; started = true {
@@ -203,7 +209,7 @@ func (v *Views) watchChange() (changed *staggeredEvent, delay time.Duration) {
 	return v.changed, v.changed.addWaiter()
 }
 
-// setCurrent makes now the current view, and wakes the callers of Follow.
+// setCurrent puts the given ring layouts into effect, and wakes the callers of Follow that wait for them.
 func (v *Views) setCurrent(now *ring.View) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -212,13 +218,13 @@ func (v *Views) setCurrent(now *ring.View) {
 	v.changed = newStaggeredEvent()
 }
 
-// Wait blocks until the views passed to Follow have been stored. Follow must not be called concurrently or
-// afterwards.
+// Wait blocks until the ring layouts passed to Follow have been stored. Follow must not be called
+// concurrently or afterwards.
 func (v *Views) Wait() { v.followers.Wait() }
 
-// beginLearning elects one caller to store the view with the given digest. That caller gets first = true and
-// must call endLearning. The others get an event to wait for, and a delay to sleep after it. This saves
-// syncs, each of which delays all writes, when many requests bring the same new view at once.
+// beginLearning elects one caller to store the ring layouts with the given digest. That caller gets first =
+// true and must call endLearning. The others get an event to wait for, and a delay to sleep after it. When
+// many requests bring the same new layouts at once, this saves disk syncs, each of which delays all writes.
 func (v *Views) beginLearning(digest uint64) (attempt *staggeredEvent, delay time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -236,15 +242,15 @@ func (v *Views) endLearning(digest uint64) {
 	delete(v.learning, digest)
 }
 
-// Change replaces the view with the result of fn, and returns once that is durable. fn is called at most
-// once, serialized with the node's writes, and must only add information to the view. If fn fails, Change
-// returns its error and changes nothing.
+// Change replaces the node's view (its set of ring layouts) with the result of fn, and returns once that is
+// durable. fn is called at most once, serialized with the node's writes, and must only add information to the
+// view. If fn fails, Change returns its error and changes nothing.
 func (v *Views) Change(fn func(ring.View) (ring.View, error)) error {
 	return v.commitView(fn)
 }
 
-// bindCluster binds this node to cluster if it is unbound. It fails if the node is bound to a different
-// cluster.
+// bindCluster stores the given cluster id if this node has none yet. It fails if the node belongs to a
+// different cluster.
 func (v *Views) bindCluster(cluster ring.ClusterID) error {
 	bound, ok := v.binder.Cluster()
 	switch {
@@ -257,7 +263,7 @@ func (v *Views) bindCluster(cluster ring.ClusterID) error {
 }
 
 func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
-	var merged *ring.View // set once the new view is in effect
+	var merged *ring.View // set once the merged ring layouts are in effect
 	err := v.journal.Update(func([]byte) ([]byte, error) {
 		now := v.Current()
 		next, err := fn(now)
@@ -278,13 +284,13 @@ func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 	case err != nil:
 		return fmt.Errorf("learn layouts: %w", err)
 	}
-	v.failed.Store(false) // the stored view includes any that failed to be stored earlier
+	v.failed.Store(false) // this update has also stored any ring layouts that an earlier one failed to store
 	v.publishDurable(merged)
 	return nil
 }
 
-// publishDurable makes merged the durable view, unless a later view has already been published, and calls the
-// listeners.
+// publishDurable records that the ring layouts in merged are on disk, unless later ones have already been
+// recorded, and calls the OnChange listeners.
 func (v *Views) publishDurable(merged *ring.View) {
 	v.mu.Lock()
 	if !v.Durable().Contains(*merged) {

@@ -94,7 +94,7 @@ func TestLearnRefusesAnotherCluster(t *testing.T) {
 	}
 }
 
-// A view takes effect when it is committed, but counts as durable only after the sync.
+// New ring layouts must take effect when they are committed, but count as durable only after the disk sync.
 func TestViewTakesEffectBeforeItIsDurable(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
@@ -115,8 +115,8 @@ func TestViewTakesEffectBeforeItIsDurable(t *testing.T) {
 	}
 }
 
-// Many concurrent calls of Learn with the same view must share one sync, because each sync delays all writes
-// on the node.
+// Many concurrent calls of Learn with the same ring layouts must share one disk sync, because each sync
+// delays all writes on the node.
 func TestManyLearnOneViewWithOneSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
@@ -143,7 +143,8 @@ func TestManyLearnOneViewWithOneSync(t *testing.T) {
 	})
 }
 
-// Follow returns as soon as the view is in effect, so that a request does not wait for the disk.
+// Follow must return as soon as the new ring layouts are in effect, so that a request does not wait for the
+// disk.
 func TestFollowReturnsBeforeTheSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
@@ -185,7 +186,7 @@ func TestViewThatWasNotSynced(t *testing.T) {
 	if v.Current().Digest() != one.Digest() || v.Durable().Digest() != 0 {
 		t.Error("want the layout to be current but not durable")
 	}
-	d.Sync = nil // as if space were freed on a full disk; a real sync failure would be permanent
+	d.Sync = nil // let writes succeed again, as if space were freed on a full disk
 	if err := v.Learn(two); err != nil {
 		t.Errorf("Learn returned %v after the disk recovered", err)
 	}
@@ -194,7 +195,8 @@ func TestViewThatWasNotSynced(t *testing.T) {
 	}
 }
 
-// If two commits return out of order, the later commit's view remains the durable one.
+// If two updates of the ring layouts return out of order, Durable must keep returning the result of the later
+// one.
 func TestDurableNeverGoesBack(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
@@ -288,8 +290,8 @@ func loadStored(t *testing.T, d *membershiptest.Disk) []byte {
 	return b
 }
 
-// The two sides of a network partition have each retired the other's layout. Merging their views would leave
-// no layout, so a node keeps its own.
+// The two sides of a network partition have each retired the other's ring layout. A merge would leave no
+// active layout, so a node must keep its own.
 func TestLastLayoutIsNeverRetired(t *testing.T) {
 	one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
 	here, err := viewOf(t, one).Withdraw(two)

@@ -53,7 +53,7 @@ const (
 	methodFallback       transport.Method = 22
 	methodFetchUnless    transport.Method = 23
 	methodClocks         transport.Method = 24
-	methodFetchByHome    transport.Method = 25 // a fetch on behalf of a key's home node
+	methodFetchByHome    transport.Method = 25 // a read by a key's home, the replica that orders its writes
 	methodStoreByHome    transport.Method = 26
 	methodSchemaHomes    transport.Method = 27
 	methodHomeEpochs     transport.Method = 28
@@ -82,7 +82,7 @@ const maxPooled = 64 << 10
 const (
 	replyOK    = 0
 	replyError = 1
-	replyStale = 2 // the replica has a different view; the digest of that view follows
+	replyStale = 2 // rejected because the replica knows different ring layouts; their digest follows
 )
 
 var errEmptyReply = errors.New("the peer sent an empty reply")
@@ -91,7 +91,7 @@ var errEmptyReply = errors.New("the peer sent an empty reply")
 type Replica interface {
 	Fetch(req message.FetchRequest) (message.FetchReply, error)
 	// FetchNow is the non-blocking form of Fetch. If Fetch would block or read a lot of data, FetchNow does
-	// nothing and returns waits.
+	// nothing and sets the result waits to true.
 	FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error)
 	Value(req message.ValueRequest) ([]byte, error)
 	Store(req message.StoreRequest, done func(error))
@@ -110,11 +110,11 @@ type Client struct {
 	buffers      sync.Pool // request buffers, of type *[]byte
 	lastSequence atomic.Uint64
 	repairSlots  chan struct{} // semaphore that limits the repair requests being served
-	lastRepair   atomic.Int64  // when the last repair of more than one key ended, in Unix nanoseconds
+	lastRepair   atomic.Int64  // when this node last finished a repair request for several keys, in Unix nanoseconds
 	lastRequest  atomic.Int64  // approximate time of the coordinator's last request, in Unix nanoseconds
 	storeBusy    func() bool
 	isMember     func(kv.NodeID) bool
-	running      sync.WaitGroup // local fetches that block and therefore run in goroutines
+	running      sync.WaitGroup // tracks the goroutines that run blocking reads of the local replica
 	exchange     viewExchange
 }
 
@@ -178,7 +178,8 @@ func (c *Client) Fetch(
 	c.fetchRemote(ctx, to, req, done)
 }
 
-// fetchRemote sends a fetch to another node, using the method whose encoding has the fields that req needs.
+// fetchRemote sends a read request to another node. It picks the RPC method by the optional fields that req
+// uses, because each method encodes different ones.
 func (c *Client) fetchRemote(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
@@ -322,8 +323,8 @@ func (c *Client) putBuffer(buf *[]byte) {
 	}
 }
 
-// unwrapReply returns the body of a reply without its status byte, or the error that the reply carries. It
-// marks transport errors that prove that the request did not run.
+// unwrapReply returns the body of a reply without its status byte, or the error that the reply carries. If a
+// transport error proves that the request never ran, the returned error says so; see [message.NotRun].
 func unwrapReply(b []byte, err error) ([]byte, error) {
 	switch {
 	case err != nil && isOverload(err):
@@ -365,8 +366,8 @@ func (c *Client) FetchAll(
 	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 }
 
-// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns waits and no
-// replies.
+// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns no replies and sets
+// the result waits to true.
 func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
 	all = make([]message.FetchReply, len(reqs))
 	for i, req := range reqs {

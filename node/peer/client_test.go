@@ -30,7 +30,7 @@ type stub struct {
 	err      error
 	wait     chan bool // if set, blocking handlers wait until this channel is closed
 	learnErr error
-	slow     bool // makes fetches block on wait
+	slow     bool // if true, fetches block until the channel in the field wait is closed
 	table    bucket.Table
 
 	mu    sync.Mutex
@@ -144,7 +144,6 @@ func withPair(t *testing.T, fn func(p *pair)) {
 }
 
 // fetch sends a fetch request and waits for the reply.
-
 func (p *pair) fetch(to kv.NodeID, req message.FetchRequest) (reply message.FetchReply, err error) {
 	done := make(chan struct{})
 	p.client.Fetch(p.ctx, to, req, func(got message.FetchReply, failed error) {
@@ -237,7 +236,8 @@ func TestErrorsKeepTheirType(t *testing.T) {
 	}
 }
 
-// A call to a node that is down is reported as not run. A call whose reply is lost is not.
+// A call to a node that is down must be reported as certainly not executed. A call whose reply is lost must
+// not, because it may have run.
 func TestCallsThatFail(t *testing.T) {
 	withPair(t, func(p *pair) {
 		p.net.SetDown(2, true)
@@ -252,7 +252,8 @@ func TestCallsThatFail(t *testing.T) {
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
 		for call, err := range p.callAll(2, message.Fence{}) {
-			// The first call uses up the deadline, so the later calls are never sent.
+			// Only the first call, the fetch, must count as possibly executed. It uses up the deadline, so
+			// the later calls are never sent.
 			if err == nil || call == "fetch" && message.NotRun(err) {
 				t.Errorf("%s whose reply is lost: %v", call, err)
 			}
@@ -260,8 +261,8 @@ func TestCallsThatFail(t *testing.T) {
 	})
 }
 
-// The server merges an attached view once, before it serves any request that needs the view. If the merge
-// fails, none of those requests is served.
+// When requests carry the sender's ring layouts, the server must merge them once before it serves those
+// requests. If the merge fails, it must serve none of them.
 func TestAttachedViews(t *testing.T) {
 	l, err := ring.Compute(ring.ClusterID{7}, 1, []ring.Member{{ID: 1, Name: "a", Address: "a:1", Weight: 1}}, 1, nil)
 	if err != nil {
@@ -403,7 +404,7 @@ func TestServerIsBounded(t *testing.T) {
 		if err := ask(); !message.NotRun(err) {
 			t.Errorf("request %d: %v", maxWorkers+1, err)
 		}
-		// A non-blocking request is still served.
+		// A non-blocking request must still be served while all workers are busy.
 		if _, err := p.fetch(2, message.FetchRequest{Key: key}); err != nil {
 			t.Error(err)
 		}

@@ -24,15 +24,15 @@ const (
 )
 
 // PullRequest asks a node for whole records. It names either a list of keys, or Merkle tree leaves of a
-// partition; in the second case the reply has the records of those leaves that the requester owns.
+// partition. For leaves, the reply has only the records of which the requester is a replica.
 type PullRequest struct {
 	Fence message.Fence
-	// Reap lists reap numbers (tombstone garbage collection rounds) that the source must adopt before it
-	// reads, in ascending partition order. The requester would reject records read under lower numbers.
+	// Reap lists the tombstone garbage collection rounds to which the source must advance before it reads, in
+	// ascending partition order. The requester would reject records read at an earlier round.
 	Reap []PartitionNumber
 
 	Keys     []kv.Key // at most 4096 keys
-	Fallback bool     // include the records that the source keeps as a fallback node
+	Fallback bool     // include the records that the source holds for other replicas in a sloppy quorum
 
 	// The remaining fields are used only if Keys is empty.
 	Partition uint16
@@ -40,8 +40,8 @@ type PullRequest struct {
 	After     kv.Key  // resume after this key of the first leaf; zero for the first page
 }
 
-// PartitionNumber pairs a partition with its reap number (the last round of tombstone garbage collection) or
-// with its home epoch.
+// PartitionNumber pairs a partition with one of two counters: its latest tombstone garbage collection round,
+// or the epoch of its home (the replica that orders its writes).
 type PartitionNumber struct {
 	Partition uint16
 	Number    uint64
@@ -50,8 +50,8 @@ type PartitionNumber struct {
 // PullReply is one page, about 1 MiB, of the requested records.
 type PullReply struct {
 	Parcels []kv.Parcel
-	// Taken is the number of requested keys that this page covers. If a covered key has no entry in Parcels,
-	// the source cannot read it.
+	// Taken is how many of the requested keys this page covers, counting from the first. If one of those has
+	// no record in Parcels, the source could not read it.
 	Taken int
 	// More reports that the requested leaves have more records after this page.
 	More bool
@@ -101,7 +101,8 @@ func DecodePullRequest(b []byte) (PullRequest, error) {
 	return r, closeMessage(rd, "pull request")
 }
 
-// partitionNumbers is a list of reap numbers or home epochs in ascending partition order.
+// partitionNumbers is a list of per-partition counters, such as tombstone garbage collection rounds, in
+// ascending partition order.
 type partitionNumbers []PartitionNumber
 
 // Append appends the encoding of n.
@@ -232,8 +233,8 @@ type RepairRequest struct {
 // RepairReply is the result of a [RepairRequest]. It also tells the sender how fast to continue.
 type RepairReply struct {
 	Held     []bool        // for each key, whether the node now stores it durably
-	Capacity int           // number of keys that the node would accept in the next request
-	Pause    time.Duration // how long to wait if Capacity is zero; sent in whole milliseconds
+	Capacity int           // number of keys that the node would accept in the next repair request
+	Pause    time.Duration // how long to wait before the next request if Capacity is zero; sent in whole milliseconds
 }
 
 // Append appends the encoding of r.

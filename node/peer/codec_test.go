@@ -76,7 +76,8 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// The following generators produce messages in decoded form, so that a round trip yields an equal value.
+// The following generators produce random messages exactly as the decoders would return them, so that
+// encoding and decoding must yield an equal value.
 
 func anyFence(t *rapid.T) message.Fence {
 	return message.Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
@@ -161,7 +162,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 	}
 }
 
-// The decoders reject requests that are well-formed but invalid.
+// The decoders must reject requests that are encoded correctly but have invalid field values.
 func TestMessagesRefused(t *testing.T) {
 	for name, m := range map[string]encodable{
 		"no keys or leaves":     PullRequest{},

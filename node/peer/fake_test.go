@@ -26,14 +26,14 @@ type fakeStore struct {
 	view       ring.View
 	records    map[kv.Key]string
 	reap       uint64
-	failRaise  bool // makes Raise fail
+	failRaise  bool // if true, the method Raise returns an error
 	unreadable map[kv.Key]bool
 	pageLen    int // maximum number of records per page
 	endless    bool
 	capacity   int
-	mergeErrs  map[kv.Key][]error // results that MergeParcels returns for a key before it really merges the key
+	mergeErrs  map[kv.Key][]error // errors that MergeParcels returns for a key, one per call, before it finally merges the key
 	syncErr    error
-	wait       chan bool // if set, Parcels waits until this channel is closed
+	wait       chan bool // if set, the method Parcels blocks until this channel is closed
 
 	calls  []string // names of the calls received, in order
 	merged int      // number of records merged since the last Sync
@@ -137,7 +137,7 @@ func (s *fakeStore) LeafParcels(fence uint64, _ kv.NodeID, _ uint16, leaves []ui
 	return parcels, s.endless, damaged, nil
 }
 
-// sortedKeys returns the keys ordered by leaf and then by name.
+// sortedKeys returns the keys ordered by Merkle tree leaf and then by name.
 func (s *fakeStore) sortedKeys() []kv.Key {
 	keys := make([]kv.Key, 0, len(s.records))
 	for k := range s.records {
@@ -203,7 +203,8 @@ func (s *fakeStore) Capacity() int {
 	return s.capacity
 }
 
-// trio is a cluster of three nodes, each with a client and a store. In most tests the first node pulls.
+// trio is a cluster of three nodes, each with a client and a store. In most tests, the first node pulls
+// records from the others.
 type trio struct {
 	t       *testing.T
 	clients [3]*Client
@@ -216,8 +217,8 @@ type trio struct {
 // nodeID returns the id of the node with index i.
 func nodeID(i int) kv.NodeID { return kv.NodeID(i + 1) }
 
-// viewOf returns the view of a cluster with size nodes. If prev is not nil, the view holds prev and its
-// successor.
+// viewOf returns the ring layouts of a cluster with size nodes. If prev is not nil, the result holds both
+// prev and its successor, as during a rebalancing.
 func viewOf(tb testing.TB, size int, prev *ring.Layout) ring.View {
 	tb.Helper()
 	members := make([]ring.Member, size)

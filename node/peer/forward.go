@@ -21,8 +21,8 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutResult, done))
 }
 
-// forwardWithView forwards a write whose fence carries a full view. It is a separate function so that
-// ordinary requests do not escape to the heap.
+// forwardWithView forwards a write that carries the sender's full ring layouts, not only their digest. It is
+// a separate function so that ordinary requests do not escape to the heap.
 func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
@@ -84,7 +84,7 @@ func withSequence[M encodable](c *Client, m M) sequencedMessage[M] {
 	return sequencedMessage[M]{m, c.lastSequence.Add(1)}
 }
 
-// Append appends the number and the message.
+// Append appends the sequence number and the encoded message.
 func (n sequencedMessage[M]) Append(dst []byte) []byte {
 	return n.body.Append(binary.AppendUvarint(dst, n.number))
 }

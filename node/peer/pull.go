@@ -16,13 +16,13 @@ import (
 
 // Merger merges pulled records into this node's store.
 type Merger interface {
-	// MergeParcels merges records that another node read under the view whose digest is fence. It returns one
-	// error, or nil, for each record.
+	// MergeParcels merges records that another node has read. fence is the digest of the ring layouts that
+	// applied to that read. It returns one error, or nil, for each record.
 	MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
 		values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)) []error
 	// Sync returns once all merged records are on disk.
 	Sync(ctx context.Context) error
-	// Parcels returns one page of this node's records for keys, like the method of [Source].
+	// Parcels returns one page of this node's encoded records for the given keys. See [Source.Parcels].
 	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
 	// RepairValue overwrites the stored copy of a large value (one stored outside its record), and returns
 	// once the new copy is durable.
@@ -34,7 +34,7 @@ type Merger interface {
 // Views gives access to this node's view, which is the set of cluster layouts that it knows.
 type Views interface {
 	View() ring.View
-	// Learn merges a peer's view into this node's view, and returns once the result is durable.
+	// Learn merges a peer's ring layouts into this node's, and returns once the result is durable.
 	Learn(v ring.View) error
 }
 
@@ -43,25 +43,24 @@ const (
 	pullRounds  = 3 // attempts per key, in case the key changes during the pull
 	maxPullKeys = 1 << 10
 	maxRepairs  = 4
-	viewRounds  = 3 // attempts to agree with the peer on a view
+	viewRounds  = 3 // attempts at a request that the peer rejects because it knows different ring layouts
 	// busyPause is the retry delay that a briefly overloaded node asks for.
 	busyPause = 100 * time.Millisecond
-	// fullPause is the retry delay that a node asks for when it will accept no records for some time.
+	// fullPause is the retry delay that a node asks for when it cannot accept records for a while, for
+	// example because its disk is full.
 	fullPause = 500 * time.Millisecond
 )
 
 var errSelfPull = errors.New("a node cannot pull records from itself")
 
 // Pull fetches the records of keys from another node and merges them into the local store. If fallback is
-// set, it includes the records that the source keeps as a fallback node for other replicas.
+// set, it includes the records that the source holds for other replicas in a sloppy quorum. A node may pull
+// from itself only with fallback set, to make such records its own.
 //
 // held reports for each key whether this node now durably stores everything that the source has. It is false
-// if the source cannot read the key, if the source is unregistered and its reap number (tombstone garbage
-// collection round) is too low, or if this node does not own the key. After an error, the remaining keys have
-// not been tried.
-//
-// A node may pull from itself only with fallback set. It then adopts the records that it kept for other
-// replicas.
+// if the source cannot read the key, or if this node does not own the key. It is also false if the source is
+// behind in tombstone garbage collection and cannot advance, because the cluster has not acknowledged its
+// startup yet. After an error, the remaining keys have not been tried.
 //
 // If this node or the source is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error) {
@@ -73,7 +72,7 @@ func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallba
 	return held, p.syncMerged(ctx, held, err)
 }
 
-// pullKeys pulls the given keys, and retries failed keys for up to pullRounds rounds.
+// pullKeys pulls the records of the given keys. It makes up to pullRounds attempts for each key.
 func (p *pull) pullKeys(ctx context.Context, keys []kv.Key) (held []bool, err error) {
 	held = make([]bool, len(keys))
 	left := make([]int, len(keys))
@@ -94,13 +93,13 @@ type pull struct {
 
 	from     kv.NodeID
 	fallback bool
-	numbers  []PartitionNumber // reap numbers that the source must adopt, sorted by partition
+	numbers  []PartitionNumber // tombstone garbage collection rounds that the source must advance to, sorted by partition
 	bytes    atomic.Int64      // total size of the records and values received
 	merged   bool              // a record has been merged, so the store needs a sync
 }
 
-// syncMerged makes the merged records durable. If the sync fails, it clears held, because no key counts as
-// stored.
+// syncMerged syncs the merged records to disk. If that fails, it sets all of held to false, because no key is
+// then known to be stored.
 func (p *pull) syncMerged(ctx context.Context, held []bool, err error) error {
 	if !p.merged {
 		return err
@@ -112,8 +111,9 @@ func (p *pull) syncMerged(ctx context.Context, held []bool, err error) error {
 	return cmp.Or(err, syncErr)
 }
 
-// runRound pulls the keys whose indexes are in left, page by page, and returns the indexes of the keys that
-// are worth retrying. It stops at the first error that is not specific to one key.
+// runRound makes one attempt to pull the remaining keys, whose indexes are in the argument left. It returns
+// the indexes of the keys that are worth retrying. It stops at the first error that is not specific to one
+// key.
 func (p *pull) runRound(ctx context.Context, keys []kv.Key, left []int, held []bool) (retry []int, err error) {
 	for len(left) > 0 {
 		req := PullRequest{Reap: p.numbers, Fallback: p.fallback}
@@ -155,8 +155,8 @@ func (p *pull) pullPage(ctx context.Context, req PullRequest) (reply PullReply, 
 	return reply, p.mergeParcels(ctx, digest, reply.Parcels), nil
 }
 
-// fetchPage fetches one page of records. It also returns the digest of the view under which the page was
-// read.
+// fetchPage fetches one page of records. It also returns the digest of the ring layouts that applied when the
+// page was read.
 func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply, digest uint64, err error) {
 	err = p.withAgreedView(func(f message.Fence) (err error) {
 		req.Fence, digest = f, f.Digest
@@ -173,8 +173,8 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 	return reply, digest, err
 }
 
-// mergeParcels merges the received records. If a record is rejected because the source's reap number is too
-// low, it notes the number to send with the next request.
+// mergeParcels merges the received records. If one is rejected because the source is at an earlier tombstone
+// garbage collection round, it notes the current round to send with the next request.
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
@@ -195,7 +195,8 @@ func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Par
 	return errs
 }
 
-// requireReapNumber notes that the source must adopt the given reap number for the key's partition.
+// requireReapNumber notes that the source must advance the key's partition to the given tombstone garbage
+// collection round before it reads again.
 func (p *pull) requireReapNumber(key kv.Key, number uint64) {
 	v := p.views.View()
 	if v.Newest() == nil {
@@ -210,8 +211,8 @@ func (p *pull) requireReapNumber(key kv.Key, number uint64) {
 }
 
 // isRetryable reports whether pulling a key again may succeed. That is the case if its values were replaced
-// while they were being fetched, if a view or reap number changed meanwhile, or if the first attempt
-// discovered that the local record is damaged.
+// during the fetch, if the ring layouts or the tombstone garbage collection round changed meanwhile, or if
+// the first attempt discovered that the local record is damaged.
 func (p *pull) isRetryable(err error) bool {
 	return err != nil && !errors.Is(err, message.ErrNotOwner) && fatalError(err) == nil
 }
@@ -256,7 +257,7 @@ func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint1
 type leafPull struct {
 	pull
 
-	pages    chan page // buffered, so that the fetch in flight never blocks
+	pages    chan page // fetched pages; buffered, so that the fetching goroutine never blocks on sending
 	inFlight int
 	records  int
 }
@@ -364,8 +365,8 @@ func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv
 	return c.merger.RepairValue(ctx, key, v, data)
 }
 
-// withAgreedView calls call with the fence of the current view. If the peer has a different view, the nodes
-// exchange views and the call is retried, for at most viewRounds attempts.
+// withAgreedView runs call with the digest of this node's ring layouts. If the peer knows different layouts,
+// the two nodes exchange them and call is retried, for at most viewRounds attempts.
 func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 	full := false
 	for range viewRounds {
@@ -390,13 +391,13 @@ func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 	return err
 }
 
-// RequestRepair asks node to, which may be this node, to pull keys from node from, as [Client.Pull] does. A
-// zero from means this node. At most 4096 keys are allowed.
+// RequestRepair asks a target node, which may be this node, to pull keys from a source node, as [Client.Pull]
+// does. The arguments to and from name the target and the source. A zero source means this node. At most 4096
+// keys are allowed.
 //
 // held reports for each key whether the target now durably stores everything that the source has. capacity is
-// the number of keys that the target would accept next; if it is zero, the caller should wait for pause.
-//
-// If the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
+// the number of keys that the target would accept next; if it is zero, the caller should wait for pause. If
+// the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 	held []bool, capacity int, pause time.Duration, err error,
 ) {
@@ -477,7 +478,8 @@ func errBusy(why string) error {
 }
 
 // errFull returns the error of a node that accepts no records because its queue or disk is full, or because
-// it has not registered with the cluster yet. These conditions last longer, so the retry delay is longer.
+// the cluster has not acknowledged its startup yet. These conditions outlast a brief overload, so the retry
+// delay is longer than that of errBusy.
 func errFull() error {
 	return &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: fullPause,

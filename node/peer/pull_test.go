@@ -59,8 +59,9 @@ func TestPullInPages(t *testing.T) {
 	})
 }
 
-// A node rejects records that were read under a lower reap number than its own. A source with a lower number
-// adopts the higher one, if it may, and reads again. A puller with a lower number accepts the records.
+// A pulling node must reject records from a source that is at an earlier tombstone garbage collection round.
+// The source then advances to the later round, if it may, and reads again. Records from a source at a later
+// round must be accepted.
 func TestPullAndReapNumbers(t *testing.T) {
 	keys := keysNamed("a", "b")
 	for _, tt := range []struct {
@@ -68,7 +69,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 		local, remote uint64
 		stubborn      bool
 		held          bool
-		after         uint64 // reap number of the source after the pull
+		after         uint64 // the source's expected tombstone garbage collection round after the pull
 		asked         []string
 	}{
 		{"equal", 5, 5, false, true, 5, []string{"keys"}},
@@ -91,7 +92,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 	}
 }
 
-// The two nodes agree on a view before any record is transferred.
+// The two nodes must agree on the ring layouts before any record is transferred.
 func TestPullAgreesOnTheView(t *testing.T) {
 	old := viewOf(t, 3, nil)
 	next := viewOf(t, 2, old.Active()[0])
@@ -119,8 +120,8 @@ func TestPullAgreesOnTheView(t *testing.T) {
 	}
 }
 
-// An error for one key is retried and does not affect other keys. An error of the whole node ends the pull,
-// but the records merged so far are synced.
+// A pull must retry a key that fails, without affecting other keys. An error that concerns the whole node
+// must end the pull, with the records merged so far synced to disk.
 func TestPullThatFails(t *testing.T) {
 	keys := keysNamed("a", "b", "c")
 	errChanged := errors.New("changed meanwhile")
@@ -284,7 +285,7 @@ func TestRequestRepair(t *testing.T) {
 	keys := keysNamed("a", "unreadable")
 	for _, tt := range []struct {
 		name     string
-		to, from int // node indexes; a source of -1 means the caller
+		to, from int // indexes of the repair's target and source nodes; a source of -1 means the caller
 		source   int
 	}{
 		{"from the caller", 1, -1, 0},
@@ -308,7 +309,8 @@ func TestRequestRepair(t *testing.T) {
 	}
 }
 
-// A node can pull from itself to adopt the fallback records that it keeps for another replica.
+// A node can pull from itself, to make the records that it held for another replica in a sloppy quorum its
+// own.
 func TestRepairFromSelf(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		me, keys := c.stores[0], keysNamed("a")
@@ -394,7 +396,7 @@ func TestRepairsAreBounded(t *testing.T) {
 	})
 }
 
-// If the two nodes have different views, they exchange them and the repair request is retried.
+// If the two nodes know different ring layouts, they must exchange them and retry the repair request.
 func TestRepairAgreesOnTheView(t *testing.T) {
 	old := viewOf(t, 3, nil)
 	next := viewOf(t, 2, old.Active()[0])

@@ -17,10 +17,10 @@ type ScriptVerb uint8
 
 // The operations on a node's cache of Lua scripts.
 const (
-	ScriptFind  ScriptVerb = 1 // return the source for the SHA in Text, or nothing if it is unknown
-	ScriptLoad  ScriptVerb = 2 // compile and cache the source in Text
+	ScriptFind  ScriptVerb = 1 // return the script whose SHA is in the request's Text, or nothing if it is unknown
+	ScriptLoad  ScriptVerb = 2 // compile and cache the script whose source is in the request's Text
 	ScriptFlush ScriptVerb = 3 // remove all cached scripts
-	ScriptKnown ScriptVerb = 4 // report which of the concatenated SHAs in Text are cached
+	ScriptKnown ScriptVerb = 4 // report which of the SHAs concatenated in the request's Text are cached
 )
 
 // ScriptRequest queries or changes a node's cache of Lua scripts.
@@ -76,7 +76,8 @@ func (s *Server) handleScript(req *transport.Request) {
 	s.replyBytes(req, answer, nil)
 }
 
-// loadScript compiles and caches a script. Compiling is slow, so it must not run on the read loop.
+// loadScript compiles and caches a Lua script. Compiling is slow, so it must not run on the goroutine that
+// reads the connection.
 func (s *Server) loadScript(req *transport.Request, source string) {
 	_, err := s.Scripts.Load(source)
 	if err != nil {
@@ -145,7 +146,7 @@ type Batch struct {
 // Batches is a list of batches that must be delivered in order.
 type Batches []Batch
 
-// Append appends the encoding of all.
+// Append appends the encoding of the batches to dst.
 func (all Batches) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(all)))
 	for _, b := range all {
@@ -159,7 +160,7 @@ func (all Batches) Append(dst []byte) []byte {
 }
 
 func decodeBatches(body []byte) (all Batches, err error) {
-	const minBatch, minMessage = 10, 2 // smallest encoded sizes, in bytes
+	const minBatch, minMessage = 10, 2 // smallest encoded sizes of a batch and of a message, in bytes
 	rd := wire.NewReader(body)
 	for range rd.Count(minBatch, len(body)) {
 		b := Batch{ID: rd.Uint64(), Bucket: rd.String(kv.MaxBucketBytes)}
@@ -217,23 +218,24 @@ func (s *Server) handleAudience(req *transport.Request) {
 	s.runOnWorker(req, func() { s.replyBytes(req, s.Hub.Audience(req.Body), nil) })
 }
 
-// Waits tracks the clients of blocking Redis commands: the clients of this node, and the clients of any node
-// that are queued at this node. Its methods must not block.
+// Waits tracks the clients of blocking Redis commands such as BLPOP. It covers this node's own clients, and
+// the clients of any node that wait for a key at this node. Its methods must not block.
 type Waits interface {
 	// WakeClient makes a blocked client of this node retry its command, and calls done after the retry.
 	WakeClient(ticket uint64, done func())
-	// Heartbeat removes the given tickets of another node's clients from this node's queues. It reports
-	// whether the session with that node is still valid; see [Heartbeat].
+	// Heartbeat removes another node's clients that have stopped waiting, identified by the tickets in gone,
+	// from this node's queues. It reports whether that node's remaining clients are still queued here; see
+	// [Heartbeat].
 	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 
-// Heartbeat is the message by which a node confirms that its blocked clients are still queued at another
-// node.
+// Heartbeat is the message by which a node checks that its blocked Redis clients are still queued at the node
+// that will wake them.
 type Heartbeat struct {
-	// Number identifies the session, which ends when the receiver forgets the clients. Zero requests no
-	// check.
+	// Number identifies the sender's session at the receiver. The session ends when the receiver drops the
+	// sender's blocked clients from its queues. If Number is zero, the receiver does not check the session.
 	Number kv.HLC
-	Gone   []uint64 // tickets of the clients that have stopped waiting
+	Gone   []uint64 // ids (tickets) of the blocked clients that have stopped waiting
 }
 
 // Append appends the encoding of v.
@@ -245,7 +247,7 @@ func (v Heartbeat) Append(dst []byte) []byte {
 	return dst
 }
 
-const maxGone = 1 << 20 // limit on the tickets in one heartbeat
+const maxGone = 1 << 20 // largest number of clients that one heartbeat may report as having stopped waiting
 
 func decodeHeartbeat(b []byte) (Heartbeat, error) {
 	rd := wire.NewReader(b)
@@ -256,8 +258,8 @@ func decodeHeartbeat(b []byte) (Heartbeat, error) {
 	return v, closeMessage(rd, "heartbeat")
 }
 
-// WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
-// retry, or with an error if the outcome is unknown.
+// WakeClient asks another node to make one of its blocked Redis clients retry its command. done is called
+// after the retry, or with an error if it is unknown whether the retry happened.
 func (c *Client) WakeClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
 	sendAsync(ctx, c, to, methodWakeClient, rawMessage(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
 		_, err = unwrapReply(b, err)
@@ -275,8 +277,8 @@ func (s *Server) handleWakeClient(req *transport.Request) {
 	s.Waits.WakeClient(ticket, func() { s.replyBytes(req, nil, nil) })
 }
 
-// SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still
-// knows the remaining clients.
+// SendHeartbeat tells a node which of this node's blocked Redis clients have stopped waiting. It reports
+// whether that node still has the remaining clients queued.
 func (c *Client) SendHeartbeat(ctx context.Context, to kv.NodeID, v Heartbeat) (known bool, err error) {
 	b, err := c.call(ctx, to, methodHeartbeat, v)
 	if err != nil {

@@ -28,21 +28,24 @@ const (
 
 // Source serves this node's records to the nodes that pull them.
 type Source interface {
-	// Raise durably raises a partition's reap number (its last round of tombstone garbage collection) to at
-	// least to.
+	// Raise durably advances a partition's tombstone garbage collection round to the given number, unless it
+	// is already higher.
 	Raise(ctx context.Context, partition uint16, to uint64) error
-	// Numbers returns the nonzero reap numbers, by partition.
+	// Numbers returns each partition's latest tombstone garbage collection round. It omits partitions that
+	// have had none.
 	Numbers() map[uint16]uint64
-	// HomeEpoch returns the highest home epoch that this node knows for a partition.
+	// HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
+	// replica that orders its writes.
 	HomeEpoch(partition uint16) uint64
-	// RaiseHomeEpochs raises the home epochs of the given partitions, and returns once all accepted writes
-	// are stored.
+	// RaiseHomeEpochs makes this node reject any home (a replica that orders writes) whose epoch is below the
+	// given one for its partition. It returns once all writes accepted earlier are stored.
 	RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error
-	// Parcels returns one page of this node's records for keys, and the number of keys that the page covers.
-	// A covered key without a record in the page is unreadable.
+	// Parcels returns one page of this node's records for the given keys, and how many of the keys the page
+	// covers. If one of those has no record in the page, this node could not read it.
 	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
-	// LeafParcels returns one page of the records in the given Merkle tree leaves, limited to the keys that
-	// node to owns. It also reports whether more records follow, and whether any were damaged.
+	// LeafParcels returns one page of the records in the given Merkle tree leaves, limited to keys of which
+	// the requesting node is a replica. It also reports whether more records follow, and whether any were
+	// damaged.
 	LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 		parcels []kv.Parcel, more, damaged bool, err error)
 }
@@ -66,7 +69,8 @@ type AntiEntropy interface {
 	ListFallback(from kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error)
 }
 
-// ReapRounds serves the two phases of a round of tombstone garbage collection.
+// ReapRounds serves the two phases of a round of tombstone garbage collection: confirming the tombstones, and
+// removing them.
 type ReapRounds interface {
 	Confirm(ctx context.Context, req reap.Request) (reap.Reply, error)
 	Apply(ctx context.Context, req reap.Request) (reap.Reply, error)
@@ -128,14 +132,15 @@ func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announce
 	return callDecoded(ctx, c, to, methodAnnounce, a, recovery.DecodeAnnounceReply)
 }
 
-// ReapNumbers returns a node's nonzero reap numbers (tombstone garbage collection rounds), in ascending
-// partition order. A node that has lost its own numbers must learn them before it accepts records, because
-// records that were read before a round may still be in flight.
+// ReapNumbers asks a node for each partition's latest tombstone garbage collection round, and returns the
+// nonzero ones in ascending partition order. A node that has lost its own numbers must learn them before it
+// accepts records, because delayed messages from before a round could bring deleted data back.
 func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNumber, error) {
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
-// HomeEpochs returns the highest home epoch that a node knows for each of the partitions.
+// HomeEpochs asks a node for the highest epoch (leadership term) that it knows for each partition's home, the
+// replica that orders the partition's writes.
 func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
 	query := make(partitionNumbers, len(partitions))
 	for i, p := range partitions {
@@ -144,8 +149,8 @@ func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []ui
 	return callDecoded(ctx, c, from, methodHomeEpochs, query, decodeNumbers)
 }
 
-// RaiseHomeEpoch makes a node reject the home nodes of a partition whose epoch is below to. A node of release
-// 0.3 ignores the request.
+// RaiseHomeEpoch makes a node reject any home of the partition (a replica that orders its writes) whose epoch
+// is below the given one. A node of release 0.3 ignores the request.
 func (c *Client) RaiseHomeEpoch(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
 	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err
@@ -171,7 +176,7 @@ func (c *Client) Keys(ctx context.Context, to kv.NodeID, req antientropy.KeysReq
 	return callDecoded(ctx, c, to, methodKeys, req, antientropy.DecodeKeysReply)
 }
 
-// ListFallback asks a node which records it keeps as a fallback node for other replicas.
+// ListFallback asks a node which records it holds for other replicas, as a fallback node in a sloppy quorum.
 func (c *Client) ListFallback(ctx context.Context, to kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error) {
 	return callDecoded(ctx, c, to, methodFallback, req, antientropy.DecodeFallbackReply)
 }
@@ -258,8 +263,8 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	return m
 }
 
-// newHandler returns a handler that decodes a request and runs do on a worker goroutine. If the semaphore
-// limit is not nil and is full, the handler rejects the request as busy.
+// newHandler returns a handler that decodes a request and runs the function do on a worker goroutine. The
+// argument limit is an optional semaphore. If it is full, the handler rejects the request as busy.
 func newHandler[Req any, Reply encodable](
 	s *Server, limit chan struct{}, decode func([]byte) (Req, error), do func(context.Context, kv.NodeID, Req) (Reply, error),
 ) handler {
@@ -297,7 +302,7 @@ func withoutSender[Req, Reply any](do func(context.Context, Req) (Reply, error))
 	return func(ctx context.Context, _ kv.NodeID, m Req) (Reply, error) { return do(ctx, m) }
 }
 
-// learnAttachedView merges the full view that a fence carries, if any, into this node's view.
+// learnAttachedView merges the sender's ring layouts into this node's, if the request carries them in f.
 func (s *Server) learnAttachedView(from kv.NodeID, f message.Fence) error {
 	if len(f.Full) == 0 {
 		return nil
@@ -313,8 +318,8 @@ func (s *Server) servePull(ctx context.Context, from kv.NodeID, m PullRequest) (
 		return PullReply{}, err
 	}
 	for _, n := range m.Reap {
-		// If the reap number cannot be raised, serve the records anyway. The requester will reject them by
-		// their number.
+		// If this node cannot advance to the requester's tombstone garbage collection round, serve the
+		// records anyway. The requester will see that they are from an earlier round, and reject them.
 		if err := s.Source.Raise(ctx, n.Partition, n.Number); err != nil && ctx.Err() != nil {
 			return PullReply{}, err
 		}
@@ -367,8 +372,8 @@ func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairReques
 
 var errWrongAnnouncer = errors.New("the announcement names another node: two processes share a data directory or a name")
 
-// handleAnnouncement serves a start announcement. It takes the generation of the sender's data directory from
-// the connection's handshake.
+// handleAnnouncement serves another node's announcement that it has started. It fills in the sender's
+// generation, which orders the data directories that the node has had, from the connection's handshake.
 func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)
@@ -378,7 +383,8 @@ func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request)
 	newHandler(s, nil, decode, s.serveAnnouncement)(ctx, req)
 }
 
-// serveAnnouncement accepts a start announcement only from the node that it describes.
+// serveAnnouncement handles a node's announcement that it has started. It rejects an announcement about any
+// node other than the sender.
 func (s *Server) serveAnnouncement(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.AnnounceReply, error) {
 	if m.From != from {
 		return recovery.AnnounceReply{}, errNotApplied(errWrongAnnouncer)

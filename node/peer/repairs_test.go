@@ -60,8 +60,8 @@ func (s *stub) syncBuckets(w tablesync.Message[bucket.Table]) (tablesync.Message
 	return tablesync.Reply(s.table, w), s.err
 }
 
-// callRepairMethods calls the announcement, anti-entropy and reap methods once each, and returns their errors
-// by name.
+// callRepairMethods calls each RPC method for startup announcements, anti-entropy and tombstone garbage
+// collection once, and returns their errors by name.
 func (c *trio) callRepairMethods() map[string]error {
 	client, to := c.clients[0], nodeID(1)
 	history := recovery.History{Base: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
@@ -82,8 +82,8 @@ func (c *trio) callRepairMethods() map[string]error {
 	return errs
 }
 
-// Announcement, anti-entropy and reap requests reach their handlers with the sender's id, and their replies
-// and errors come back.
+// Requests for startup announcements, anti-entropy and tombstone garbage collection must reach their handlers
+// with the sender's id. Their replies and errors must reach the sender.
 func TestRepairMethods(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		for name, err := range c.callRepairMethods() {
@@ -128,7 +128,7 @@ func TestBuckets(t *testing.T) {
 	})
 }
 
-// A node may announce only its own start.
+// The server must reject a startup announcement that names a node other than the sender.
 func TestAnnouncementForAnotherNode(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		history := recovery.History{Base: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
@@ -164,7 +164,7 @@ func TestMalformedRepairRequests(t *testing.T) {
 	})
 }
 
-// A pull or repair request fails if its view cannot be merged.
+// A pull or repair request must fail if the ring layouts that it carries cannot be merged.
 func TestViewMergeFails(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		fence := message.Fence{Full: []byte("no view")}

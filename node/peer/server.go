@@ -20,14 +20,16 @@ import (
 )
 
 // maxWorkers limits the requests that are served on worker goroutines instead of a connection's read loop.
-// maxProcedures is a separate limit for procedures (such as Lua scripts), because they wait for one another.
-// Each node sends only a few procedures for the same key at a time.
+// maxProcedures is a separate limit for procedures (Redis commands and scripts that run atomically at one
+// replica), because they wait for one another. Each node sends only a few procedures for the same key at a
+// time.
 const (
 	maxWorkers    = 1024
 	maxProcedures = 1024
 )
 
-// Coordinator executes the writes, linearizable reads and procedures that other nodes forward to this node.
+// Coordinator executes the writes, linearizable reads and procedures (atomic Redis commands and scripts) that
+// other nodes forward to this node.
 type Coordinator interface {
 	ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error)
 	TryServeForward(ctx context.Context, req message.ForwardRequest, done func(message.PutResult, error)) bool
@@ -36,33 +38,33 @@ type Coordinator interface {
 	Progress() uint64
 }
 
-// Server serves the requests of other nodes. Stores and most fetches are quick, so they run on the
-// connection's read loop; the reply to a store is sent from its commit. Requests that may block run on a
-// bounded number of worker goroutines.
+// Server serves the requests of other nodes. Writes and most reads do not block, so they start on the
+// goroutine that reads the connection. The reply to a write is sent when it commits. Requests that may block
+// run on a bounded number of worker goroutines.
 type Server struct {
 	Handlers
 
 	forwards duplicateFilter
 	methods  map[transport.Method]handler // handlers of repair and maintenance methods; read-only after NewServer
 	replied  repliedViews
-	learned  viewWaiters[error] // results of merging the views that peers have sent
+	learned  viewWaiters[error] // results of merging the ring layouts that peers have sent, for requests that wait for them
 
 	workerSlots      chan struct{}
-	procedureSlots   chan struct{} // semaphore for procedures
-	pollSlots        chan struct{} // semaphore for requests that wait for changes
+	procedureSlots   chan struct{} // semaphore that limits concurrent procedures (atomic Redis commands and scripts)
+	pollSlots        chan struct{} // semaphore that limits the long polls with which watchers wait for changed keys
 	pullSlots        chan struct{}
 	maintenanceSlots chan struct{}
 	listingSlots     chan struct{}
 	workers          *workerpool.Pool
 }
 
-// Handlers holds the components that serve requests from other nodes. A repair request for a nil component is
-// rejected.
+// Handlers holds the components that serve requests from other nodes. If a repair component is nil, requests
+// for it are rejected.
 type Handlers struct {
 	Replica     Replica
 	Coordinator Coordinator
-	// Learn merges a view that arrived with a request into this node's view, and returns once the result is
-	// durable.
+	// Learn merges the ring layouts that arrived with a request into this node's, and returns once the result
+	// is durable.
 	Learn func(ring.View) error
 
 	Source        Source
@@ -186,8 +188,9 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	}
 }
 
-// canServeInline reports whether a request decoded without error and carries no view to merge. The most
-// frequent requests then bypass [Server.dispatch], whose closures would allocate.
+// canServeInline reports whether a request can be served directly: it decoded without error, and carries no
+// ring layouts to merge first. The most frequent requests then bypass [Server.dispatch], whose closures would
+// allocate.
 func canServeInline(f message.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
 
 func (s *Server) handleFetch(req *transport.Request, m message.FetchRequest, err error) {
@@ -218,8 +221,8 @@ func (s *Server) submitStore(req *transport.Request, m message.StoreRequest) {
 	s.Replica.Store(m, func(err error) { s.replyBytes(req, nil, err) })
 }
 
-// dispatch runs do, or replies with err if the request failed to decode. do runs on a worker goroutine if it
-// may block or if the fence carries a view that must be merged first.
+// dispatch serves a request by calling the function do, or replies with err if the request failed to decode.
+// It uses a worker goroutine if the call may block, or if f carries ring layouts that must be merged first.
 func (s *Server) dispatch(req *transport.Request, f message.Fence, err error, waits bool, do func()) {
 	switch {
 	case err != nil:
@@ -246,8 +249,8 @@ func errNotApplied(err error) error {
 
 func (s *Server) runOnWorker(req *transport.Request, do func()) { s.runLimited(s.workerSlots, req, do) }
 
-// runLimited runs do on a worker goroutine if the semaphore has a free slot, and otherwise rejects the
-// request.
+// runLimited runs the function do on a worker goroutine. If the semaphore is full, it rejects the request
+// instead.
 func (s *Server) runLimited(slots chan struct{}, req *transport.Request, do func()) {
 	select {
 	case slots <- struct{}{}:
@@ -277,9 +280,9 @@ func (s *Server) fetchOnWorker(req *transport.Request, m message.FetchRequest) {
 	})
 }
 
-// handleOnce passes a forwarded request to handle, unless it is a duplicate. A duplicate of a write could be
-// applied after the first delivery was reported as not applied, which would make that report false. All other
-// requests are idempotent.
+// handleOnce passes a forwarded request to the function handle, unless the request is a duplicate delivery.
+// Otherwise a duplicate could apply a write after the sender was told that it was not applied. Requests that
+// are not forwarded are idempotent, and need no such check.
 func (s *Server) handleOnce(req *transport.Request, handle func(body []byte)) {
 	rd := wire.NewReader(req.Body)
 	number, body := rd.Uvarint(), rd.Rest()
@@ -316,8 +319,9 @@ func (s *Server) replyBytes(req *transport.Request, body []byte, err error) {
 	req.Reply(append([]byte{replyOK}, body...))
 }
 
-// windowBits is how far the calls of one sender may be reordered. It is far more than the number of calls
-// that a transport lets a node have in flight.
+// windowBits is the number of recent sequence numbers that are remembered per sender to detect duplicate
+// calls. It is far more than the number of calls that a node can have in flight, so reordered calls stay
+// within it.
 const windowBits = 1 << 15
 
 // replayWindow detects duplicate calls by the sequence numbers that their sender assigned, like the
@@ -362,8 +366,8 @@ type senderState struct {
 	window replayWindow
 }
 
-// accept records a call and reports whether it is new rather than a duplicate. One process per node is enough
-// to remember, because the calls of a process that has exited are lost with its connections.
+// accept records a call's sequence number, and reports whether the call is new rather than a duplicate. It
+// tracks only one process per node, because no calls arrive from a process that has exited.
 func (d *duplicateFilter) accept(from transport.Peer, number uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

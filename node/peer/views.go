@@ -27,15 +27,16 @@ import (
 //   - While one request carries the client's view, other requests carry the placeholder [viewInFlight]. A
 //     request that is still rejected is resent with the full view.
 
-// viewInFlight replaces the full view in a fence while another request is carrying that view.
+// viewInFlight is a placeholder that a request carries instead of the sender's ring layouts, while another
+// request is already carrying them to the same node.
 const viewInFlight = "\x00"
 
-// sentViewTTL is how long after sending a view the client assumes that the peer has it or is about to receive
-// it.
+// sentViewTTL is how long after sending its ring layouts the client assumes that the peer has them or is
+// about to receive them.
 const sentViewTTL = time.Second
 
-// staleDigestError is like [message.StaleViewError], but holds only the digest of the replica's view. The
-// view itself arrives in another reply.
+// staleDigestError means that a replica rejected a request because it knows different ring layouts. Unlike
+// [message.StaleViewError], it holds only their digest. The layouts themselves arrive in another reply.
 type staleDigestError struct{ digest uint64 }
 
 func (e *staleDigestError) Error() string {
@@ -48,8 +49,8 @@ func decodeStaleDigest(b []byte) error {
 	return cmp.Or(closeMessage(rd, "stale view reply"), error(named))
 }
 
-// viewExchange records the views that a client has received from its peers and sent to them. It is safe for
-// concurrent use.
+// viewExchange records the views (sets of ring layouts) that a client has received from its peers and sent to
+// them. It is safe for concurrent use.
 type viewExchange struct {
 	received viewWaiters[ring.View]
 
@@ -57,14 +58,15 @@ type viewExchange struct {
 	sent map[kv.NodeID]sentView
 }
 
-// sentView records the last view that the client sent to a node.
+// sentView records which ring layouts the client last sent to a node.
 type sentView struct {
 	digest uint64
 	at     time.Time
 }
 
-// resolveError passes a request's error to done. If the error names a view only by its digest, resolveError
-// first waits for that view and converts the error to a [message.StaleViewError].
+// resolveError passes a request's error to done. If the error has only the digest of the peer's ring layouts,
+// resolveError first waits for another reply to deliver them, and converts the error to a
+// [message.StaleViewError].
 func (x *viewExchange) resolveError(err error, done func(error)) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.received.put(stale.View.Digest(), stale.View)
@@ -74,8 +76,8 @@ func (x *viewExchange) resolveError(err error, done func(error)) {
 		done(err)
 		return
 	}
-	// If the view does not arrive, v is empty. The caller then sends its own full view, which makes the peer
-	// send its view again.
+	// If the peer's ring layouts do not arrive in time, v is empty. The caller then sends its own layouts in
+	// full, which makes the peer resend its layouts.
 	x.received.await(named.digest, func(v ring.View, _ bool) {
 		done(message.MarkNotRun(&message.StaleViewError{View: v}))
 	})
@@ -99,8 +101,8 @@ func (x *viewExchange) updateSent(to kv.NodeID, change func(*sentView)) {
 	x.sent[to] = b
 }
 
-// checkInFlight reports whether another request is carrying the view to a node, or did so recently. If not,
-// it records that the caller's request will carry the view.
+// checkInFlight reports whether another request is carrying the ring layouts with this digest to a node, or
+// did so recently. If not, it records that the caller's request will carry them.
 func (x *viewExchange) checkInFlight(to kv.NodeID, digest uint64) (inFlight bool) {
 	now := time.Now()
 	x.updateSent(to, func(b *sentView) {
@@ -111,9 +113,9 @@ func (x *viewExchange) checkInFlight(to kv.NodeID, digest uint64) (inFlight bool
 	return inFlight
 }
 
-// sendViewOnce makes a call with fence f. If f has a full view that another call is already carrying to the
-// same node, it sends a placeholder instead, and resends the full view only if the node still rejects the
-// call.
+// sendViewOnce makes a call, and avoids sending the same ring layouts to a node twice. If another call is
+// already carrying the layouts in f to that node, it sends a placeholder instead. It resends the full layouts
+// only if the node still rejects the call.
 func sendViewOnce[R any](
 	c *Client, to kv.NodeID, f message.Fence, call func(message.Fence, func(R, error)), done func(R, error),
 ) {
@@ -123,7 +125,7 @@ func sendViewOnce[R any](
 	}
 	if !c.exchange.checkInFlight(to, f.Digest) {
 		call(f, func(got R, err error) {
-			if err != nil { // the view may not have arrived
+			if err != nil { // the ring layouts may not have arrived, so let the next call send them again
 				c.exchange.updateSent(to, func(b *sentView) { b.at = time.Time{} })
 			}
 			done(got, err)
@@ -147,7 +149,7 @@ func sendViewOnceSync[R any](c *Client, to kv.NodeID, f message.Fence, call func
 	return got, err
 }
 
-// fetchWithView sends a fetch whose fence carries a full view.
+// fetchWithView sends a read request that carries this node's full ring layouts, not only their digest.
 func (c *Client) fetchWithView(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
@@ -157,7 +159,7 @@ func (c *Client) fetchWithView(
 	}, done)
 }
 
-// storeWithView sends a store request whose fence carries a full view.
+// storeWithView sends a write request that carries this node's full ring layouts, not only their digest.
 func (c *Client) storeWithView(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(struct{}, error)) {
 		req.Fence = f
@@ -165,7 +167,7 @@ func (c *Client) storeWithView(ctx context.Context, to kv.NodeID, req message.St
 	}, func(_ struct{}, err error) { done(err) })
 }
 
-// repliedViews records the last full view that the server sent to each node in a reply. It is safe for
+// repliedViews records which ring layouts the server last sent to each node in a reply. It is safe for
 // concurrent use.
 type repliedViews struct {
 	mu sync.Mutex
@@ -174,8 +176,8 @@ type repliedViews struct {
 
 type repliedView struct{ process, digest uint64 }
 
-// markSent records that a view is being sent to a peer. It returns false if that process has already been
-// sent this view.
+// markSent records that the ring layouts with this digest are being sent to a peer. It returns false if the
+// peer's current process has already been sent them.
 func (s *repliedViews) markSent(to transport.Peer, digest uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -190,15 +192,16 @@ func (s *repliedViews) markSent(to transport.Peer, digest uint64) bool {
 	return true
 }
 
-// forget makes the next rejection to a node include the full view again.
+// forget clears the record of the ring layouts sent to a node, so that the next reply to reject its layouts
+// includes this node's in full again.
 func (s *repliedViews) forget(id kv.NodeID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.to, id)
 }
 
-// replyError replies to req with err. For a stale view error it sends only the digest if the peer has already
-// been sent the view.
+// replyError replies to req with err. If err says that the nodes know different ring layouts, and the peer
+// has already been sent this node's, the reply carries only their digest.
 func (s *Server) replyError(req *transport.Request, err error) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.replied.markSent(req.From, stale.View.Digest()) {
 		req.Reply(binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest()))
@@ -207,15 +210,15 @@ func (s *Server) replyError(req *transport.Request, err error) {
 	req.Reply(message.AppendError([]byte{replyError}, err))
 }
 
-// learnView merges the full view that a peer attached to its request after a view mismatch. If the fence has
-// only the placeholder, learnView waits for the request that carries the view.
+// learnView merges the ring layouts that a peer attached to its request after the two nodes disagreed on
+// them. If f has only the placeholder viewInFlight, learnView waits for the request that carries the layouts.
 func (s *Server) learnView(from kv.NodeID, f message.Fence) error {
 	if string(f.Full) == viewInFlight {
 		learned := make(chan error, 1)
 		s.learned.await(f.Digest, func(err error, _ bool) { learned <- err })
 		return <-learned
 	}
-	s.replied.forget(from) // the peer may have missed the reply with this node's view
+	s.replied.forget(from) // the peer may have missed the reply with this node's ring layouts, so send them again
 	v, err := ring.DecodeView(f.Full)
 	if err != nil {
 		err = fmt.Errorf("decode the peer's view: %w", err)
@@ -227,21 +230,22 @@ func (s *Server) learnView(from kv.NodeID, f message.Fence) error {
 }
 
 const (
-	// viewWaitTimeout limits how long a request waits for a view that another message is carrying.
+	// viewWaitTimeout limits how long a request waits for ring layouts that another message is carrying.
 	viewWaitTimeout = 100 * time.Millisecond
-	// maxArrivals is the number of recently received views that are remembered.
+	// maxArrivals is the number of recently received views (sets of ring layouts) that a viewWaiters
+	// remembers.
 	maxArrivals = 8
 	// waiterStagger is the delay between the callbacks of two waiters. If all waiters resumed at the same
 	// instant, their order would be random and a simulation could not be replayed.
 	waiterStagger = time.Microsecond
 )
 
-// viewWaiters lets requests that know only the digest of a view wait until another message delivers that
-// view. T is the result that the waiters receive. The zero value is ready to use, and is safe for concurrent
-// use.
+// viewWaiters lets requests that know only the digest of a view (a set of ring layouts) wait until another
+// message delivers that view. T is the result that the waiters receive. The zero value is ready to use, and
+// is safe for concurrent use.
 type viewWaiters[T any] struct {
 	mu       sync.Mutex
-	recent   []arrival[T] // recently received views, one entry per digest, newest last
+	recent   []arrival[T] // results for recently received ring layouts, one entry per digest, newest last
 	waiters  []waiter[T]  // blocked requests, oldest first
 	timerSet bool         // a timer for expireWaiters is pending
 }
@@ -251,15 +255,16 @@ type arrival[T any] struct {
 	result T
 }
 
-// waiter is a request that waits for a view. Its callback runs once, with no lock held; ok is false if the
-// view did not arrive in time.
+// waiter is a request that waits for ring layouts to arrive in another message. Its callback runs once, with
+// no lock held, and gets ok = false if they did not arrive in time.
 type waiter[T any] struct {
 	digest uint64
 	since  time.Time
 	call   func(what T, ok bool)
 }
 
-// put records the result of receiving a view and notifies the requests that wait for that view.
+// put records the result of receiving the ring layouts with this digest, and notifies the requests that wait
+// for them.
 func (a *viewWaiters[T]) put(digest uint64, result T) {
 	a.mu.Lock()
 	a.recent = slices.DeleteFunc(a.recent, func(c arrival[T]) bool { return c.digest == digest })
@@ -293,8 +298,8 @@ func (a *viewWaiters[T]) removeWaiters(match func(waiter[T]) bool) (removed []wa
 	return removed
 }
 
-// await runs call once the view has arrived or the wait has timed out. call runs either before await returns,
-// or later on another goroutine.
+// await runs the callback once the ring layouts with this digest have arrived, or the wait has timed out. The
+// callback runs either before await returns, or later on another goroutine.
 func (a *viewWaiters[T]) await(digest uint64, call func(result T, ok bool)) {
 	a.mu.Lock()
 	if i := slices.IndexFunc(a.recent, func(c arrival[T]) bool { return c.digest == digest }); i >= 0 {

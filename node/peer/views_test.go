@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fencedReplica is a replica that only checks the fence: it rejects requests whose view digest differs from
+// fencedReplica is a fake replica that only rejects requests whose digest of the ring layouts differs from
 // its own.
 type fencedReplica struct {
 	stub
@@ -78,7 +78,7 @@ func (s *slowTransport) Go(ctx context.Context, to kv.NodeID, m transport.Method
 	go func() { done(s.Call(ctx, to, m, body)) }()
 }
 
-// viewPair is a caller and a server that start with different views.
+// viewPair is a caller and a server that initially know different ring layouts.
 type viewPair struct {
 	client        *Client
 	net           *slowTransport
@@ -140,16 +140,16 @@ func (m *viewPair) callConcurrently(ctx context.Context) (failed int64) {
 	return failures.Load()
 }
 
-// A view is sent to a peer only once, however many requests are rejected because of it. No request takes
-// longer than if it had carried the view itself.
+// Ring layouts must be sent to a peer only once, however many requests are rejected because the nodes
+// disagree on them. No request may take longer than if it had carried the layouts itself.
 func TestViewIsSentOnce(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())
 	size := int64(len(newer.Append(nil)))
-	const small = 60 * 2 * 64 // allowance in bytes for everything except views
+	const small = 60 * 2 * 64 // bytes allowed for all traffic other than the ring layouts
 	for name, tt := range map[string]struct {
 		caller, other ring.View
-		remote, back  int64 // maximum number of full views sent and received
+		remote, back  int64 // how often the caller may send, and receive, the full ring layouts
 	}{
 		"the caller's view is newer":             {newer, old, 1, 1},
 		"the caller's view is older":             {old, newer, 0, 1},
@@ -171,7 +171,8 @@ func TestViewIsSentOnce(t *testing.T) {
 	}
 }
 
-// If the reply that carries a view is lost, the view is sent again and the other requests succeed.
+// If the reply that carries the server's ring layouts is lost, they must be sent again, and the other
+// requests must succeed.
 func TestLostView(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())

@@ -45,16 +45,17 @@ type batchRequest struct {
 // batchResult is the result of one request of a batch. Status is the HTTP status that the request would have
 // had on its own.
 type batchResult struct {
-	Status      int       `json:"status"`
-	ContentType string    `json:"content_type,omitempty"`
-	Count       int       `json:"sibling_count,omitempty"` // for a write: the same number as in the header X-Starling-Siblings
-	Context     string    `json:"context,omitempty"`
-	Error       *kv.Error `json:"error,omitempty"`
+	Status      int    `json:"status"`
+	ContentType string `json:"content_type,omitempty"`
+	// for a write: how many values the key has afterward, as in the header X-Starling-Siblings
+	Count   int       `json:"sibling_count,omitempty"`
+	Context string    `json:"context,omitempty"`
+	Error   *kv.Error `json:"error,omitempty"`
 
-	values    []coordinator.Value // encoded as "value" if there is one, and as "siblings" if there are several
+	values    []coordinator.Value // values read; the JSON field is "value" for one, and "siblings" for several
 	err       error
 	read      bool
-	attempted bool // the write reached the coordinator, so a failure may have applied it
+	attempted bool // the write reached the coordinator, so it may be applied even if it failed
 }
 
 // serveBatch handles POST /batch. It runs the requests concurrently, and each succeeds or fails
@@ -96,7 +97,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 			x.Attempted = results[i].attempted
 			status, e := s.Server.DescribeError(x, err)
 			if results[i].read {
-				e.Outcome = "" // only writes have an outcome
+				e.Outcome = "" // Outcome says whether a failed write was applied, so it is meaningless for a read
 			}
 			results[i] = batchResult{Status: status, Context: e.Context, Error: &e}
 		}
@@ -215,8 +216,8 @@ func (c *call) batchReadResult(result coordinator.GetResult) batchResult {
 	return a
 }
 
-// A batchBudget counts the values that a batch reads against the server's memory budget as they arrive.
-// Otherwise a thousand reads could collect gigabytes.
+// A batchBudget charges the values that a batch reads to the server's memory budget, as each value arrives.
+// Otherwise a batch of a thousand reads could use gigabytes.
 type batchBudget struct {
 	mu     sync.Mutex
 	x      *httpd.Exchange
@@ -251,12 +252,12 @@ func (s *batchShare) releaseBytes() {
 	s.held = 0
 }
 
-// batchStreamThreshold is the total size of values from which a batch response is streamed instead of built
-// in memory.
+// batchStreamThreshold is the total size of values, in bytes, at which a batch response starts to be streamed
+// instead of built in memory.
 const batchStreamThreshold = 1 << 20
 
-// respondWith sends the results of a batch. It reserves no further memory, because a refusal at this point
-// would hide the outcome of the writes.
+// respondWith sends the results of a batch. It reserves no further memory, because an error for lack of
+// memory would keep the client from learning which writes succeeded.
 func (r *batchBudget) respondWith(results []batchResult) error {
 	if r.held < batchStreamThreshold {
 		const usualFields = 128 // typical size in bytes of a result without its values
@@ -282,7 +283,7 @@ type deadlineWriter struct {
 	to       io.Writer
 	deadline time.Time // zero if there is no deadline
 	written  int
-	checked  int // value of written when the deadline was last checked
+	checked  int // number of bytes that had been written when the deadline was last checked
 }
 
 // Write implements [io.Writer].
@@ -293,7 +294,8 @@ func (w *deadlineWriter) Write(b []byte) (int, error) {
 	return w.to.Write(b)
 }
 
-// WriteString implements [io.StringWriter], which spares a copy of every escape sequence.
+// WriteString implements [io.StringWriter], so that JSON escape sequences can be written without copying each
+// to a byte slice.
 func (w *deadlineWriter) WriteString(s string) (int, error) {
 	if err := w.countBytes(len(s)); err != nil {
 		return 0, err

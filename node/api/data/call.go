@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A call is a parsed request on a key.
+// A call is a parsed HTTP request that reads or writes one key.
 type call struct {
 	requestHeaders
 
@@ -96,7 +96,8 @@ func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.GetResult,
 	})
 }
 
-// writeValue completes p from the call's key, parameters and headers, and passes it to the coordinator.
+// writeValue fills in the write request p from the call's key, parameters and headers, and passes it to the
+// coordinator.
 func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutResult, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
 	p.WriteID, p.FirstAttempt, p.Condition = c.writeID, c.firstAttempt, c.writeCondition()
@@ -104,8 +105,8 @@ func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coo
 	return s.KV.Put(s.Server.BaseContext(), p)
 }
 
-// admitCall waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
-// caller must call the server's Leave.
+// admitCall waits until the server's concurrency limit allows the call to run, and subtracts the wait from
+// the call's timeout. If it returns nil, the caller must call [httpd.Server.Leave] when the call is done.
 func (s *Service) admitCall(c *call) (err error) {
 	c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
 	return err
@@ -114,7 +115,7 @@ func (s *Service) admitCall(c *call) (err error) {
 // Names of query parameters that several routes share.
 const (
 	paramLimit = "limit" // largest number of entries in a page
-	paramAfter = "after" // position after which a page starts
+	paramAfter = "after" // cursor for pagination: the page starts after this entry
 	paramFrom  = "from"
 )
 
@@ -128,8 +129,9 @@ type keyParams struct {
 	selection                   *itemSelection // set only for reads of a set, hash or sorted set
 }
 
-// The query parameters of requests on keys. All such requests accept commonParams. Under /kv/, reads accept
-// readParams, and putParams and deleteParams each add one parameter to writeParams.
+// These are the query parameters that requests on keys accept. commonParams apply to all such requests. Under
+// /kv/, reads use readParams, PUT uses putParams, and DELETE uses deleteParams. The last two each extend
+// writeParams by one parameter.
 var (
 	commonParams = []parse.Param[keyParams]{
 		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = parse.ReplicaCount(v); return err }},

@@ -116,7 +116,8 @@ func FuzzQuery(f *testing.F) {
 	})
 }
 
-// The wait for admission is subtracted from the request's timeout, also from the default timeout.
+// The time that a request waits at the concurrency limit is subtracted from its timeout, even if that is the
+// default timeout.
 func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, err := httpd.New(httpd.Config{

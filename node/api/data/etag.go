@@ -13,17 +13,17 @@ import (
 type etags struct {
 	given     bool
 	any       bool
-	list      []uint64 // tags without a suffix; not nil if the header was given
-	multipart []uint64 // tags that had multipartSuffix
+	list      []uint64 // entity tags without multipartSuffix; not nil if the request has the header
+	multipart []uint64 // entity tags of multipart responses, which end in multipartSuffix
 }
 
 const (
 	etagDigits = 16
-	maxTags    = 1 << 10 // the most tags that nodes can forward with a write
+	maxTags    = 1 << 10 // largest number of entity tags that a write can carry when it is forwarded to another node
 )
 
-// multipartSuffix ends the ETag of siblings that are sent as multipart/mixed. That body differs from the JSON
-// form, so it needs a different tag.
+// multipartSuffix is appended to the ETag when siblings are sent as multipart/mixed. That body differs from
+// the JSON body for the same siblings, so it needs a different ETag.
 const multipartSuffix = "-parts"
 
 // parseLine parses one header line: "*", or a comma-separated list of entity tags (RFC 9110, section 13.1).
@@ -67,7 +67,7 @@ func (e *etags) parseLine(value []byte, weak bool) error {
 	}
 }
 
-// addTag adds a tag to the list, if it has the format that Starling issues.
+// addTag adds an entity tag to e. It ignores a tag that is not in the format that Starling issues.
 func (e *etags) addTag(tag []byte) {
 	tag, multipart := bytes.CutSuffix(tag, []byte(multipartSuffix))
 	switch id, ok := parseTag(tag); {
@@ -79,14 +79,14 @@ func (e *etags) addTag(tag []byte) {
 	}
 }
 
-// matchesTag reports whether a key with the given ETag matches the header, in either the JSON or the
-// multipart form. A key that does not exist never matches.
+// matchesTag reports whether the header lists the given ETag, with or without multipartSuffix. A key that
+// does not exist never matches.
 func (e *etags) matchesTag(tag uint64, exists bool) bool {
 	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.multipart, tag))
 }
 
-// matchesForm reports whether the header matches the given ETag in the form, multipart or not, in which the
-// response will be sent.
+// matchesForm reports whether the header lists the given ETag for the response's format: with multipartSuffix
+// if multipart is true, and without it otherwise.
 func (e *etags) matchesForm(tag uint64, multipart bool) bool {
 	if multipart {
 		return e.any || slices.Contains(e.multipart, tag)
@@ -94,7 +94,8 @@ func (e *etags) matchesForm(tag uint64, multipart bool) bool {
 	return e.any || slices.Contains(e.list, tag)
 }
 
-// allTags returns the tags of both the JSON and the multipart form.
+// allTags returns all entity tags in the header, whether they were issued for JSON or for multipart
+// responses.
 func (e *etags) allTags() []uint64 {
 	if len(e.multipart) == 0 {
 		return e.list

@@ -84,7 +84,8 @@ func TestETagsMatch(t *testing.T) {
 	}
 }
 
-// FuzzETags checks that a tag issued by the server is found when it is appended to any accepted list.
+// FuzzETags checks that an ETag issued by the server still matches after it is appended to any valid list of
+// entity tags.
 func FuzzETags(f *testing.F) {
 	for _, seed := range []string{`*`, `"00000000000000aa"`, `W/"a", "b"`, `"",""`} {
 		f.Add([]byte(seed), uint64(0xaa))

@@ -129,8 +129,8 @@ func respondValue(x *httpd.Exchange, v coordinator.Value) {
 	}
 }
 
-// appendModified appends a value's write time for the Last-Modified header. Clocks differ between nodes, so
-// it caps the time at now, the Date of the response.
+// appendModified appends a value's write time for the Last-Modified header. The writing node's clock may be
+// ahead, so the time is capped at the argument now, which is the response's Date.
 func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 	at := s.Stamp.Time()
 	if at.After(now) {
@@ -156,8 +156,8 @@ func appendChecksum(dst []byte, sum uint64) []byte {
 	return appendHex(append(dst, "xxh64:"...), sum)
 }
 
-// listPage is one page of a bucket's keys. If more keys may follow, Next is the parameter "after" for the
-// next page.
+// listPage is one page of a bucket's keys. If more keys may follow, the client passes Next as the query
+// parameter "after" to get the next page.
 type listPage struct {
 	Keys []jsontext.Text `json:"keys"`
 	Next jsontext.Text   `json:"next,omitempty"`

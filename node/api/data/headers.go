@@ -38,13 +38,13 @@ type requestHeaders struct {
 	context      string
 	hasContext   bool
 	writeID      kv.WriteID
-	firstAttempt bool // the client says that this is its first attempt with this write id
+	firstAttempt bool // the client says that the write is not a retry of an earlier one with the same write id
 	contentType  string
 	encoding     string    // Content-Encoding of a write
 	meta         []kv.Meta // metadata, sorted by name
 	ifMatch      etags
 	ifNoneMatch  etags
-	accept       []byte // Accept header; points into the exchange
+	accept       []byte // value of the Accept header; points into the request's buffer, which is reused
 }
 
 // parseHeaders parses the headers of a request on a key. The headers that describe a body are parsed only if
@@ -59,7 +59,8 @@ func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error)
 	return f, f.checkMeta()
 }
 
-// parseHeader parses one header, whose name fasthttp has normalized.
+// parseHeader parses one request header. The name must be in the canonical capitalization that fasthttp
+// produces.
 func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 	switch string(name) {
 	case fasthttp.HeaderAccept:

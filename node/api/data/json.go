@@ -33,8 +33,8 @@ func (c *fieldValue) UnmarshalJSON(b []byte) error {
 // data.
 const maxMutationJSON = 6*coordinator.MaxMutationBytes + 64<<10
 
-// readJSON reads the request body and decodes it into the given object. The error for an invalid body shows
-// the example.
+// readJSON reads the request body and decodes it as JSON. If the body is invalid, the error message quotes
+// example, a valid body.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
@@ -55,7 +55,8 @@ func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string)
 	return nil
 }
 
-// maxElements limits the JSON elements in a body. It exceeds the number of fields in the largest valid batch.
+// maxElements limits the number of JSON array elements and object fields in a request body. It is more than
+// the largest valid batch needs.
 const maxElements = 16 * maxBatch
 
 // hasTooManyElements reports whether a JSON body has at least maxElements commas outside strings. This must

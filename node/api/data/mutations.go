@@ -16,10 +16,11 @@ import (
 
 // This file handles the requests that change counters, sets, hashes, sorted sets and expiry times.
 
-// typeParams are the query parameters that all requests on data types accept.
+// typeParams are the query parameters that all requests on counters, sets, hashes and sorted sets accept.
 var typeParams = commonParams
 
-// newTypeCall is like newCall for requests on data types. It refuses the headers that apply only to /kv/.
+// newTypeCall is like newCall, for requests on data types such as counters and sets. It refuses the headers
+// that apply only to /kv/.
 func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
@@ -40,7 +41,7 @@ func (c *call) newMutation(ops []coordinator.Op) coordinator.Mutation {
 }
 
 // applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. If ops
-// is empty, the error shows the example.
+// is empty, it fails with a message that quotes example, a valid request body.
 func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.MutationResult, error) {
 	if len(ops) == 0 {
 		return coordinator.MutationResult{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
@@ -103,7 +104,7 @@ type counterJSON struct {
 type mutationJSON struct {
 	Added   int                  `json:"added"`
 	Removed int                  `json:"removed"`
-	Values  map[string]kv.Number `json:"values,omitempty"` // new values of the incremented items
+	Values  map[string]kv.Number `json:"values,omitempty"` // new values of the incremented hash fields or sorted set scores, by name
 }
 
 // mutateCollection applies ops to a set, hash or sorted set, and responds with the number of items added and
@@ -160,8 +161,8 @@ func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Tex
 	return ops
 }
 
-// appendAdditions appends an increment for each item. It sorts them by name, so that a retried request has
-// the same operations in the same order.
+// appendAdditions appends to ops an increment operation for each entry of amounts. It sorts them by name, so
+// that a retried request has the same operations in the same order.
 func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontext.Name]kv.Number) []coordinator.Op {
 	for _, item := range slices.Sorted(maps.Keys(amounts)) {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbAdd, Amount: amounts[item]}.Named(kind, string(item)))
@@ -217,8 +218,8 @@ func (s *Service) updateZSet(x *httpd.Exchange) error {
 	return s.mutateCollection(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)
 }
 
-// deleteHandler returns the handler that deletes a key's collection of the given kind. Kind 0 deletes a
-// counter, after checking that the value is a number.
+// deleteHandler returns the handler that deletes a key's set, hash or sorted set, depending on kind. If kind
+// is 0, the handler deletes a counter, after checking that the key's value is a number.
 func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 	return func(x *httpd.Exchange) error {
 		c, err := s.newTypeCall(x, typeParams)
@@ -240,8 +241,8 @@ func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 	}
 }
 
-// clearKey removes the key's items of the given kinds, however many there are. Kind 0 stands for the key's
-// own value. The request's timeout covers the whole removal.
+// clearKey removes all of the key's collection items (members or fields) of the given kinds. Kind 0 stands
+// for the key's plain value. The request's timeout covers the whole removal.
 func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.admitCall(c); err != nil {
 		return 0, err

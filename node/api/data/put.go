@@ -46,8 +46,9 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
 		return nil, err
 	}
-	// If the body has yet to arrive, wait for admission first, so that an overloaded node does not read it.
-	// Then leave again, because a slow upload must not occupy a place in the concurrency limit.
+	// If the body has not arrived yet, wait at the concurrency limit first, so that an overloaded node
+	// refuses the write without reading the body. Then give up the place again, so that a slow upload does
+	// not block other requests.
 	if !x.IsBodyBuffered() {
 		if err := s.admitCall(c); err != nil {
 			return nil, err
@@ -63,9 +64,10 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 
 // deleteKey handles DELETE /kv/{bucket}/{key}.
 //
-// A delete replaces only the values that its context has seen, so without a context it would silently leave
-// them as siblings. The request therefore needs a context, If-Match or overwrite=true, unless the bucket uses
-// last write wins. The context of a blind write that created a sibling has seen nothing, and is not enough.
+// A delete replaces only the values that its causal context covers, so without a context it would silently
+// leave them as siblings. The request therefore needs a context, If-Match or overwrite=true, unless the
+// bucket uses last write wins. A context that covers no values is not enough. A client gets such a context
+// from a blind write that created a sibling.
 func (s *Service) deleteKey(x *httpd.Exchange) error {
 	c, err := s.newCall(x, deleteParams)
 	if err != nil {
@@ -101,7 +103,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutResult) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	c.addContext(x, done.Token)
-	// There is an ETag only if the client knows all of the key's values.
+	// The ETag stands for all of the key's values, so it is set only if the client has seen them all.
 	if done.ETag != 0 {
 		addETag(x, done.ETag)
 	}
@@ -134,7 +136,8 @@ func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 	}
 }
 
-// putExclusive handles a PUT with exclusive=true, which succeeds only if the key has no value.
+// putExclusive handles a PUT with the query parameter exclusive=true. Such a write succeeds only if the key
+// has no value yet.
 func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {

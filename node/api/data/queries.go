@@ -23,20 +23,20 @@ import (
 
 // itemSelection holds the query parameters that select items of a set, hash or sorted set.
 type itemSelection struct {
-	names   []string // if not empty, only the items with these names
+	names   []string // if not empty, return only the members or fields with these names
 	after   *string
 	limit   int
 	byScore bool
 	count   bool // return the number of items instead of the items
 
-	hasScoreParams bool // one of the parameters from, to and order was given
+	hasScoreParams bool // the query has one of the sorted set parameters "from", "to" and "order"
 	from           *float64
 	to             *float64
 	reverse        bool
 }
 
-// itemSelection returns the request's item selection. It allocates one on first use, because most requests
-// need none.
+// itemSelection returns the query parameters that select members or fields of a collection. It allocates the
+// struct on first use, because most requests have no such parameters.
 func (p *keyParams) itemSelection() *itemSelection {
 	if p.selection == nil {
 		p.selection = new(itemSelection)
@@ -112,7 +112,8 @@ func (s *itemSelection) validate() error {
 	return nil
 }
 
-// queryItems reads the key's own value and, unless kind is 0, the items of that kind that the call selects.
+// queryItems reads the key's plain value. Unless kind is 0, it also reads the members or fields that the call
+// selects from the key's collection of that kind.
 func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.QueryResult, error) {
 	selection := c.params.itemSelection()
 	l := coordinator.Query{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Memory: x}
@@ -137,7 +138,8 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	}
 	defer s.Server.Leave()
 	result, err := s.KV.Query(s.Server.BaseContext(), l)
-	// The query does not return the tails of long names, so take them from the request.
+	// The query returns long item names cut off at kv.MaxItemBytes, so take the rest of each name from the
+	// request.
 	for i := range result.Items {
 		if result.Items[i].NameTail = ""; i < len(selection.names) && len(selection.names[i]) > kv.MaxItemBytes {
 			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
@@ -149,9 +151,9 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	return result, err
 }
 
-// storedCursor converts the parameter "after" to the form in which item names are stored, where long names
-// are shortened. The parameter is either a full name or the field "next" of a response. The latter is already
-// shortened, because a full name may not fit into a URL.
+// storedCursor converts the pagination cursor in the query parameter "after" to an item name as it is stored,
+// with long names shortened. The cursor is either a full name or the field "next" of a response. That field
+// is already shortened, because a full name may not fit into a URL.
 func storedCursor(after string) string {
 	if len(after) == kv.LongNameBytes {
 		return after
@@ -200,8 +202,8 @@ func (s *Service) getCounter(x *httpd.Exchange) error {
 	return respondItems(x, counterJSON{n})
 }
 
-// existingItems returns the items of a query result that exist, and the cursor for the next page if there is
-// one.
+// existingItems returns the members or fields in a query result, without those that do not exist. It also
+// returns the cursor for the next page, if there is one.
 func existingItems(result coordinator.QueryResult) (items []coordinator.Entry, next jsontext.Text) {
 	if len(result.Pages) == 0 {
 		return slices.DeleteFunc(result.Items, func(i coordinator.Entry) bool { return !i.Exists }), ""
@@ -228,7 +230,7 @@ func (c *call) singleItem(result coordinator.QueryResult) (item *coordinator.Ent
 // itemsJSON is one page of the items of a set, hash or sorted set.
 type itemsJSON struct {
 	Items any           `json:"items"`
-	Next  jsontext.Text `json:"next,omitempty"` // the parameter "after" for the next page
+	Next  jsontext.Text `json:"next,omitempty"` // cursor to pass as the query parameter "after" to get the next page
 }
 
 // getSet handles GET /set/{bucket}/{key}.
@@ -280,7 +282,8 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{fields, next})
 }
 
-// respondItem responds with the raw value of one item, unless err is not nil. It returns err.
+// respondItem responds with the raw value of one collection item. If err is not nil, it returns err instead
+// of responding.
 func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Entry, err error) error {
 	if err == nil {
 		x.RespondBytes(fasthttp.StatusOK, contentType, item.Data)

@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The multipart boundary occurs in no value, even if a value contains the first candidate.
+// The chosen multipart boundary must not occur in any value, even if a value contains the first boundary that
+// is tried.
 func TestBoundaryIsInNoValue(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		values := make([]coordinator.Value, 3)
@@ -19,7 +20,8 @@ func TestBoundaryIsInNoValue(t *testing.T) {
 		}
 		first := boundaryFor(values)
 		at := rapid.IntRange(0, 2).Draw(t, "at")
-		// The checksum is left unchanged, as if an attacker had found a value with the same checksum.
+		// Put the boundary into a value but keep the old checksum, as if an attacker had found a checksum
+		// collision.
 		values[at].Data = []byte(rapid.StringN(0, 9, -1).Draw(t, "before") + first + rapid.StringN(0, 9, -1).Draw(t, "after"))
 		second := boundaryFor(values)
 		if first == second || bytes.Contains(values[at].Data, []byte(second)) {

@@ -24,8 +24,9 @@ import (
 type Watcher interface {
 	// CanWatch returns an error if the cluster cannot serve watches at present.
 	CanWatch(ctx context.Context) error
-	// Watch calls deliver with each batch of changes after the cursor from, and with the cursor that follows
-	// the batch. It returns when ctx ends, deliver fails, or the node begins to stop.
+	// Watch calls deliver with each batch of changes, starting after the cursor in the argument from. It also
+	// passes the cursor at which to resume after that batch. It returns when ctx ends, deliver fails, or the
+	// node begins to stop.
 	Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error
 }
 
@@ -39,10 +40,10 @@ type watchRequest struct {
 
 const (
 	maxPollWait        = 5 * time.Minute // longest duration of a long poll
-	idleCursorInterval = time.Second     // shortest interval between two cursors that are sent without an event
-	canWatchTimeout    = time.Second     // time limit of the check whether the cluster can serve a watch
-	// pollBytes is the response size from which a long poll ends at the next opportunity, even if more events
-	// are ready.
+	idleCursorInterval = time.Second     // while nothing changes, the client is sent its updated cursor at most this often
+	canWatchTimeout    = time.Second     // timeout for checking that the cluster can serve a watch
+	// pollBytes is a soft limit on the size of a long poll's response. Once it is reached, the poll ends as
+	// soon as it can, even if more events are ready.
 	pollBytes = 1 << 20
 )
 
@@ -92,8 +93,9 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	// Clients repeat from=now with every request, but it applies only if there is no cursor. Otherwise it
-	// would defeat the cursor of a reset event, which asks for all keys.
+	// Clients repeat the parameter from=now (skip existing keys) with every request, so ignore it if there is
+	// a cursor. Otherwise a client that resumes after a reset event would skip the keys that it must receive
+	// again.
 	v.Now = v.Now && cursor == ""
 	ctx, cancel := x.WithTimeout(canWatchTimeout)
 	defer cancel()
@@ -120,8 +122,9 @@ type watchSession struct {
 	keyring  *vclock.Keyring
 }
 
-// cursorScope returns the bucket and key for which the cursors of this watch are signed, like context tokens.
-// The bucket name is invalid, so a cursor cannot be used as the context of a real key.
+// cursorScope returns the bucket and key that go into the signature of this watch's cursors, which are signed
+// like context tokens. The bucket name is deliberately invalid, so that a cursor cannot pass as the context
+// token of a real key.
 func (v *watchSession) cursorScope() (bucket, key string) { return "watch/" + v.Bucket, v.Prefix }
 
 func (v *watchSession) sealCursor(c watch.Cursor) string {
@@ -148,8 +151,9 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 	return watch.CursorFromToken(token), false, nil
 }
 
-// followEvents calls deliver with each batch of events and the cursor that follows it. A batch may be empty.
-// If expired is true, a reset event comes first. The client's access is checked again for every batch.
+// followEvents calls deliver with each batch of events, which may be empty, and the cursor at which to resume
+// after it. If the client's cursor has expired, a reset event comes first to tell it to start over. The
+// client's access is checked again for every batch.
 func (v *watchSession) followEvents(
 	ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error,
 ) error {
@@ -189,9 +193,9 @@ func (v *watchSession) streamEvents(out io.Writer, from watch.Cursor, expired bo
 	})
 }
 
-// appendBatch appends a batch as server-sent events. Only the last event carries the cursor after the batch
-// as its id, so a client that is disconnected in the middle misses nothing. An empty batch is sent as an id
-// without data.
+// appendBatch appends a batch of changes as server-sent events. Each event's id is the cursor at which to
+// resume. Only the last event has the cursor that follows the batch, so a client that is disconnected in the
+// middle misses nothing. An empty batch is sent as an id without data.
 func (v *watchSession) appendBatch(dst []byte, events []*watch.Event, before, after string) []byte {
 	if len(events) == 0 {
 		return fmt.Appendf(dst, "id: %s\n\n", after)

@@ -18,8 +18,8 @@ import (
 const codeHTTPSRequired kv.Code = "https_required"
 
 // authorizeRequest returns an error unless the client has the role in the given scope, and logs denials to
-// the audit log. The first authorized request takes the connection out of the pre-auth pool, which protects
-// it from eviction.
+// the audit log. After its first authorized request, a connection leaves the pool of unauthenticated
+// connections, so it cannot be evicted to make room for new ones.
 func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
 	err := s.checkAccess(x, role, scope)
 	if err != nil && !access.IsTransient(err) {
@@ -32,8 +32,8 @@ func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) er
 	return AccessError(err)
 }
 
-// checkAccess returns an error unless the client has the role in the given scope. Where a token is required,
-// so is a secure connection.
+// checkAccess returns an error unless the client has the role in the given scope. A request that needs an
+// access token must also arrive over a secure connection.
 func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err error) {
 	if role == access.None || scope != ScopeAuthenticated && s.gate.AllowsAll(role) {
 		return nil
@@ -64,8 +64,8 @@ func httpsRequiredError(x *Exchange) error {
 		"HTTPS is required for requests from other machines: use https://%s%s", x.Header.Host(), x.Target())}
 }
 
-// identifyClient passes the request's bearer token to the connection's visitor, which makes the access
-// decisions.
+// identifyClient passes the request's bearer token to the connection's [access.Session], which decides what
+// the client may do.
 func (x *Exchange) identifyClient() {
 	x.conn.visitor.SetToken(bearerToken(x.Header.Peek(fasthttp.HeaderAuthorization)))
 }
@@ -129,7 +129,7 @@ func (c *conn) isSecure() bool {
 	if !ok || from.IP.IsLoopback() {
 		return ok
 	}
-	// When a machine connects to one of its own addresses, the source address is the same.
+	// If the source and destination IP addresses are equal, the client is on this machine.
 	to, ok := c.LocalAddr().(*net.TCPAddr)
 	return ok && to.IP.Equal(from.IP)
 }

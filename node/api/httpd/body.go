@@ -24,8 +24,8 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	if length == ChunkedLength {
 		return x.readChunks(limit)
 	}
-	// Allocate for the bytes that have arrived, and a little more. A client that announces a large body and
-	// sends little must not cost much memory.
+	// Size the buffer by the bytes that have already arrived, not by Content-Length. A client that announces
+	// a large body and sends little must not cost much memory.
 	first := min(length, max(unbudgetedBytes, int64(x.conn.in.Buffered())))
 	b, err := x.readLimited(x.conn.in, int(first), int(length))
 	if err == nil && int64(len(b)) < length {
@@ -84,8 +84,9 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 	return b, nil
 }
 
-// readLimited reads from r until EOF or until it has maxBytes bytes, starting with a buffer of first bytes.
-// The client must keep up [Limits.MinRate], and the buffer counts against the memory budget.
+// readLimited reads from r until EOF or until it has maxBytes bytes. The argument first is the initial size
+// of the buffer, which counts against the memory budget. The client must send at least [Limits.MinRate] bytes
+// per second.
 func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error) {
 	if err := x.reserveMore(first); err != nil {
 		return nil, err
@@ -137,8 +138,9 @@ func valueTooLarge(limit int) error {
 	return TooLarge(fmt.Sprintf("the value is larger than %d bytes: split it over several keys, or raise --max-value on the nodes", limit))
 }
 
-// RequireLength refuses a write that may have a body but gives no length for it. A body is likely if the request uses
-// HTTP/1.0, or if describesBody says that it has a Content-Type or Content-Encoding.
+// RequireLength refuses a write that probably has a body, but neither Content-Length nor Transfer-Encoding. A
+// body is probable if the request uses HTTP/1.0, or if describesBody is true, meaning that it has a
+// Content-Type or Content-Encoding.
 func (x *Exchange) RequireLength(describesBody bool) error {
 	if !x.requestHead.hasFraming && (x.requestHead.http10 || describesBody) {
 		x.bodyConsumed = false // The next bytes may be the body, so they must not be parsed as a request.

@@ -68,9 +68,9 @@ func foreignPageError(message string) error {
 	return &Error{Status: fasthttp.StatusForbidden, Code: codeForeignPage, Message: message}
 }
 
-// isSameOrigin reports whether the request was sent without a web page, or by a page that this address
-// served. A browser that omits Sec-Fetch-Site still sends Origin with every request that may change
-// something.
+// isSameOrigin reports whether the request comes from a web page of this server's own origin, or from no web
+// page at all. It falls back to the Origin header if Sec-Fetch-Site is missing, because browsers send Origin
+// with every request that may change something.
 func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	switch string(h.Peek(headerFetchSite)) {
 	case "":
@@ -83,9 +83,9 @@ func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	return false
 }
 
-// isFromBrowser distinguishes browsers from other programs. A DNS rebinding attack uses a host name without
-// TLS, and browsers send no Sec-Fetch-Site to such a host. They do always send Accept-Language. Node.js sends
-// that too, but together with Sec-Fetch-Mode, which browsers never send without Sec-Fetch-Site.
+// isFromBrowser guesses whether a browser sent the request, to defend against DNS rebinding. That attack uses
+// plain HTTP, over which browsers omit Sec-Fetch-Site but still send Accept-Language. Node.js sends
+// Accept-Language too, but adds Sec-Fetch-Mode, which browsers never send without Sec-Fetch-Site.
 func isFromBrowser(h *fasthttp.RequestHeader) bool {
 	return len(h.Peek(headerFetchSite)) > 0 ||
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0

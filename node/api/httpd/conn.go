@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// Buffer sizes of a connection, in bytes. Most request heads are far smaller than initialReadBuffer. A larger
-// head grows the buffer, up to maxHeadBytes.
+// Buffer sizes of a connection, in bytes. The request line and headers usually fit into initialReadBuffer. If
+// they do not, the buffer grows up to maxHeadBytes.
 const (
 	initialReadBuffer = 4 << 10
 	writeBufferSize   = 8 << 10
@@ -38,14 +38,14 @@ type conn struct {
 	date       []byte // cached value of the Date header
 	dateSecond int64  // Unix time for which date was formatted
 	preauth    *preauth.Entry
-	authorized bool // a request was authorized, so the connection has left the pre-auth pool
+	authorized bool // a request was authorized, so the connection is not in the pool of unauthenticated ones
 	overloaded bool // the last response was a 503
 	in         *bufio.Reader
 	state      atomic.Int32
 }
 
-// The states of a connection. A closing server closes an idle connection directly. A busy connection closes
-// itself after its response.
+// The states of a connection. At shutdown, the server closes idle connections, and each busy connection
+// closes itself after its response.
 const (
 	stateBusy int32 = iota
 	stateIdle
@@ -88,9 +88,10 @@ func (c *conn) serve() {
 	c.close()
 }
 
-// serveNext serves the requests after the first one, or after a refusal for overload. It starts on a new goroutine because
-// a request grows the stack to 32 KiB, and Go shrinks stacks only at a garbage collection. Thousands of clients that send
-// one request and stall would otherwise keep more memory than all bodies may.
+// serveNext serves the connection's later requests. It is started on a new goroutine after the first request
+// and after each 503 response, to get a small stack again: a request grows the stack to 32 KiB, and Go
+// shrinks stacks only at a garbage collection. Otherwise thousands of clients that send one request and stall
+// would use more memory than the budget for all bodies.
 func (c *conn) serveNext() {
 	for c.overloaded = false; c.awaitRequest() && c.serveRequest(); {
 		if c.overloaded {
@@ -101,7 +102,7 @@ func (c *conn) serveNext() {
 	c.close()
 }
 
-// close closes the connection and releases its buffer and its place in the server.
+// close closes the connection, releases its buffer, and removes it from the server's count of connections.
 func (c *conn) close() {
 	c.shrinkBuffer()
 	c.in.Reset(nil)
@@ -117,8 +118,8 @@ func (c *conn) awaitRequest() bool {
 		c.shrinkBuffer()
 	}
 	c.state.Store(stateIdle)
-	// If the server started closing before the state was stored, it has missed this idle connection, so check
-	// here. If it starts later, it sees the state.
+	// A shutdown that began before this connection was marked idle has skipped it, so check for one here. A
+	// later shutdown sees the idle state and closes the connection.
 	if c.server.conns.Closing() {
 		return false
 	}
@@ -137,7 +138,7 @@ func (c *conn) setIdleDeadline(end time.Time) error {
 	if c.Conn == c.raw {
 		return c.SetReadDeadline(end)
 	}
-	return c.SetDeadline(end) // TLS may have to write in order to read
+	return c.SetDeadline(end) // set the write deadline too, because a TLS read may have to write
 }
 
 // skipEmptyLine discards one empty line and waits for the first byte behind it. Some clients
@@ -185,8 +186,8 @@ func (c *conn) serveRequest() bool {
 	return !x.hungUp && c.sendResponse(x)
 }
 
-// readHead parses the head of the next request twice: strictly, to find where the request ends, and with
-// fasthttp, for the header values. Both must find the same body length.
+// readHead parses the request line and headers of the next request twice. A strict parser finds where the
+// request ends, and fasthttp extracts the header values. Both must find the same body length.
 func (c *conn) readHead(x *Exchange) error {
 	head, err := c.awaitHead(x)
 	if err != nil {
@@ -216,8 +217,8 @@ func bodyLength(header *fasthttp.RequestHeader) int64 {
 // noLength is fasthttp's content length for a request that announces no body.
 const noLength = -2
 
-// awaitHead waits until a complete request head has arrived and returns its bytes, which stay in the read
-// buffer.
+// awaitHead waits until the request line and all headers have arrived. It returns their bytes, which stay in
+// the read buffer.
 func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	var scan headScanner
 	for waited := false; ; waited = true {
@@ -243,14 +244,15 @@ func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	}
 }
 
-// growBuffer doubles the read buffer, which is filled by b, the incomplete head of a request.
+// growBuffer doubles the read buffer when a request's headers do not fit. b holds the bytes that have arrived
+// so far.
 func (c *conn) growBuffer(x *Exchange, b []byte) error {
 	size := min(2*len(b), maxHeadBytes)
 	if size == len(b) {
 		return headTooLarge("shorten the key, the context or the metadata")
 	}
 	limit := c.server.memory.limit
-	// Connections that are not yet authorized may use only half of the budget.
+	// Connections without an authorized request may use only half of the server's memory budget.
 	if !c.authorized {
 		limit /= 2
 	}
@@ -303,7 +305,7 @@ const (
 	lingerPause = time.Second
 	lingerTime  = 30 * time.Second
 	lingerBytes = 64 << 20
-	lingerStep  = 64 << 10 // bytes that must arrive within each lingerPause
+	lingerStep  = 64 << 10 // the client must send this many bytes per lingerPause, or the connection is closed
 )
 
 // lingerBeforeClose discards the client's remaining bytes until the client closes the connection. Closing a

@@ -24,7 +24,7 @@ const (
 	codeBadRequest          = kv.CodeBadRequest
 	codeMethod      kv.Code = "method_not_allowed" // the route does not support the method
 	codeTooSlow     kv.Code = "too_slow"           // the client sends its request too slowly
-	codeNoLength    kv.Code = "length_required"    // a write may have a body, but gives no length
+	codeNoLength    kv.Code = "length_required"    // a write seems to have a body, but no Content-Length or Transfer-Encoding
 	codeForeignPage kv.Code = "foreign_page"       // a browser sent the request for an untrusted web page
 )
 
@@ -42,8 +42,8 @@ func (e *Error) Error() string { return string(e.Code) + ": " + e.Message }
 // BadRequest returns an error with status 400 and the given message.
 func BadRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
 
-// framingError returns a 400 error for a request whose end is uncertain. The connection is closed after the
-// response.
+// framingError returns a 400 error for a request whose body length cannot be determined safely. The
+// connection is closed after the response.
 func framingError(message string) error {
 	return &Error{Status: fasthttp.StatusBadRequest, Code: codeBadRequest, Message: message}
 }
@@ -74,9 +74,9 @@ var errTooSlow = &Error{
 	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request arrived too slowly: send it again without pauses",
 }
 
-// errNoLength refuses a write that may have a body but gives no length, because an empty value would be
-// stored instead of the body. A client that writes an empty value on purpose, as "curl -X PUT" does, sends no
-// content type and does not use HTTP/1.0.
+// errNoLength refuses a write that seems to have a body but gives no length for it, because the body would be
+// ignored and an empty value stored. It does not affect a deliberately empty write such as "curl -X PUT",
+// which has no content type and does not use HTTP/1.0.
 var errNoLength = &Error{
 	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
 	Message: "the length of the value is missing: send Content-Length (0 for an empty value), or use chunked encoding",
@@ -172,8 +172,8 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	return status, e
 }
 
-// timeoutUnitHint returns a hint to append to the error of a request that may have had too little time. A
-// timeout without a unit is in milliseconds, but the user may have meant seconds.
+// timeoutUnitHint returns a note for the error message of a request that may have timed out. The note points
+// out that a timeout without a unit is in milliseconds, in case the user meant seconds.
 func timeoutUnitHint(query []byte) string {
 	for piece := range bytes.SplitSeq(query, []byte("&")) {
 		text, _ := bytes.CutPrefix(piece, []byte("timeout="))
@@ -184,8 +184,8 @@ func timeoutUnitHint(query []byte) string {
 	return ""
 }
 
-// logInternalError logs an unexpected error under a new request number, and returns the number. The client
-// receives the same number, which links its report to the log line.
+// logInternalError logs an unexpected error with a new serial number, and returns that number. The client's
+// error message includes it, so that an operator can find the log line.
 func (s *Server) logInternalError(x *Exchange, err error) string {
 	id := strconv.FormatUint(s.internalErrors.Add(1), 10)
 	s.log.Error("request failed",

@@ -37,24 +37,26 @@ type Exchange struct {
 	// bodyConsumed is true once the body has been read completely, so that the next byte belongs to the next
 	// request.
 	bodyConsumed bool
-	largeHead    bool // the head was large, so the buffers of Header have grown
+	largeHead    bool // the request's headers were large, so the buffers of the field Header have grown
 	hungUp       bool // the client closed the connection
-	// Attempted must be set by a handler before it starts a write. A failure is then reported with the
-	// outcome "unknown" instead of "not_applied", unless the error itself gives an outcome.
+	// Attempted must be set by a handler before it starts a write. If the write then fails, the response says
+	// that it may have been applied (outcome "unknown" instead of "not_applied"), unless the error itself
+	// says otherwise.
 	Attempted   bool
 	isPostWrite bool // the request is a POST that changes keys
 	WriteID     kv.WriteID
 	heldBytes   int            // bytes of memory reserved until the exchange ends
 	reserved    int            // the part of heldBytes that is reserved for the response
-	shared      []*sharedValue // shared values in the response, released when the exchange ends
+	shared      []*sharedValue // large values that this response shares with concurrent ones; released when the exchange ends
 	AuditDetail string         // text that a handler adds to the request's line in the audit log
 
 	code        int    // status of the response
 	contentType string // content type of the response; empty if it has no body
 	headers     []byte // other response headers, in wire format
 
-	// The response body is value or, if body is set, the output of body. Its length is bodyLength, which is
-	// ChunkedLength if unknown. If body returns an error, the connection is closed.
+	// The field value holds the response body, unless the function in the field body is set to stream it. If
+	// that function fails, the connection is closed. bodyLength is the body's length, or ChunkedLength if
+	// unknown.
 	value      []byte
 	body       func(w io.Writer) error
 	bodyLength int
@@ -105,14 +107,15 @@ func (x *Exchange) Target() []byte { return x.Header.RequestURI() }
 // IsHead reports whether the method is HEAD.
 func (x *Exchange) IsHead() bool { return x.Header.IsHead() }
 
-// IsWrite reports whether the request is a write, whose errors carry an outcome: a PUT, a DELETE, or a POST
-// on a route of the data port.
+// IsWrite reports whether the request is a PUT, a DELETE, or a POST on a route of the data port. The error
+// response to such a write says whether it may have been applied.
 func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.isPostWrite }
 
 // isSafe reports whether the method is GET or HEAD, which change nothing.
 func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }
 
-// writeOutcome returns the outcome of a failed write whose error gives none.
+// writeOutcome returns whether a failed write may have been applied, for errors that do not say so
+// themselves.
 func (x *Exchange) writeOutcome() kv.Outcome {
 	if x.Attempted {
 		return kv.Unknown
@@ -199,8 +202,8 @@ func (x *Exchange) writeResponse(w *bufio.Writer) error {
 	return w.Flush()
 }
 
-// appendHead appends the status line and the standard headers. fasthttp could write them, but it starts a
-// goroutine for the date that never ends.
+// appendHead appends the response's status line and standard headers. It does not use fasthttp for this,
+// because fasthttp would start a goroutine that updates the Date header and never exits.
 func (x *Exchange) appendHead(dst []byte, chunked bool) []byte {
 	dst = append(strconv.AppendInt(append(dst, "HTTP/1.1 "...), int64(x.code), 10), ' ')
 	dst = append(append(dst, fasthttp.StatusMessage(x.code)...), crlf...)

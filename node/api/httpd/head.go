@@ -12,11 +12,11 @@ import (
 
 // Limits of a request's head, which consists of the request line and the headers.
 const (
-	// maxHeadBytes is enough for a context token of 64 KiB, the longest key with every byte percent-encoded,
-	// and the metadata.
+	// maxHeadBytes limits the request line and headers together. It has room for a context token of 64 KiB,
+	// the longest key with every byte percent-encoded, and a value's metadata.
 	maxHeadBytes = 96 << 10
-	// maxHeadLines limits the memory of a parsed head. A header can take four bytes on the wire but a hundred
-	// in memory.
+	// maxHeadLines limits the number of header lines in a request. It bounds memory, because a header can
+	// take four bytes on the wire but a hundred once parsed.
 	maxHeadLines = 256
 	maxMethod    = 16
 )
@@ -24,12 +24,12 @@ const (
 // ChunkedLength stands for the length of a body that is sent in chunks, whose size is not known in advance.
 const ChunkedLength = -1
 
-// requestHead holds what the strict parser learns from a request's head, above all where the request ends.
-// The two ends of a connection must never disagree about that. The parser therefore refuses any head that
-// other software could read differently, even where the RFCs would allow a server to accept it.
+// requestHead holds what the strict parser learns from the request line and headers, above all where the
+// request ends. Client, proxy and server must never disagree about that. The parser therefore refuses any
+// request that other software could read differently, even where the RFCs would allow a server to accept it.
 type requestHead struct {
 	length          int64 // length of the body in bytes, or ChunkedLength
-	hasFraming      bool  // the head has Content-Length or Transfer-Encoding
+	hasFraming      bool  // the request has a Content-Length or Transfer-Encoding header
 	expectsContinue bool  // the client waits for "100 Continue" before it sends the body
 	closeAfter      bool  // close the connection after the response
 	http10          bool  // the request uses HTTP/1.0
@@ -37,14 +37,14 @@ type requestHead struct {
 	maybeBrowser    bool  // a header suggests that a browser sent the request
 }
 
-// headScanner finds the end of a request head that arrives in pieces. It examines each byte only once, so a
-// head that arrives byte by byte costs no more than one that arrives whole.
+// headScanner finds the empty line that ends a request's headers, while they arrive in pieces. It examines
+// each byte only once, so headers that arrive byte by byte cost no more than if they arrive together.
 type headScanner struct {
 	seen, line, lines int // bytes examined, offset of the current line, number of complete lines
 }
 
-// findEnd returns the length of the head at the start of b, or 0 if the head is incomplete. Each call must
-// pass the bytes of the previous call, possibly followed by more.
+// findEnd returns the length of the request line and headers at the start of b, or 0 if they are incomplete.
+// Each call must pass the bytes of the previous call, possibly followed by more.
 func (s *headScanner) findEnd(b []byte) (int, error) {
 	if len(b) > 0 && !isUpper(b[0]) {
 		return 0, framingError("invalid request: it must start with an HTTP method in capital letters")
@@ -152,7 +152,7 @@ func (p *headParser) checkField(name, value []byte) error {
 		p.emptyHost = len(value) == 0
 	case isNamed(name, "Content-Type"):
 		return checkSingle(&p.types, "Content-Type")
-	// With two tokens, a proxy might check one while the node uses the other.
+	// Refuse a repeated Authorization header: a proxy might check one token while the node uses the other.
 	case isNamed(name, "Authorization"):
 		return checkSingle(&p.tokens, "Authorization")
 	case isNamed(name, "Connection"):
@@ -225,8 +225,8 @@ func (p *headParser) checkFraming() (requestHead, error) {
 // emptyHostPattern matches a Host header with an empty value.
 var emptyHostPattern = regexp.MustCompile(`(?i)\r\nHost:[ \t]*\r\n`)
 
-// readFastHeader has fasthttp parse the head at the start of in into request, and consumes it. head holds the
-// same bytes, and f is the result of parseHead for them.
+// readFastHeader uses fasthttp to read the request line and headers from the reader into request. The
+// argument head holds the same bytes, and f is the result of parseHead for them.
 func readFastHeader(request *fasthttp.RequestHeader, in *bufio.Reader, head []byte, f requestHead) error {
 	if !f.emptyHost {
 		return request.Read(in)
@@ -269,8 +269,8 @@ func allBytes(b []byte, is func(byte) bool) bool {
 
 func isUpper(c byte) bool { return 'A' <= c && c <= 'Z' }
 
-// isTargetByte reports whether c may appear in a request target. It allows more than RFC 3986 does, because
-// these bytes are valid in keys and none is ambiguous.
+// isTargetByte reports whether c may appear in a request's path or query. It allows more bytes than RFC 3986
+// does, because the additional ones are valid in keys and cannot be misread.
 func isTargetByte(c byte) bool { return c > ' ' && c != 0x7f }
 
 // isValueByte reports whether RFC 9110 allows c in a header value.

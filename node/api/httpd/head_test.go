@@ -44,7 +44,8 @@ func TestParseHead(t *testing.T) {
 	}
 }
 
-// However a head is split into pieces, the scanner reports the same length, and never before the head is complete.
+// However a request's headers are split into pieces, the scanner must report the same length, and only once
+// all have arrived.
 func TestHeadScanner(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		lines := rapid.SliceOfN(rapid.StringMatching(`[A-Z][a-z: ]{0,9}`), 1, 9).Draw(t, "lines")
@@ -84,8 +85,8 @@ func TestHeadScannerRefuses(t *testing.T) {
 	}
 }
 
-// FuzzHead checks that fasthttp accepts every head that the strict parser accepts, and that both agree with
-// net/http on where the request ends.
+// FuzzHead checks that fasthttp accepts all request headers that the strict parser accepts, and that both
+// agree with net/http on where the request ends.
 func FuzzHead(f *testing.F) {
 	for _, seed := range []string{
 		"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -126,7 +127,7 @@ func agreeWithNetHTTP(t *testing.T, head []byte, ours requestHead) {
 	t.Helper()
 	req, err := http.ReadRequest(bufio.NewReader(bytes.NewReader(head)))
 	if err != nil {
-		return // net/http is stricter about hosts and targets
+		return // nothing to compare: net/http rejects some hosts and paths that our parser accepts
 	}
 	if req.ContentLength != ours.length {
 		t.Fatalf("net/http reads the body of %q as %d bytes, we as %d", head, req.ContentLength, ours.length)

@@ -15,31 +15,32 @@ import (
 // Increase and Decrease Algorithms for Congestion Avoidance", 1989).
 type limiter struct {
 	maxLimit, minLimit int
-	lag                func() time.Duration // returns the average delay of timers; if nil, the limit is fixed
+	// returns how late timers fire on average, a measure of CPU load; if nil, the limit is fixed
+	lag func() time.Duration
 
 	mu              sync.Mutex
 	used            int
 	limit           int
 	adjusted        time.Time
 	waiting         list.List // queue of *waiter, in order of arrival
-	backloggedSince time.Time // since when the oldest waiter has exceeded targetWait; zero if it has not
+	backloggedSince time.Time // when the oldest queued request's wait began to exceed targetWait; zero if it does not
 }
 
 // A waiter is a request in the limiter's queue.
 type waiter struct {
 	arrived  time.Time
 	admitted chan struct{} // closed when the request is admitted
-	element  *list.Element // position in the queue; nil once the request is admitted
+	element  *list.Element // the waiter's element in the limiter's queue; nil once the request is admitted
 }
 
 const (
-	// maxLag is the average timer delay above which the machine counts as overloaded. A request waits about
-	// this long each time it passes to another goroutine, which happens some ten times.
+	// maxLag is the average timer delay above which the machine counts as overloaded. A request suffers a
+	// similar scheduling delay each time it passes to another goroutine, which happens about ten times.
 	maxLag = time.Millisecond
 	// minRequests is the lowest concurrency limit, however overloaded the machine is. Other processes may be
 	// causing the load, and this node should still get its share.
 	minRequests = 32
-	// adjustInterval is the shortest time between two changes of the limit.
+	// adjustInterval is the shortest time between two changes of the concurrency limit.
 	adjustInterval = 10 * time.Millisecond
 	// targetWait is the longest wait for which the queue is served in order of arrival. If waits stay longer,
 	// the newest request is admitted first. Most requests then see no delay and a few are refused, instead of
@@ -123,9 +124,10 @@ func (l *limiter) admitWaiters() {
 	}
 }
 
-// nextWaiter returns the request to admit next, or nil. Under a lasting backlog it skips requests that have
-// waited longer than targetWait, unless the limit is at its maximum and at least half unused. In that case
-// the machine had only stalled and is not overloaded.
+// nextWaiter returns the queued request to admit next, or nil. During a lasting backlog it picks the newest
+// request, and only if that has waited no longer than targetWait. It waives this condition if the concurrency
+// limit is at its maximum and at least half unused, because the machine then had only stalled and is not
+// overloaded.
 func (l *limiter) nextWaiter() *waiter {
 	if l.used >= l.limit || l.waiting.Len() == 0 {
 		return nil
@@ -146,8 +148,8 @@ func waiterAt(element *list.Element) *waiter {
 	return v
 }
 
-// isFIFO reports whether the oldest waiter goes first. That is so unless the oldest waiter's delay has
-// exceeded targetWait for longer than backlogGrace.
+// isFIFO reports whether queued requests are admitted oldest first. It is false once the oldest request's
+// wait has exceeded targetWait for longer than backlogGrace.
 func (l *limiter) isFIFO(now time.Time, first *waiter) bool {
 	if now.Sub(first.arrived) <= targetWait {
 		l.backloggedSince = time.Time{}
@@ -173,7 +175,7 @@ func (l *limiter) inFlight() int {
 	return l.used
 }
 
-// adjustLimit adapts the limit to the scheduler lag, at most once per adjustInterval.
+// adjustLimit adapts the concurrency limit to how late timers fire, at most once per adjustInterval.
 func (l *limiter) adjustLimit(now time.Time) {
 	if l.lag == nil || now.Sub(l.adjusted) < adjustInterval {
 		return
@@ -182,8 +184,8 @@ func (l *limiter) adjustLimit(now time.Time) {
 	l.limit = l.nextLimit(l.limit, l.used, l.lag())
 }
 
-// nextLimit computes the new limit from the current limit, the number of requests in flight, and the
-// scheduler lag. It raises the limit only if most of it is in use.
+// nextLimit computes the new concurrency limit from the current one, the number of requests in flight, and
+// the scheduler lag (how late timers fire). It raises the limit only if most of it is in use.
 func (l *limiter) nextLimit(limit, used int, lag time.Duration) int {
 	switch {
 	case lag > maxLag:

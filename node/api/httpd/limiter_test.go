@@ -12,8 +12,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The limit stays between its minimum and maximum. It falls only if the scheduler lags, and rises only if the
-// scheduler keeps up and the limit is in use.
+// The concurrency limit must stay between its minimum and maximum. It may fall only if the Go scheduler lags,
+// and rise only if the scheduler keeps up and the limit is in use.
 func TestLimiterBounds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := newLimiter(rapid.IntRange(1, 2000).Draw(t, "most"), nil)
@@ -32,8 +32,9 @@ func TestLimiterBounds(t *testing.T) {
 	})
 }
 
-// On a simulated machine whose lag is proportional to the requests in flight, the limit quickly settles where
-// the lag is just tolerable. It rises again when the lag disappears.
+// The test simulates a machine whose scheduling delay is proportional to the requests in flight. The
+// concurrency limit must settle quickly where the delay is just tolerable, and rise again when the delay
+// disappears.
 func TestLimiterFollowsSchedulerLag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var perRequest time.Duration
@@ -71,7 +72,8 @@ func TestLimiterFollowsSchedulerLag(t *testing.T) {
 	})
 }
 
-// A waitQueue is a full limiter that records the order in which it admits waiting requests.
+// A waitQueue wraps a limiter that is at its concurrency limit, and records the order in which it admits
+// waiting requests.
 type waitQueue struct {
 	*limiter
 
@@ -101,7 +103,8 @@ func (c *waitQueue) enqueue(visitors ...int) {
 	}
 }
 
-// releaseAfter waits for the given time, and then frees one place in the limiter.
+// releaseAfter waits for the given time, and then ends one running request, so that the limiter can admit
+// another.
 func (c *waitQueue) releaseAfter(after time.Duration) {
 	time.Sleep(after)
 	c.release()
@@ -123,7 +126,7 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 		c := newWaitQueue(1)
 		c.enqueue(0, 1, 2, 3, 4)
 		c.releaseAfter(targetWait)
-		c.releaseAfter(targetWait) // the backlog starts here
+		c.releaseAfter(targetWait) // queued requests start to exceed targetWait here
 		c.releaseAfter(backlogGrace)
 		c.enqueue(5, 6)
 		c.releaseAfter(1)
@@ -141,20 +144,20 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 	})
 }
 
-// Requests that have waited long are still admitted once the load has passed, even while one slow request
-// remains.
+// Requests that have been queued for long must still be admitted once the overload is over, even while one
+// slow request is running.
 func TestLimiterAdmitsLateWaitersWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(2)
 		c.enqueue(0, 1, 2)
-		c.releaseAfter(2 * targetWait) // the backlog starts here
+		c.releaseAfter(2 * targetWait) // the limiter first sees that queued requests exceed targetWait
 		c.releaseAfter(2 * backlogGrace)
 		c.releaseAfter(0)
 		c.checkOrder(t, 0, 0, 2, 1)
 	})
 }
 
-// A request that stops waiting does not occupy a place in the limiter.
+// A request that gives up waiting must not count against the concurrency limit.
 func TestLimiterCanceledWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLimiter(1, nil)
@@ -173,7 +176,8 @@ func TestLimiterCanceledWait(t *testing.T) {
 	})
 }
 
-// Under concurrent use, the limiter never admits more requests than its limit, and loses no places.
+// Under concurrent use, the limiter must never admit more requests than its limit, and must not leak
+// capacity.
 func TestLimiterConcurrentUse(t *testing.T) {
 	l := newLimiter(4, nil)
 	var inside, done, refused atomic.Int64

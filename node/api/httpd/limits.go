@@ -36,14 +36,14 @@ type Limits struct {
 	// Connections is the largest number of open connections on each of the two ports. More are refused with
 	// 503. Default 8192.
 	Connections int
-	// Files is the number of open files in the process from which new clients are refused with 503. The
-	// default is three quarters of the process's limit.
+	// Files is a threshold on the process's open files. Once it is reached, new clients are refused with 503.
+	// The default is three quarters of the process's limit on open files.
 	Files int
 	// IdleTimeout is how long a connection stays open without a request. Default 2 min.
 	IdleTimeout time.Duration
 	// HeadTimeout is how long a client may take to send the request line and headers. Default 10 s.
 	HeadTimeout time.Duration
-	// Grace is the time that transferring a body may take in addition to the time it needs at MinRate.
+	// Grace is extra time for transferring a body, on top of the time that the transfer takes at MinRate.
 	// Default 10 s.
 	Grace time.Duration
 	// MinRate is the lowest rate, in bytes per second, at which a client must send and receive bodies.

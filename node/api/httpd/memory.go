@@ -11,9 +11,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A budget limits how many bytes are in use at the same time. An amount that does not fit is refused
-// immediately, because waiting requests would also occupy memory. An amount above the whole limit is accepted
-// while nothing else is in use, or it could never be served.
+// A budget limits how many bytes of memory are in use at the same time. A reservation that does not fit is
+// refused immediately, because waiting requests would also occupy memory. A reservation larger than the whole
+// limit is accepted while nothing else is reserved, because it could otherwise never succeed.
 type budget struct {
 	limit int64
 	used  atomic.Int64
@@ -34,8 +34,9 @@ func (b *budget) acquireWithin(n, limit int64) bool {
 // release returns n bytes to the budget.
 func (b *budget) release(n int64) { b.used.Add(-n) }
 
-// unbudgetedBytes is how much memory each exchange may use without counting against the budget, so that small
-// requests succeed while large ones fill it. The connection limit bounds the total.
+// unbudgetedBytes is how much memory each request may use without counting against the server's memory
+// budget. Small requests thus succeed even while large ones exhaust the budget. The connection limit bounds
+// the total.
 const unbudgetedBytes = 8 << 10
 
 // reserveMore reserves n more bytes of memory until the exchange ends. It fails if the budget is exhausted.
@@ -84,7 +85,7 @@ type valueID struct {
 type sharedValue struct {
 	id      valueID
 	users   int           // guarded by sharedValues.mu
-	fetched chan struct{} // closed once data is final
+	fetched chan struct{} // closed when the fetch has ended and the field data is set
 	data    []byte        // nil if the fetch failed
 }
 
@@ -116,8 +117,9 @@ func (s *sharedValues) release(v *sharedValue) {
 // The other request may have a longer timeout, and be waiting for a replica that hangs.
 const shareTimeout = 250 * time.Millisecond
 
-// Share returns the bytes of a version. It calls fetch unless a concurrent request already has them or gets
-// them soon. It implements [coordinator.SharingBudget].
+// Share returns the bytes of one version of a key's value, sharing them among concurrent requests. It calls
+// fetch unless another request already has the bytes or gets them soon. It implements
+// [coordinator.SharingBudget].
 func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
 	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
 	x.shared = append(x.shared, v)

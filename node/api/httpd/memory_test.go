@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Unauthenticated connections are limited to half of the budget, and the other half stays available to
-// clients.
+// Unauthenticated connections may use only half of the memory budget, so that the other half stays available
+// to authenticated clients.
 func TestBudgetLowerLimit(t *testing.T) {
 	b := budget{limit: 100}
 	for !b.acquireWithin(10, b.limit/2) || b.used.Load() < 50 {
@@ -44,7 +44,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 		{1, nil, 1},
 		{2, nil, 2}, // a different version needs its own fetch
 		{3, errors.New("no replica answers"), 3},
-		{3, nil, 4}, // a failure is not shared
+		{3, nil, 4}, // the previous fetch failed, so this request must fetch again
 	} {
 		open = append(open, s.newExchange(nil))
 		got, err := share(open[i], tt.version, tt.failure)

@@ -15,13 +15,13 @@ import (
 
 // metrics holds the server's Prometheus metrics.
 type metrics struct {
-	requests    *prometheus.CounterVec   // by route, method and status
-	seconds     *prometheus.HistogramVec // by route and method
+	requests    *prometheus.CounterVec   // number of requests, by route, method and status
+	seconds     *prometheus.HistogramVec // request latency, by route and method
 	received    prometheus.Counter
 	sent        prometheus.Counter
 	inFlight    prometheus.Gauge
 	connections prometheus.Gauge
-	refused     *prometheus.CounterVec // by the limit that was reached
+	refused     *prometheus.CounterVec // refused requests and connections, by the limit that was reached
 
 	handshakesFailed prometheus.Counter
 
@@ -116,7 +116,8 @@ func (m *metrics) countersFor(k responseLabels) responseCounters {
 	return c
 }
 
-// countRefusal counts a refusal at one of the limits "requests", "bytes", "connections" and "files".
+// countRefusal counts a request or connection that was refused because of a resource limit. The argument
+// names the limit: "requests", "bytes", "connections" or "files".
 func (m *metrics) countRefusal(limit string) { m.refused.WithLabelValues(limit).Inc() }
 
 // methodLabel returns the metric label for an HTTP method. All unknown methods share one label, so that
@@ -149,7 +150,8 @@ func (l *Latencies) addHistogram(h *dto.Histogram) {
 	l[latencyBuckets] += uint32(h.GetSampleCount() - below)
 }
 
-// Since returns the difference between l and an earlier histogram, without trailing zeros.
+// Since returns the bucket counts of l minus those of an earlier histogram. It omits empty buckets at the
+// end.
 func (l *Latencies) Since(before Latencies) []uint32 {
 	out := make([]uint32, 0, len(l))
 	used := 0
@@ -180,7 +182,7 @@ func (s *Server) Load(routes []string) (out Load) {
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
 			out.Failed += uint32(readMetric(c.requests).GetCounter().GetValue())
 		}
-		histogram := responseLabels{route: k.route, method: k.method} // all statuses share one histogram
+		histogram := responseLabels{route: k.route, method: k.method} // the latency histogram has no status label
 		if seen[histogram] {
 			continue
 		}

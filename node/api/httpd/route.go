@@ -50,8 +50,8 @@ const (
 	// ScopeBucket requires the role for the bucket that the request path names, directly after the route's
 	// path.
 	ScopeBucket
-	// ScopeDeferred accepts any valid token. The handler checks the role and the rate limit once it knows the
-	// buckets.
+	// ScopeDeferred leaves the access check to the handler, and requires only a valid token. The handler
+	// checks the role and the rate limit once it knows which buckets the request uses.
 	ScopeDeferred
 	// ScopeAuthenticated is like ScopeCluster, but requires a token and a secure connection even if
 	// authentication is off.
@@ -67,9 +67,11 @@ type Method struct {
 
 // The paths of two routes that the server itself must recognize.
 const (
-	// WatchPath serves event streams, which report temporary failures with status 200.
+	// WatchPath is the route for server-sent events. It reports temporary failures with status 200, so that
+	// browsers reconnect.
 	WatchPath = "/watch/"
-	// ForwardPath forwards requests to another node, which relies on this node to insist on HTTPS.
+	// ForwardPath is the route that forwards requests to another node. That node cannot see the client's
+	// connection, so this node must require HTTPS where needed.
 	ForwardPath = "/node/"
 )
 
@@ -203,9 +205,9 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 }
 
-// forwardsAuthenticatedRoute reports whether target asks to forward a request to a route with
-// [ScopeAuthenticated]. The receiving node treats forwarded requests as secure, so this node must insist on a
-// secure connection itself.
+// forwardsAuthenticatedRoute reports whether the request path in target asks to forward the request to
+// another node's route with [ScopeAuthenticated]. That node treats forwarded requests as secure, so this node
+// must require a secure connection itself.
 func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
 	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))
@@ -219,7 +221,7 @@ func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 // checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence
 // of a body where none is allowed.
 func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
-	// A POST on a route that only the admin port serves is a command without a body.
+	// Only a POST on a data port route writes keys. A POST on an admin-only route is an operator's command.
 	x.isPostWrite = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0
 	if x.requestHead.maybeBrowser {
 		if err := s.checkBrowserRequest(x); err != nil {

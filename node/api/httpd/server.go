@@ -29,8 +29,8 @@ type Config struct {
 	Limits Limits
 	// Timeout is the default timeout of requests on keys. It includes the wait in [Server.Enter].
 	Timeout time.Duration
-	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server lowers its concurrency
-	// limit. The function is called often.
+	// SchedulerLag returns how late timers currently fire on average, as a measure of CPU load. Above one
+	// millisecond, the server lowers its concurrency limit. The function is called often.
 	SchedulerLag func() time.Duration
 }
 
@@ -47,9 +47,9 @@ type Server struct {
 	tls     *tlsport.Port // nil if the node serves no HTTPS
 
 	limiter        *limiter // limits the concurrent requests on keys
-	memory         budget   // bytes of memory that bodies and request heads occupy
+	memory         budget   // memory budget for bodies and request headers
 	shared         sharedValues
-	internalErrors atomic.Uint64 // number of internal errors so far, which identifies each one in the log
+	internalErrors atomic.Uint64 // counts internal errors, to give each a serial number in the log
 
 	base  context.Context // parent of the contexts of all requests
 	conns *listener.Conns[*conn]
@@ -136,7 +136,7 @@ func (s *Server) BaseContext() context.Context { return s.base }
 // Usage is the amount of limited resources that a server has in use.
 type Usage struct {
 	Connections int   // open connections on all ports
-	Requests    int   // admitted requests on keys
+	Requests    int   // requests on keys that are running, not counting queued ones
 	HeldBytes   int64 // memory that counts against [Limits.HeldBytes]
 }
 

@@ -41,7 +41,7 @@ func DescribeJSONError(err error) string {
 
 // JSONTTL is a time to live in a JSON body: a number of seconds, a duration such as "30m", or "never".
 type JSONTTL struct {
-	Duration time.Duration // zero for "never"
+	Duration time.Duration // zero if the JSON value is "never", meaning no expiry
 }
 
 // UnmarshalJSON implements [json.Unmarshaler].

@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A Param is a query parameter that a route accepts. Set parses the parameter's value into a T.
+// A Param is a query parameter that a route accepts. Its function Set parses the parameter's value and stores
+// it in T, the struct of all parsed parameters.
 type Param[T any] struct {
 	Name string
 	Set  func(into *T, value string) error

@@ -2,8 +2,8 @@ package schema
 
 import "time"
 
-// Propagation lists, by name, the nodes that have confirmed a change (Known) and the nodes that have not
-// (Unheard).
+// Propagation says how far a change to the access settings has spread. Known names the nodes that have
+// confirmed the change, and Unheard those that have not.
 type Propagation struct {
 	Known   []string `json:"known"`
 	Unheard []string `json:"unheard,omitempty"`
@@ -22,8 +22,8 @@ type AccessToken struct {
 	Token   string     `json:"token,omitempty"` // the secret text, returned only when the token is created
 	Name    string     `json:"name,omitempty"`
 	Role    string     `json:"role"`
-	Buckets []string   `json:"buckets,omitempty"` // empty for all buckets
+	Buckets []string   `json:"buckets,omitempty"` // buckets that the token may access; empty means all
 	Until   *time.Time `json:"until,omitempty"`   // expiry time; nil if the token never expires
-	Rate    uint32     `json:"rate,omitempty"`    // requests per second at each node; 0 for no limit
+	Rate    uint32     `json:"rate,omitempty"`    // rate limit in requests per second, applied at each node; 0 for no limit
 	Made    *time.Time `json:"made,omitempty"`
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// BackupTrees is the response to /backup/look: the hash trees of the requested partitions at one node.
+// BackupTrees is the response to /backup/look: one node's Merkle trees of the requested partitions.
 type BackupTrees struct {
 	Node        string            `json:"node"`
 	HashVersion int               `json:"hash_version"`
@@ -27,9 +27,10 @@ type PartitionTree struct {
 	Reap          uint64   `json:"reap"`
 	Tree          []byte   `json:"tree"` // hash tree, encoded by [merkle.AppendTree]
 	Unreachable   []string `json:"away,omitempty"`
-	EarlierOwners []string `json:"before"` // owners that precede this node in the preference list; never null
-	// Snapshot, Unsettled and NoQuorum are set only if the request has snapshot=true. Snapshot identifies the
-	// pinned records. Package backup documents the other two.
+	EarlierOwners []string `json:"before"` // replicas before this node in the partition's preference list; never null
+	// Snapshot, Unsettled and NoQuorum are set only if the request has snapshot=true. Snapshot is the id of
+	// the storage snapshot that the tree describes. Unsettled and NoQuorum warn that it may be inconsistent;
+	// see [backup.Summary].
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
 	Unsettled bool   `json:"unsettled,omitempty"`
 	NoQuorum  bool   `json:"no_quorum,omitempty"`
@@ -38,27 +39,28 @@ type PartitionTree struct {
 // RestoreHeader is the first line of the body of PUT /backup/records. It describes the state of the cluster
 // when the backup was made. The records follow, in the format of a backup's pack files.
 type RestoreHeader struct {
-	Reap    map[int]uint64    `json:"reap"`    // tombstone garbage collection round, by partition
-	Deletes map[string]uint64 `json:"deletes"` // number of deletions, by bucket
-	// Undelete asks to restore data that was deleted since the backup, too. It divides the records that
-	// follow into batches, each of one key. Nodes of release 0.3 ignore it.
+	Reap    map[int]uint64    `json:"reap"`    // number of the last tombstone garbage collection round, by partition
+	Deletes map[string]uint64 `json:"deletes"` // how often each bucket had been deleted, by bucket name
+	// Undelete asks the node to also restore data that was deleted since the backup. It divides the records
+	// that follow into batches, each of which belongs to one key. Nodes of release 0.3 ignore it.
 	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
-	// Deleted is the form of Undelete that release 0.3 sends, without batches. It cannot restore deleted
-	// lists and streams.
+	// Deleted asks the node to also restore deleted data. Release 0.3 sends it instead of Undelete. It cannot
+	// restore deleted lists and streams.
 	Deleted bool `json:"deleted,omitempty"`
 	// Finished marks the end of the restore. No records follow.
 	Finished bool `json:"over,omitempty"`
 }
 
-// RestoreResult is the response to PUT /backup/records. It counts or lists the records by their outcome.
+// RestoreResult is the response to PUT /backup/records. It reports which records of the backup were restored,
+// and why the others were not.
 type RestoreResult struct {
 	Restored uint64       `json:"restored"`
 	Present  uint64       `json:"there"`
 	Deleted  []RestoreKey `json:"deleted"`
 	Failed   []RestoreKey `json:"failed"`
 	Expired  uint64       `json:"expired"`
-	// Changed lists the records that newer data has replaced. It is never null. Nodes of release 0.3 omit it,
-	// and count changed, expired and deleted records as Present.
+	// Changed lists the records that were not restored because newer data has replaced them. It is never
+	// null. Nodes of release 0.3 omit it, and count changed, expired and deleted records as Present.
 	Changed []RestoreKey `json:"changed"`
 }
 
@@ -69,19 +71,20 @@ type RestoreKey struct {
 	Kind   string `json:"item_kind,omitempty"`
 	Item   string `json:"item,omitempty"`
 	Error  string `json:"error,omitempty"`
-	// Code is the error's code, if it has one. After overloaded or not_ready, a retry may succeed.
+	// Code is the error's code, if it has one. If it is "overloaded" or "not_ready", a retry may succeed.
 	Code kv.Code `json:"code,omitempty"`
 }
 
 // BackupInfo describes a completed backup. The backup command sends it to the nodes.
 type BackupInfo struct {
 	Time     time.Time `json:"time"`  // when the backup started
-	Complete bool      `json:"whole"` // all replicas were reachable
+	Complete bool      `json:"whole"` // all replicas were reachable during the backup
 	// Previous is when the preceding backup started, or null if the node knows of none.
 	Previous *time.Time `json:"before,omitempty"`
 }
 
-// ParseWants parses the format of [FormatWants].
+// ParseWants parses the query parameter "partition" of the backup routes, which selects the data to read. See
+// [FormatWants] for the format.
 func ParseWants(v string) ([]backup.Want, error) {
 	var out []backup.Want
 	for part := range strings.SplitSeq(v, ",") {

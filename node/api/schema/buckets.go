@@ -25,14 +25,14 @@ type Bucket struct {
 	// Strict is true if a read is guaranteed to see earlier writes, provided that neither overrides n, r or
 	// w.
 	Strict bool `json:"strict"`
-	// NInUse lists the replication factors that the bucket's values may have, if there are several. A request
-	// that does not set n needs its quorum for each of them.
+	// NInUse lists the replication factors that the bucket's values may have, if there are several because n
+	// was changed. A request that does not set n must then reach a quorum for each of them.
 	NInUse []int `json:"n_in_use,omitempty"`
-	// NPending lists the nodes that have yet to migrate their values to the current n. When all are done,
-	// quorums use only the current n.
+	// NPending lists the nodes that have not yet migrated their values to the bucket's current replication
+	// factor n. Once it is empty, quorums use only that n.
 	NPending []string  `json:"n_pending,omitempty"`
 	Modified time.Time `json:"modified,omitzero"`
-	// Unheard lists the nodes that have not confirmed the change yet.
+	// Unheard lists the nodes that have not yet confirmed this change of the bucket's properties.
 	Unheard []string `json:"unheard,omitempty"`
 }
 
@@ -63,10 +63,10 @@ func (n NumberOrString) MarshalJSON() ([]byte, error) {
 const CopyTimeout = time.Minute
 
 // CopyResult is the response to POST /copy/{bucket}, which copies one page of keys. If more keys may follow,
-// Next is the parameter "after" for the next page.
+// the client passes Next as the query parameter "after" to copy the next page.
 type CopyResult struct {
 	Copied  int           `json:"copied"`
-	Same    int           `json:"same"` // keys that were already equal or, with missing=true, already existed
+	Same    int           `json:"same"` // keys not copied, because the target had the same value or, with missing=true, any value
 	Deleted int           `json:"deleted"`
 	Failed  []FailedKey   `json:"failed"`
 	Next    jsontext.Text `json:"next,omitempty"`

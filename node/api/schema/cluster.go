@@ -11,12 +11,12 @@ import (
 type Cluster struct {
 	Node string `json:"node"`       // name of the responding node
 	ID   string `json:"cluster_id"` // empty until the node has joined a cluster
-	View string `json:"view"`       // digest of the layouts that the node knows
+	View string `json:"view"`       // digest of the ring layouts (partition assignments) that the node knows
 	// Access is "closed" if clients need an access token, and "open" if not. It is empty on nodes that do not
 	// support tokens.
 	Access string `json:"access,omitempty"`
 	Nodes  []Node `json:"nodes"`
-	// Layout is the newest active layout, or nil if the node knows none yet.
+	// Layout is the newest active assignment of partitions to nodes, or nil if the node knows none yet.
 	Layout *Layout `json:"layout"`
 	// Change is the rebalancing in progress, or nil if there is none.
 	Change *Change `json:"change"`
@@ -30,23 +30,23 @@ type Node struct {
 	ClientAddr  string    `json:"client_addr,omitempty"`
 	AdminAddr   string    `json:"admin_addr,omitempty"`
 	PeerAddr    string    `json:"peer_addr,omitempty"`
-	Alive       bool      `json:"alive"` // according to gossip
+	Alive       bool      `json:"alive"` // whether gossip considers the node alive
 	Member      bool      `json:"member"`
 	Incarnation uint64    `json:"incarnation"`
-	// Gone is set for a member that was removed or replaced, while the layout still lists it.
+	// Gone is true for a member that was removed or replaced, but is still listed in the ring layout.
 	Gone bool `json:"gone,omitempty"`
 	// Weight is the member's share of the data, relative to the weights of the other members.
 	Weight uint32 `json:"weight"`
-	// Partitions is the number of partitions for which the node is among the first n owners, with the default
-	// n.
+	// Partitions is the number of partitions of which the node is a replica, at the default replication
+	// factor.
 	Partitions int `json:"partitions"`
 	// ClockOffset is how many seconds the node's clock is ahead of most members' clocks, or behind if
 	// negative. It is zero unless the offset exceeds a minute.
 	ClockOffset float64 `json:"clock_off_seconds,omitempty"`
 
-	// AdminAddr and the remaining fields are set only in a node's description of itself.
+	// AdminAddr above and the fields below are set only if the node has reported them itself.
 	Version  string   `json:"version,omitempty"`  // release of Starling
-	Store    string   `json:"store,omitempty"`    // "ok", "full", "failed" or "short of open files"
+	Store    string   `json:"store,omitempty"`    // state of the node's storage: "ok", "full", "failed" or "short of open files"
 	Problems []string `json:"problems,omitempty"` // reasons why the node is not ready
 }
 
@@ -59,7 +59,8 @@ type Layout struct {
 	Copies     Copies     `json:"copies"`
 }
 
-// Copies summarizes how many of each partition's first n owners the node can reach, with the default n.
+// Copies summarizes how many replicas of each partition the node can reach, at the default replication
+// factor.
 type Copies struct {
 	Wanted int `json:"wanted"` // replicas that each partition should have
 	Fewest int `json:"fewest"` // lowest number of reachable replicas of any partition
@@ -70,25 +71,25 @@ type Copies struct {
 
 // The phases of a rebalancing, as reported in [Change.Phase].
 const (
-	PhaseCopy    = "copy"     // new owners are copying their partitions; requests still use the old layout
+	PhaseCopy    = "copy"     // new replicas are copying their partitions; requests still use the old ring layout
 	PhasePaused  = "paused"   // the copying is paused until an operator resumes it
-	PhaseCatchUp = "catch_up" // the new layout is active alongside the old one
+	PhaseCatchUp = "catch_up" // the old and the new ring layout are both active while replicas catch up
 )
 
 // Change reports the progress of a rebalancing, which changes the cluster's layout.
 type Change struct {
-	Layout uint64 `json:"layout"` // version of the target layout
-	From   uint64 `json:"from"`   // version of the layout at the start
-	// InForce lists the versions of the layouts in each of which a request needs its quorum.
+	Layout uint64 `json:"layout"` // version of the ring layout that the cluster is moving to
+	From   uint64 `json:"from"`   // version of the ring layout before the rebalancing
+	// InForce lists the versions of the active ring layouts. A request must reach a quorum in each of them.
 	InForce     []uint64 `json:"in_force"`
-	Description string   `json:"what"` // such as "n4 joins"
+	Description string   `json:"what"` // summary of the topology change, such as "n4 joins"
 	Phase       string   `json:"phase"`
 	Cancelable  bool     `json:"can_be_cancelled"`
 	Seconds     float64  `json:"seconds"` // time since the rebalancing started
 	// StalledSeconds is the time since the rebalancing last made progress.
 	StalledSeconds float64 `json:"seconds_without_progress"`
-	// Left is the number of partition replicas that still have to catch up, out of a total of Replicas. Bytes
-	// estimates the data that new owners still have to fetch.
+	// Left is the number of partition replicas that still have to catch up, and Replicas is their total
+	// number. Bytes estimates the data that the new replicas still have to fetch.
 	Left     uint64 `json:"replicas_left"`
 	Replicas uint64 `json:"replicas"`
 	Bytes    uint64 `json:"bytes_left"`
@@ -98,7 +99,7 @@ type Change struct {
 // Wait identifies a member that is holding up a rebalancing.
 type Wait struct {
 	Node    string  `json:"node"`
-	Reason  string  `json:"why"` // a short phrase for operators
+	Reason  string  `json:"why"` // why the member holds up the rebalancing, as a short phrase for operators
 	Seconds float64 `json:"seconds"`
 }
 
@@ -111,8 +112,9 @@ type Check struct {
 	Warning bool
 }
 
-// CheckSynced names the check whose Warning says that the node does not have its own data yet.
-// It fails only /readyz?synced, because the node can serve requests from other replicas meanwhile.
+// CheckSynced names the readiness check that warns while the node is still fetching its share of the data.
+// The warning fails /readyz?synced but not /readyz, because the node can serve requests from other replicas
+// meanwhile.
 const CheckSynced = "synced"
 
 // Nodes is the response to /nodes: the state of all nodes, as gathered by the responding node.
@@ -123,12 +125,12 @@ type Nodes struct {
 	Dev    bool   `json:"dev,omitempty"` // "starling dev" runs the nodes, so /dev/ can stop and start them
 	Layout uint64 `json:"layout"`
 	N      int    `json:"n"` // default number of replicas
-	// Copies is a histogram: Copies[i] is the number of partitions that have i in-sync replicas among their
-	// first n owners.
+	// Copies is a histogram: Copies[i] is the number of partitions with i replicas that are in sync, that is,
+	// count toward read quorums.
 	Copies   []int       `json:"copies"`
 	Change   *Change     `json:"change"`
 	Nodes    []NodeState `json:"nodes"`
-	Findings any         `json:"findings"` // the doctor's findings, most severe first
+	Findings any         `json:"findings"` // problems diagnosed by "starling doctor", most severe first
 }
 
 // NodeState is a node's own report of its state. For a node that did not reply, it holds only what the other
@@ -139,7 +141,7 @@ type NodeState struct {
 	// Warnings lists the readiness checks that pass with a warning.
 	Warnings []string     `json:"warnings,omitempty"`
 	Repairs  *RepairState `json:"repairs,omitempty"`
-	Silent   string       `json:"silent,omitempty"` // why the node's own report is missing
+	Silent   string       `json:"silent,omitempty"` // if the node did not report its state, the reason
 }
 
 // Secrets is the response to /secrets: the cluster secrets that a node knows. It contains only fingerprints.
@@ -167,7 +169,7 @@ type Secret struct {
 
 // StopVerdict says whether a node may be stopped now, and if not, why.
 type StopVerdict struct {
-	Node    string       `json:"node,omitempty"` // empty if the verdict applies to any single member
+	Node    string       `json:"node,omitempty"` // the node to be stopped; empty if the verdict applies to stopping any one member
 	OK      bool         `json:"ok"`
 	Reasons []StopReason `json:"reasons"`
 }

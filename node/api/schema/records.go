@@ -12,19 +12,20 @@ type Replica struct {
 	Node   string           `json:"node"`
 	Bucket string           `json:"bucket"`
 	Key    string           `json:"key"`
-	Record *kvjson.Record   `json:"record"` // null if the node stores no record of its own
+	Record *kvjson.Record   `json:"record"` // the node's record as a replica of the key; null if it has none
 	Hints  []*kvjson.Record `json:"hints"`
-	// Quarantine is the node's quarantined record for the key, if it has one.
+	// Quarantine is the record for the key that the node has set aside after a disk rollback, if there is
+	// one.
 	Quarantine *kvjson.Record `json:"quarantine,omitempty"`
 }
 
-// RecordDigest is one line of /replica with brief=true. It has just enough to compare a record with another
-// node's copy.
+// RecordDigest is one line of the response to /replica with brief=true. It holds just enough to compare a
+// record with another node's copy.
 type RecordDigest struct {
 	Bucket string `json:"bucket"`
 	Key    string `json:"key"`
-	// Kind is sent even if empty, to distinguish the line from one of an older release, which does not
-	// identify items.
+	// Kind is the kind of collection, if the record is an item of one. It is sent even if empty, so that a
+	// reader can recognize older releases, which omit it.
 	Kind      string `json:"item_kind"`
 	Item      string `json:"item,omitempty"`
 	Partition int    `json:"partition"`
@@ -49,9 +50,9 @@ type Explanation struct {
 type ReplicaState struct {
 	Node     string           `json:"node"`
 	ID       kv.NodeID        `json:"id"`
-	Owner    bool             `json:"owner"` // false for a fallback node
+	Owner    bool             `json:"owner"` // true for a regular replica of the key, false for a fallback node
 	Alive    bool             `json:"alive"`
-	Standing bool             `json:"standing"` // the node is in sync, so its replies count toward quorums
+	Standing bool             `json:"standing"` // the node is not catching up after data loss, so its replies count toward quorums
 	Behind   bool             `json:"behind"`   // the node lacks a version that another node has
 	Error    string           `json:"error,omitempty"`
 	Hash     string           `json:"hash,omitempty"` // hash of the record, as in /replica; absent if there is no record
@@ -75,8 +76,8 @@ type KeyWithSiblings struct {
 	Since  time.Time `json:"since"` // when the node last saw the values change
 }
 
-// QuarantinePage is one page of a node's quarantined records. If more follow, Next is the parameter "after"
-// for the next page.
+// QuarantinePage is one page of the records that a node has set aside after a disk rollback. If more follow,
+// the client passes Next as the query parameter "after" to get the next page.
 type QuarantinePage struct {
 	Node    string              `json:"node"`
 	Total   uint64              `json:"total"` // number of quarantined records in all pages

@@ -5,19 +5,19 @@ import (
 	"time"
 )
 
-// RepairState is the response to /repairs: how far a node's replicas are from being in sync with the others,
-// as far as the node knows. Ages are in seconds.
+// RepairState is the response to /repairs: the state of a node's repair mechanisms, such as hinted handoff
+// and anti-entropy. Ages are in seconds.
 type RepairState struct {
 	Node string `json:"node"`
 	// Sync says whether this node's replies count toward read quorums, and if not, why.
 	Sync  SyncState   `json:"standing"`
 	Hints []HintState `json:"hints"` // pending hints, by target node
-	// Found and Healed count the keys that were found to differ between replicas, and that were repaired,
-	// since the node started.
+	// Found counts the keys that were found to differ between replicas since the node started. Healed counts
+	// the keys that were repaired.
 	Found  uint64 `json:"found"`
 	Healed uint64 `json:"healed"`
-	// OldestClean is the age of the oldest anti-entropy comparison that found no difference, over all
-	// partitions and their other replicas. It is null until each has had such a comparison.
+	// OldestClean is the longest time since anti-entropy last found one of the node's partitions identical on
+	// another replica. It is null until every partition has been found identical on all its replicas.
 	OldestClean *float64 `json:"oldest_clean_seconds"`
 	// Reads counts the keys that read repair has fixed.
 	Reads uint64 `json:"read_repairs"`
@@ -29,19 +29,21 @@ type RepairState struct {
 	Run *RepairRun `json:"run"`
 	// Machine describes the node's host. It is null on nodes of older releases.
 	Machine *Machine `json:"machine"`
-	// Copies says whether data was lost. It is absent on nodes of release 0.3.
+	// Copies says which of the node's partitions have kept their data, and which have lost it. It is absent
+	// on nodes of release 0.3.
 	Copies *CopyState `json:"copies,omitempty"`
 	// Backup is the last backup of the cluster that was reported to the node, or null if none was.
 	Backup *BackupInfo `json:"backup"`
-	// WithoutHomes lists the Redis databases whose keys have no home, the replica that orders a key's writes.
-	// Each value is the reason why homes cannot be turned on, or empty if they can.
+	// WithoutHomes lists the Redis databases that are not linearizable, because no single replica (a home)
+	// orders each key's writes. Each map value says why homes cannot be turned on, or is empty if they can.
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
 }
 
 // SyncState says whether a node's replies count toward read quorums.
 type SyncState struct {
-	Registered           bool   `json:"registered"` // enough members have confirmed this start of the node
-	CatchingUp           int    `json:"fallen"`     // partitions that do not count for reads until they have caught up
+	Registered bool `json:"registered"` // enough members have acknowledged the node's latest startup
+	// partitions that are catching up after data loss, and do not count toward read quorums
+	CatchingUp           int    `json:"fallen"`
 	Partitions           int    `json:"partitions"` // partitions that the node owns
 	CatchingUpPartitions []int  `json:"fallen_partitions,omitempty"`
 	Cause                string `json:"cause,omitempty"`
@@ -61,10 +63,10 @@ type HintState struct {
 // ReapState is the state of tombstone garbage collection.
 type ReapState struct {
 	Reaped  uint64   `json:"reaped"`
-	Waiting float64  `json:"waiting_seconds"` // age of the oldest tombstone that is due for collection
+	Waiting float64  `json:"waiting_seconds"` // age of the oldest tombstone that is due for garbage collection
 	Missing []string `json:"missing,omitempty"`
-	// Blocked is how long garbage collection has been blocked, starting from zero. Waiting, in contrast, is
-	// the age of a tombstone and starts at the setting reap-after.
+	// Blocked is how long tombstone garbage collection has been unable to proceed. Unlike Waiting, it does
+	// not include the time for which tombstones are kept anyway (the setting reap-after).
 	Blocked float64 `json:"blocked_seconds,omitempty"`
 }
 
@@ -73,9 +75,9 @@ type RepairRun struct {
 	Began  time.Time `json:"began"`
 	Done   int       `json:"done"`  // finished comparisons, each of one partition with one other node
 	Total  int       `json:"total"` // number of comparisons in the whole repair
-	Keys   uint64    `json:"keys"`  // keys that differed
+	Keys   uint64    `json:"keys"`  // keys that differed between replicas
 	Healed uint64    `json:"healed"`
-	Bytes  uint64    `json:"bytes"` // bytes exchanged
+	Bytes  uint64    `json:"bytes"` // bytes that the repair has exchanged with other nodes
 	Ended  bool      `json:"ended"`
 	Error  string    `json:"error,omitempty"`
 }
@@ -91,7 +93,7 @@ type Machine struct {
 	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
 	DiskFree    uint64 `json:"disk_free_bytes"`
 	DiskMinimum uint64 `json:"disk_least_bytes"`
-	// Sync is the typical duration of recent synced writes, or 0 before the first one.
+	// Sync is how long recent writes typically took to sync to disk, or 0 before the first such write.
 	Sync float64 `json:"sync_seconds"`
 	// ClockAhead is how far the node's clock is ahead of most members' clocks.
 	ClockAhead float64 `json:"clock_ahead_seconds"`
@@ -127,8 +129,8 @@ const (
 	UnreachableSecret  = "secret"
 )
 
-// CopyState says whether a node's copies of its partitions descend from the cluster's original data, or may
-// have lost it.
+// CopyState says which of a node's partitions still hold the cluster's data, and which may have lost it to
+// disk failures.
 type CopyState struct {
 	// Intact holds the partitions whose data the node has kept, or has copied from a node that kept it.
 	Intact PartitionSet `json:"intact_bitmap"`

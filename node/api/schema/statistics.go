@@ -7,11 +7,11 @@ import "github.com/starling-kv/starling/internal/whatif"
 type History struct {
 	At           []int64  `json:"at"` // time of each sample, in Unix seconds
 	Refused      []uint32 `json:"refused"`
-	Stale        []uint32 `json:"stale"` // replies from replicas that lacked a version that others had
+	Stale        []uint32 `json:"stale"` // number of replica replies that lacked a version that another replica had
 	Healed       []uint32 `json:"healed"`
 	PendingHints []uint32 `json:"owed"` // hints waiting for delivery at the time of the sample
-	// Reads and Writes hold a latency histogram for each sample, without trailing zeros. The first bucket
-	// ends at 128 µs, and each further one doubles the bound.
+	// Reads and Writes hold a latency histogram for each sample. The first histogram bucket ends at 128 µs,
+	// each further one doubles the bound, and empty buckets at the end are omitted.
 	Reads  [][]uint32 `json:"reads"`
 	Writes [][]uint32 `json:"writes"`
 }
@@ -22,9 +22,9 @@ type WhatIf struct {
 	whatif.Report
 
 	Period whatif.Period `json:"period"`
-	// Busiest lists the busiest of the buckets that the client may read. It is empty in a report on one
-	// bucket.
+	// Busiest lists the buckets with the most traffic, among those that the client may read. It is empty in a
+	// report on one bucket.
 	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
-	Nodes   []string          `json:"nodes"`            // nodes whose samples are included
-	Silent  map[string]string `json:"silent,omitempty"` // for each other node, why its samples are missing
+	Nodes   []string          `json:"nodes"`            // nodes whose sampled requests went into the estimate
+	Silent  map[string]string `json:"silent,omitempty"` // why the remaining nodes contributed no samples, by node name
 }

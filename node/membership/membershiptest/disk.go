@@ -30,7 +30,7 @@ type Fault int
 // The faults of a [Disk].
 const (
 	None       Fault = iota
-	BeforeBind       // Bind fails without binding
+	BeforeBind       // the method Bind fails without storing the cluster id
 	BeforeView       // Update fails without calling its function
 	DuringView       // Update calls its function, then fails without storing the result
 	AfterView        // Update stores the result, then fails
@@ -46,14 +46,14 @@ func (d *Disk) Fail(f Fault) {
 	d.fault = f
 }
 
-// Load returns the stored view.
+// Load returns the encoded ring layouts that Update stored.
 func (d *Disk) Load() ([]byte, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return slices.Clone(d.view), nil
 }
 
-// Update replaces the stored view.
+// Update replaces the stored ring layouts with the result of fn, unless an injected fault prevents it.
 func (d *Disk) Update(fn func(old []byte) ([]byte, error)) error {
 	if err := d.applyUpdate(fn); err != nil || d.Sync == nil {
 		return err
@@ -81,14 +81,14 @@ func (d *Disk) applyUpdate(fn func(old []byte) ([]byte, error)) error {
 	return nil
 }
 
-// Cluster returns the cluster that the disk is bound to.
+// Cluster returns the cluster id that Bind stored, or false if there is none.
 func (d *Disk) Cluster() (ring.ClusterID, bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.cluster, d.cluster != ring.ClusterID{}
 }
 
-// Bind binds the disk to a cluster.
+// Bind stores the id of the cluster that the disk belongs to.
 func (d *Disk) Bind(id ring.ClusterID) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

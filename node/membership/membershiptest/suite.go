@@ -62,8 +62,8 @@ func requireStored(t *testing.T, j membership.Journal, want []byte) {
 	}
 }
 
-// TestBinder is the conformance test for a [membership.Binder]. The first call of open must return an unbound
-// binder, and each later call must reopen the same one.
+// TestBinder is the conformance test for a [membership.Binder], which stores a node's cluster id. The first
+// call of open must return a binder without a cluster id, and each later call must reopen the same one.
 func TestBinder(t *testing.T, open func(t *testing.T) membership.Binder) {
 	b := open(t)
 	if id, bound := b.Cluster(); bound {
