@@ -13,8 +13,8 @@ import (
 var errViewChanged = errors.New("the cluster layout has changed since the records were selected")
 
 // GiveUp removes records that this node has ceased to own, and returns the number removed. It skips a record
-// whose digest has changed. Once the digest of the pending view differs from view, it removes nothing more,
-// because the node may own the records again.
+// that has changed since it was selected. The argument view is the digest of the ring layouts at the time of
+// selection. If the layouts change, GiveUp stops, because the node may own the records again.
 func (r *Replica) GiveUp(ctx context.Context, view uint64, records []cleanup.Record) (removed int, err error) {
 	results := make(chan giveUpResult, len(records))
 	sent := 0

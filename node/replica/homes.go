@@ -12,29 +12,34 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// In a linearizable bucket, one replica of each key, its home, orders the key's writes. A replica accepts
-// requests only from the home with the highest epoch that it knows. It stores that epoch on disk before it
-// replies; otherwise a deposed home could continue after the replica restarts.
+// In a linearizable bucket, one replica of each key, its home, orders the key's writes. Each new home takes a
+// higher epoch number, and a replica accepts requests only from the home with the highest epoch that it
+// knows. It stores that epoch on disk before it replies; otherwise a deposed home could continue after the
+// replica restarts.
 
-// HomeBuckets tracks which buckets have homes, that is, are linearizable. Its methods are safe for concurrent
-// use.
+// HomeBuckets tracks which buckets are linearizable. Each key of such a bucket has a home: one replica that
+// orders its writes. The methods are safe for concurrent use.
 type HomeBuckets interface {
-	// HasHomes reports whether the keys of a bucket have homes. It does not block.
+	// HasHomes reports whether a bucket is linearizable, so that each key has a home replica that orders its
+	// writes. It does not block.
 	HasHomes(bucket string) bool
-	// EnableHomes durably records that a bucket has homes. It is called when a request from a home arrives
-	// before the bucket's new properties do.
+	// EnableHomes durably records that a bucket is linearizable. It is called when a request from a key's
+	// home (the replica that orders its writes) arrives before this node has received the bucket's new
+	// properties.
 	EnableHomes(bucket string) error
 }
 
-// HomeEpoch returns the highest home epoch that this node knows for a partition. The epoch also rises when a
-// commit fails while this node is the home: other replicas may have stored that write, so this node must
-// catch up on its keys again.
+// HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
+// replica that orders its writes. The epoch also rises when a commit fails while this node is the home: other
+// replicas may have stored that write, so this node must catch up on its keys again.
 func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
-// HomeEpochs returns the highest known home epoch of each partition, for a node that has lost its own epochs.
+// HomeEpochs returns, by partition, the highest known epoch (leadership term) of the replica that orders
+// writes. A node that has lost its own epochs recovers them from this result.
 func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
 
-// RaiseHomeEpoch durably makes this node reject the homes of a partition whose epoch is below to.
+// RaiseHomeEpoch durably raises a partition's epoch (leadership term) to at least the given value. This node
+// then rejects requests from any home, the replica that orders writes, with a lower epoch.
 func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error {
 	if r.homeEpochs.getStored(partition) >= to {
 		return nil
@@ -45,11 +50,13 @@ func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint6
 // Stalled implements [message.Local].
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
-// errNoHome rejects a write that bypassed the key's home node.
+// errNoHome rejects a write to a linearizable bucket that bypassed the key's home, the replica that orders
+// its writes.
 var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and the write did not come from the key's home node"))
 
-// checkHomeEpoch returns an error unless a request comes from the latest home of the key, or the key needs no
-// home. epoch is 0 for a request that does not come from a home.
+// checkHomeEpoch returns an error if a request comes from a deposed home (the replica that orders the key's
+// writes), or bypasses the home in a linearizable bucket. epoch is the sender's leadership term, or 0 if the
+// sender is not a home.
 func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	if epoch == 0 {
 		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.HasHomes(slot.Key.Bucket) {
@@ -63,22 +70,22 @@ func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	return nil
 }
 
-// hasPromised reports whether this node has durably promised to reject both homes below the given epoch and
-// writes without a home.
+// hasPromised reports whether this node has durably promised to accept writes only from a home (the replica
+// that orders the key's writes) with at least the given epoch.
 func (r *Replica) hasPromised(slot kv.Slot, epoch uint64) bool {
 	return epoch == 0 || r.homeEpochs.getStored(slot.Partition) >= epoch && r.isFenced(slot.Key.Bucket)
 }
 
-// isFenced reports whether this node rejects writes without a home in a bucket, and has stored all such
-// writes that it accepted earlier.
+// isFenced reports whether this node rejects writes to a bucket that bypass the key's home (the replica that
+// orders its writes), and has stored all such writes that it accepted earlier.
 func (r *Replica) isFenced(bucket string) bool {
 	_, fenced := r.fencedBuckets.Load(bucket)
 	return fenced || r.homeBuckets == nil
 }
 
-// fenceBucket makes this node reject writes without a home in a bucket, and waits for those that it has
-// already accepted. When homes are enabled, the first home must see every such write, including the ones
-// still in the store's queue.
+// fenceBucket makes this node reject writes to a bucket that bypass the key's home, the replica that orders
+// its writes. It also waits until those already accepted are stored, because the first home of a newly
+// linearizable bucket must see all earlier writes.
 func (r *Replica) fenceBucket(bucket string) error {
 	if !r.homeBuckets.HasHomes(bucket) {
 		if err := r.homeBuckets.EnableHomes(bucket); err != nil {
@@ -102,11 +109,10 @@ func (r *Replica) drainQueue() error {
 	return clientError(<-done)
 }
 
-// RaiseHomeEpochs raises the home epochs of partitions to at least the given values.
-//
-// A replica that lost its disk calls it before copying from this node. That replica may have acknowledged a
-// write which this node, as the home, has sent but not yet stored. RaiseHomeEpochs waits for such writes, so
-// that the copy includes them.
+// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values. A replica
+// that lost its disk calls it before copying from this node. That replica may have acknowledged a write which
+// this node, as the key's home (leader), has sent but not yet stored. RaiseHomeEpochs waits for such writes,
+// so that the copy includes them.
 func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
 		if err := r.RaiseHomeEpoch(ctx, partition, atLeast[partition]); err != nil {
@@ -116,8 +122,9 @@ func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64
 	return r.drainQueue()
 }
 
-// promiseEpoch durably promises to reject homes below the given epoch from now on. A read by a home relies on
-// this promise.
+// promiseEpoch durably promises to reject any home (the replica that orders a key's writes) with a lower
+// epoch than the given one. The new home can then read, knowing that its predecessors cannot write here
+// anymore.
 func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
 	if r.hasPromised(slot, epoch) {
 		return nil
@@ -134,9 +141,10 @@ func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
 	return r.checkHomeEpoch(slot, epoch)
 }
 
-// submitForHome calls submit for a write from a home once that home's epoch is on disk. A node that is still
-// catching up may have forgotten a higher epoch, so it rejects the writes of all homes. Epoch 0 means a write
-// without a home, which is submitted immediately.
+// submitForHome handles a write from a key's home, the replica that orders its writes. It calls submit once
+// the home's epoch (leadership term) is on disk. A node that is still catching up may have forgotten a higher
+// epoch, so it rejects the writes of all homes. Epoch 0 means that the sender is not a home; submit is then
+// called immediately.
 func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if epoch == 0 {
 		return clientError(submit())
@@ -147,8 +155,9 @@ func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error,
 	return clientError(r.submitAfterEpoch(slot, epoch, submit, done))
 }
 
-// submitAfterEpoch calls submit once the epoch of the home that wrote a record is on disk. Otherwise an older
-// home could still store writes, which that record would always supersede.
+// submitAfterEpoch calls submit once the given epoch is on disk. The epoch is the leadership term of the home
+// (the replica that orders writes) that wrote a record. If the record were stored first, a deposed home could
+// still get writes accepted, and the record would hide them.
 func (r *Replica) submitAfterEpoch(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if r.homeEpochs.getStored(slot.Partition) >= epoch {
 		return submit()

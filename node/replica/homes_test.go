@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// fakeHomeBuckets is a HomeBuckets in which either all buckets have homes or none has.
+// fakeHomeBuckets is a HomeBuckets in which either all buckets are linearizable or none is.
 type fakeHomeBuckets struct {
 	all   bool
 	noted int
@@ -33,7 +33,8 @@ func rejectedEpoch(err error) uint64 {
 	return 0
 }
 
-// homeRequests returns a read and a write that a home node sends to a replica, by name.
+// homeRequests returns a read and a write, indexed by name, as a key's home (the replica that orders its
+// writes) would send them.
 func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) error {
 	return map[string]func(r *testReplica, home uint64) error{
 		"read": func(r *testReplica, home uint64) error {
@@ -44,8 +45,8 @@ func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) er
 	}
 }
 
-// A replica rejects homes with a lower epoch than the highest it has seen, even after a crash that loses
-// unsynced data. The home that got its reply relies on this.
+// Once a replica has replied to a key's home (the replica that orders its writes), it must reject homes with
+// a lower epoch, even after a crash that loses unsynced data.
 func TestOlderHomesAreRejected(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, request := range homeRequests(rec) {
@@ -68,8 +69,8 @@ func TestOlderHomesAreRejected(t *testing.T) {
 	}
 }
 
-// A request from a home teaches a replica that the bucket has homes. The replica then rejects writes that
-// bypass the home.
+// A request from a key's home (the replica that orders its writes) shows that the bucket is linearizable. The
+// receiver must then reject writes that bypass the home.
 func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r, table := newTestReplica(t, storage.Options{}), &fakeHomeBuckets{}
@@ -88,8 +89,9 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	}
 }
 
-// A write that the store has accepted, but not yet committed, must be visible to the first read of a home in that
-// bucket, and to a replica that copies from this node after it lost its disk.
+// A write that the store has accepted but not yet committed must be visible to two readers: a key's home (the
+// replica that orders its writes) on its first read in the bucket, and a replica that copies from this node
+// after losing its disk.
 func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, prepare := range map[string]func(*testing.T, *testReplica) error{
@@ -99,7 +101,7 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
 			r.homeBuckets = &fakeHomeBuckets{}
-			// as if a home of another bucket in the partition had raised it
+			// raise the epoch first, as a request for another bucket in the partition could have done
 			if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
@@ -123,8 +125,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	}
 }
 
-// A node that is catching up after losing its disk may have forgotten a higher epoch, so it rejects the
-// writes of all homes.
+// A node that is catching up after losing its disk may have forgotten the latest epoch (leadership term). It
+// must therefore reject all writes from homes, the replicas that order writes.
 func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r := newTestReplica(t, storage.Options{})
@@ -137,8 +139,8 @@ func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 	}
 }
 
-// After a failed commit, other replicas may hold a write that the home lacks, so the home's epoch becomes
-// invalid.
+// If a commit fails at a key's home (the replica that orders its writes), other replicas may hold a write
+// that the home lacks. The home's epoch must then become invalid.
 func TestFailedCommitEndsTheHome(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
@@ -162,8 +164,8 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 	}
 }
 
-// A repaired record carries the epoch of the home that wrote it. After merging it, the replica rejects older
-// homes.
+// A record carries the epoch of the home (the replica that orders writes) that wrote it. After merging the
+// record in a repair, a replica must reject homes with a lower epoch.
 func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r := newTestReplica(t, storage.Options{})

@@ -11,10 +11,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// maxInlineItems is the largest number of items that a fetch may read on a connection's read loop.
+// maxInlineItems is the largest number of collection items that a fetch may read directly in a connection's
+// read loop, without a worker goroutine.
 const maxInlineItems = 16
 
-// removedInFirstPage is the number of removed items after which the first page of a collection may end early.
+// removedInFirstPage is the number of deleted items (tombstones) that a scan must meet before it may cut a
+// collection's first page short.
 const removedInFirstPage = 16
 
 // errWouldBlock reports that a read is too slow for a connection's read loop and must run on a worker
@@ -59,7 +61,7 @@ func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.Ite
 			found.Leaves[i] = leaf.Node()
 		}
 	}
-	if r.clock.Runs() { // other nodes must not follow a clock that is not synchronized yet
+	if r.clock.Runs() { // other nodes advance their clocks to this time, so omit it until the clock is synchronized
 		found.Clock = r.clock.Now()
 	}
 	return found, nil
@@ -81,7 +83,7 @@ func (r *Replica) countItems(own kv.Slot, kinds []kv.ItemKind) []message.ItemCou
 
 // readRange returns one page of items for a range query.
 func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.ItemQuery, noWait bool) (message.Page, error) {
-	if u.Recent { // this searches 2 MiB of memory, which is fast enough for the read loop
+	if u.Recent { // searches only 2 MiB of memory, so it is allowed even with noWait
 		return r.lastItems.listPage(own.Key, at), nil
 	}
 	return r.readFirstPage(own, at, u.ByHome, noWait)
@@ -113,7 +115,8 @@ func (r *Replica) readFirstPage(own kv.Slot, at message.Range, upToDate, noWait 
 	return r.scanPage(own, at, since, upToDate)
 }
 
-// scanPage reads the start of a range from the store. Items stamped before since count as removed.
+// scanPage reads the first page of a range of collection items from the store. Items written before the time
+// since count as removed.
 func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate bool) (page message.Page, err error) {
 	size, removed := 0, 0
 	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
@@ -142,8 +145,9 @@ func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate
 	return page, err
 }
 
-// scanItems calls fn with the items of a range, and with at least one more item if there is one. If upToDate
-// is set it may skip removed items, because the page will not be merged with another replica's.
+// scanItems calls fn with the collection items in a range, and with at least one further item if there is
+// one. If upToDate is set it may skip tombstones, because the result will not be merged with another
+// replica's.
 func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
 	var names []string
 	if upToDate {
@@ -254,7 +258,8 @@ func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 var errPageEnd = errors.New("end of page")
 
 // mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
-// The caller must then verify the Merkle tree leaf to find out whether the disk lost it.
+// The caller must then compare the stored records with their Merkle tree leaf, to find out whether the disk
+// lost it.
 func (r *Replica) mayHaveLost(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
 	if !reply.HasRecord() && r.store.MayHold(own) {
 		return true

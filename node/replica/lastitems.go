@@ -7,16 +7,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Limits for [lastItems], which amount to 2 MiB of entries and at most 8 MiB of names. If a replica has
-// missed more writes than this, a new home must read all items.
+// These constants limit [lastItems], the list of recently written collection items, to 2 MiB of entries and
+// at most 8 MiB of names. If a replica has missed more writes than the list holds, the node that takes over a
+// key must read the whole collection.
 const (
 	maxLastItems    = 1 << 16
 	maxLastItemName = 128
 )
 
-// lastItems remembers the collection items that home nodes wrote most recently. The replicas of a large
-// collection nearly always differ only in these items, so a new home need not read the whole collection while
-// clients wait. It is safe for concurrent use.
+// lastItems remembers the most recently written collection items of linearizable buckets. The replicas of a
+// large collection nearly always differ only in these items. A key's new home (the replica that orders its
+// writes) therefore need not read the whole collection while clients wait. It is safe for concurrent use.
 type lastItems struct {
 	mu    sync.Mutex
 	items []lastItem // ring buffer

@@ -29,8 +29,8 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	if !r.tracker.Registered() {
 		return reply, errNotRegistered()
 	}
-	// Check the sync state before and after listing: the listing misses records that are merged or lost while
-	// it runs.
+	// Check for stale partitions both before and after listing, because the listing misses records that are
+	// merged or lost while it runs.
 	behind := r.stalePartitions(v, req.N)
 	for after := req.After; len(reply.Names) < req.Limit; {
 		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listBatch, req.Limit-len(reply.Names)))
@@ -69,8 +69,8 @@ func listError(err error) error {
 	}
 }
 
-// stalePartitions returns the partitions that this node owns but cannot vouch for, because it is catching up
-// or may have lost records. Its replies for those partitions do not count toward a quorum.
+// stalePartitions returns the partitions that this node owns but whose data may be incomplete, because it is
+// catching up or may have lost records. Its replies for those partitions do not count toward a quorum.
 func (r *Replica) stalePartitions(v ring.View, n int) (all []uint16) {
 	for i := range v.Partitions() {
 		p := ring.Partition(i)
@@ -98,7 +98,7 @@ func (r *Replica) hasSuspectLeaf(partition uint16) bool {
 func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.verifyLeaf(l.Slot) {
-		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
+		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf()) // this partition's part of the reply then counts toward no quorum
 		return s, true
 	}
 	since := l.Record.Over(req.At)
@@ -119,8 +119,8 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 	return s, !l.Record.Absent() || l.Items != nil
 }
 
-// countValues returns the number of values that a client sees in r. Versions with a timestamp before since
-// have expired.
+// countValues returns the number of values that a client sees in r. Versions written before the time since
+// count as expired.
 func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
 	if !req.LastWriteWins {
 		values, _ := r.Visible(req.At.Time())

@@ -91,7 +91,8 @@ func TestNamesListsOwnedKeys(t *testing.T) {
 	}
 }
 
-// A corrupt or missing record marks its leaf as suspect, and the listing reports the partition as stale.
+// If a record is corrupt or missing, a listing must mark its Merkle tree leaf as damaged and report the
+// partition as stale.
 func TestNamesWithDamagedRecord(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		r := newTestReplica(t, storage.Options{})

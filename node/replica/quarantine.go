@@ -10,13 +10,14 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// QuarantineStore gives package quarantine access to the replica's store. It implements [quarantine.Records].
+// QuarantineStore gives the replica's store to package quarantine, which sets aside the records of a
+// rolled-back disk for review. It implements [quarantine.Records].
 type QuarantineStore struct{ *Replica }
 
 var _ quarantine.Records = QuarantineStore{}
 
-// stepBytes is the approximate limit on the records and values that one store transaction moves into or out
-// of quarantine.
+// stepBytes is the approximate number of bytes that one store transaction moves into or out of quarantine,
+// where the records of a rolled-back disk await review.
 const stepBytes = 1 << 20
 
 // ScanActive implements [quarantine.Records].
@@ -46,7 +47,7 @@ func (q QuarantineStore) ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) er
 
 // MoveToQuarantine implements [quarantine.Records].
 func (q QuarantineStore) MoveToQuarantine(ctx context.Context, slots []kv.Slot) error {
-	limit := len(slots) // limit on the slots per transaction
+	limit := len(slots) // maximum number of records per transaction
 	for len(slots) > 0 {
 		n, err := q.moveBatch(ctx, slots[:min(limit, len(slots))])
 		damaged, isDamaged := errors.AsType[*damagedError](err)
@@ -64,7 +65,8 @@ func (q QuarantineStore) MoveToQuarantine(ctx context.Context, slots []kv.Slot) 
 	return nil
 }
 
-// damagedError identifies a slot whose record or values are unreadable.
+// damagedError reports that a record or its values are unreadable, and holds the record's storage address
+// (slot).
 type damagedError struct {
 	slot  kv.Slot
 	cause error
@@ -72,7 +74,8 @@ type damagedError struct {
 
 func (e *damagedError) Error() string { return e.cause.Error() }
 
-// wrapDamaged wraps a corruption error in a [damagedError] for the slot. It returns other errors unchanged.
+// wrapDamaged wraps a corruption error in a [damagedError] that names the affected record. It returns other
+// errors unchanged.
 func wrapDamaged(slot kv.Slot, err error) error {
 	if errors.Is(err, storage.ErrCorrupt) {
 		return &damagedError{slot, err}
@@ -80,15 +83,15 @@ func wrapDamaged(slot kv.Slot, err error) error {
 	return err
 }
 
-// moveBatch moves as many slots into quarantine as fit into one transaction, at least one, and returns their
-// number. If the first slot is damaged, it moves none and returns a [damagedError].
+// moveBatch moves as many records into quarantine as fit into one transaction, at least one, and returns
+// their number. If the first record is damaged, it moves none and returns a [damagedError].
 func (q QuarantineStore) moveBatch(ctx context.Context, slots []kv.Slot) (int, error) {
 	var moved int // written by the transaction, which may still run after ctx is done
 	err := q.runSynced(ctx, func(tx *storage.Tx) error {
 		for size := 0; moved < len(slots) && size < stepBytes; moved++ {
 			bytes, err := q.moveRecord(tx, slots[moved])
 			if err != nil && moved > 0 {
-				return nil // the failed slot comes first in the next batch
+				return nil // commit the moves so far; the next batch retries this record and reports its error
 			}
 			if err != nil {
 				return err
@@ -141,8 +144,8 @@ func (q QuarantineStore) readMissingValues(slot kv.Slot, r, dest kv.Record) (blo
 	return blobs, size, nil
 }
 
-// removeDamaged deletes a damaged record. If it was an active record, the other replicas still have it. If it
-// was in quarantine, nothing readable is left to review.
+// removeDamaged deletes a damaged record. This is safe: the other replicas have a copy of an active record,
+// and an unreadable record in quarantine cannot be reviewed anyway.
 func (q QuarantineStore) removeDamaged(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{
@@ -157,7 +160,7 @@ func (q QuarantineStore) Decide(
 	ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, old, present kv.Record, number uint64) quarantine.Verdict,
 ) ([]quarantine.Verdict, error) {
 	verdicts := make([]quarantine.Verdict, 0, len(keys))
-	limit := len(keys) // limit on the keys per transaction
+	limit := len(keys) // maximum number of keys per transaction
 	for len(verdicts) < len(keys) {
 		var step []quarantine.Verdict
 		err := q.runSynced(ctx, func(tx *storage.Tx) error {

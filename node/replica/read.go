@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fetch returns this node's record of a key. If the request addresses this node as a fallback node, the
-// result includes the copies that it keeps for other replicas.
+// Fetch returns this node's record of a key. If the node is asked as a fallback in a sloppy quorum, the
+// result includes the hinted copies that it keeps for other replicas.
 func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	reply, waits, err := r.FetchNow(req)
 	if !waits {
@@ -28,8 +28,8 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if err := r.promiseEpoch(own, req.Epoch); err != nil {
 		return message.FetchReply{}, err
 	}
-	// Check the Merkle tree leaf before reading the record, so that a record repaired between the two steps
-	// is found.
+	// Check for data loss before reading the record. In the opposite order, a repair between the two steps
+	// would make a lost record look as if it had never existed.
 	agrees := req.ItemQuery != nil || r.verifyLeaf(own)
 	reply, err = r.readKey(v, own, req, false)
 	if err == nil && req.ItemQuery != nil && r.mayHaveLost(v, own, req, &reply) {
@@ -40,9 +40,13 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	return reply, err
 }
 
-// FetchNow is the non-blocking form of [Replica.Fetch]. It returns waits if a reap number or home epoch must
-// be stored first, if the request needs a scan, or if the record is missing and its leaf must be read to rule
-// out data loss.
+// FetchNow is the non-blocking form of [Replica.Fetch]. It sets waits, and the caller must use Fetch instead,
+// in these cases:
+//
+//   - The request carries a newer tombstone garbage collection round or leadership epoch, which must be
+//     stored first.
+//   - The request needs a scan.
+//   - The record is missing, and its Merkle tree leaf must be verified to rule out data loss.
 func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
 	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
@@ -62,12 +66,13 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 	return reply, errors.Is(err, errWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
-// readKey reads a key and sets whether the reply counts toward a quorum, provided that the record was found.
-// If noWait is set, it fails with errWouldBlock instead of doing a slow read.
+// readKey reads a key, and sets reply.InSync if the reply may count toward a quorum. For a missing record,
+// the caller must still rule out data loss. If noWait is set, readKey fails with errWouldBlock instead of
+// doing a slow read.
 func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
-	// Read the reap number before the record, so that the record contains nothing that was garbage-collected
-	// under that number. The node must be in sync both before and after the read, because the read misses
-	// data that is merged or lost meanwhile.
+	// Read the number of the last tombstone garbage collection round first, so that the record holds nothing
+	// which that round removed. Check that the node is in sync both before and after the read, because the
+	// read misses data that is merged or lost meanwhile.
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log kv.Record
@@ -106,8 +111,8 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	return reply, nil
 }
 
-// readMerged returns this node's record of a key. If fallback is set, it merges in the copies kept for other
-// replicas.
+// readMerged returns this node's record of a key. If fallback is set, it merges in the hinted copies that the
+// node keeps for other replicas.
 func (r *Replica) readMerged(v ring.View, key kv.Key, fallback bool) (kv.Record, error) {
 	var merged kv.Record
 	for i, slot := range r.slotsOf(v, key, fallback) {
@@ -130,7 +135,8 @@ func (r *Replica) getRecord(slot kv.Slot) (kv.Record, error) {
 	return rec, err
 }
 
-// noteCommit counts a successful write. If the write failed on a damaged record, it marks the leaf suspect.
+// noteCommit counts a successful write. If the write failed on a damaged record, it marks the record's Merkle
+// tree leaf for repair.
 func (r *Replica) noteCommit(slot kv.Slot, err error) {
 	if err == nil {
 		r.acked.Add(1)
@@ -146,18 +152,18 @@ func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 	}
 }
 
-// isInSync reports whether this node's reply for a slot counts toward a quorum. The node must have merged
-// from all replicas of the partition, however few the request reads, because a record may have been written
-// with a larger n. No record in a suspect leaf counts, because the replacement for a damaged record may lack
-// data that only the damaged one held.
+// isInSync reports whether this node's reply for a record counts toward a quorum. The node must have caught
+// up with all replicas of the partition, not only the request's n, because the record may have been written
+// with a larger n. The record's Merkle tree leaf must also not be suspected of data loss, because a repaired
+// record may lack data that only the damaged one held.
 func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
 	return r.tracker.Registered() && r.tracker.InSync(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
 		!r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 }
 
-// verifyLeaf reports whether the records in a key's leaf match the Merkle tree, and marks the leaf suspect if
-// they differ. A missing key counts as absent only if they match, because a damaged disk block hides its
-// records.
+// verifyLeaf reports whether the stored records in a key's Merkle tree leaf match the leaf's hash, and marks
+// the leaf as damaged if not. A damaged disk block hides its records, so a missing key counts as absent only
+// after this check.
 func (r *Replica) verifyLeaf(slot kv.Slot) bool {
 	err := r.store.CheckLeaf(slot.Partition, slot.Key.Leaf())
 	if errors.Is(err, storage.ErrLeafMismatch) {
@@ -166,8 +172,8 @@ func (r *Replica) verifyLeaf(slot kv.Slot) bool {
 	return err == nil
 }
 
-// Inspect returns this node's own record of a key, and the copies that it keeps for other replicas, by node.
-// It checks no fence and is meant for diagnostics.
+// Inspect returns this node's own record of a key, and the hinted copies that it keeps for other replicas, by
+// node. It is meant for diagnostics, and does not check the caller's ring layout.
 func (r *Replica) Inspect(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) {
 	v := r.view()
 	own, err := r.store.Get(slotOf(v, key, 0))
@@ -187,8 +193,8 @@ func (r *Replica) Inspect(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error
 	return own, hints, nil
 }
 
-// ValueOf returns the bytes of a sibling that this node stores. It checks no fence and is meant for
-// diagnostics.
+// ValueOf returns the bytes of a sibling that this node stores. It is meant for diagnostics, and does not
+// check the caller's ring layout.
 func (r *Replica) ValueOf(key kv.Key, target kv.NodeID, s kv.Version) ([]byte, error) {
 	if !s.Value.External {
 		return s.Value.Inline, nil
@@ -213,8 +219,9 @@ func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
 	return nil, clientError(err)
 }
 
-// noteValueError schedules a check of the leaf if the stored record refers to the unreadable value. Other
-// failures are normal, because a peer may request a value that this node never had or has replaced.
+// noteValueError handles a failed read of a large value. If the stored record refers to that value, it
+// schedules a check of the record's Merkle tree leaf. Other failures are normal, because a peer may request a
+// value that this node never had or has replaced.
 func (r *Replica) noteValueError(slot kv.Slot, dot vclock.Dot, err error) {
 	if slot.Target != 0 || !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNotFound) {
 		return

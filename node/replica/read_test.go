@@ -15,14 +15,15 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fakeTracker is a SyncTracker that reports a registered, in-sync node until a test changes it.
+// fakeTracker is a SyncTracker that reports a healthy node, registered with the cluster and caught up, until
+// a test changes it.
 type fakeTracker struct {
 	mu           sync.Mutex
 	unregistered bool
 	behind       bool
 	unsynced     int         // number of calls to BeforeUnsynced
 	unsyncedErr  error       // error that BeforeUnsynced returns
-	lastOwners   []kv.NodeID // owners argument of the last sync state query
+	lastOwners   []kv.NodeID // the owners argument of the last call to InSync
 	suspects     map[leafID]bool
 }
 
@@ -75,17 +76,17 @@ func (l *fakeTracker) BeforeUnsynced() error {
 	return l.unsyncedErr
 }
 
-// slot returns the slot of this node's own record of key.
+// slot returns the storage address of this node's own record of key.
 func (r *testReplica) slot(key kv.Key) kv.Slot { return slotOf(r.view, key, 0) }
 
-// isNotReady reports whether err is the error of an unregistered node.
+// isNotReady reports whether err says that the node has not yet registered its start with the cluster.
 func isNotReady(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeNotReady && e.Outcome == kv.NotApplied && e.RetryAfter > 0
 }
 
-// An unregistered node accepts no writes. It still serves reads, but its replies do not count toward a
-// quorum.
+// Until a node has registered its start with the cluster, it accepts no writes. It still serves reads, but
+// its replies do not count toward a quorum.
 func TestUnregistered(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -143,8 +144,8 @@ func TestFetchReportsSyncState(t *testing.T) {
 	}
 }
 
-// The sync state is checked against all owners in all active layouts, because a record may have been written
-// with a larger n than the read uses.
+// A node counts as in sync only if it has caught up with all owners in all active ring layouts, because a
+// record may have been written with a larger n than the read uses.
 func TestSyncStateCoversAllOwners(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 6, 1)
@@ -219,7 +220,8 @@ func TestFetchNow(t *testing.T) {
 	}
 }
 
-// Reading a damaged large value schedules a check, and storing another node's copy restores the value.
+// Reading a damaged large value schedules an integrity check, and storing another node's copy restores the
+// value.
 func TestLostValue(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	big := bytes.Repeat([]byte("big"), kv.InlineLimit)

@@ -16,20 +16,20 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// Prefixes of the metadata keys that store the reap number and the home epoch of each partition. The
-// partition follows as four hexadecimal digits.
+// These metadata key prefixes store each partition's tombstone garbage collection round (reap number) and
+// leadership term (home epoch). The partition follows as four hexadecimal digits.
 const (
 	reapPrefix = "reap/"
 	homePrefix = "home/"
 )
 
-// partitionNumber is the reap number or the home epoch of one partition. The reap number is the last round of
-// tombstone garbage collection that the node knows. A record that was read elsewhere under a lower number may
+// partitionNumber is one of two counters of a partition: its leadership term (home epoch), or its last round
+// of tombstone garbage collection (reap number). A record that another node read before that round may
 // contain data that has since been removed.
 //
-// A number becomes known when the store's commit order reaches it, so that no later step merges under an
-// older number. It becomes stored when it is on disk. Outgoing records carry the stored number, because a
-// number that is lost in a crash could be reused for another round.
+// A new value becomes known when the store's commit goroutine applies it, so that all later writes are
+// checked against it. It becomes stored when it is on disk. Outgoing records carry the stored value, because
+// a value that is lost in a crash could be reused for another round.
 //
 // Invariant: stored <= known, and they are equal while no change is pending.
 type partitionNumber struct {
@@ -37,14 +37,14 @@ type partitionNumber struct {
 	pending       int // number of changes that are applied but not yet committed
 }
 
-// numberTable holds either the reap numbers or the home epochs of all partitions. It is safe for concurrent
-// use.
+// numberTable holds one counter per partition: either the tombstone garbage collection round (reap number) or
+// the leadership term (home epoch). It is safe for concurrent use.
 type numberTable struct {
 	store  *storage.Store
 	prefix string // prefix of the table's metadata keys
 
 	mu          sync.RWMutex
-	byPartition map[uint16]partitionNumber // nonzero numbers, by partition
+	byPartition map[uint16]partitionNumber // counters by partition; zero counters are omitted
 }
 
 func (n *numberTable) metaKey(partition uint16) string {
@@ -75,17 +75,19 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 	return n.byPartition[partition]
 }
 
-// getStored returns the durable number of a partition, which outgoing records carry. Call it before reading
-// the record.
+// getStored returns the on-disk value of a partition's counter, such as its garbage collection round. Records
+// sent to other nodes carry this value, which must be read before the record.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
-// getKnown returns the known number of a partition, and whether that number is on disk.
+// getKnown returns the latest in-memory value of a partition's counter, and whether that value is also on
+// disk.
 func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 	at := n.get(partition)
 	return at.known, at.known == at.stored
 }
 
-// checkReap rejects data that was read under a lower reap number than the known one.
+// checkReap rejects data that was read before the partition's latest round of tombstone garbage collection.
+// reap is the round that the data's sender knew.
 func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	if at := n.get(partition); reap < at.known {
 		return &message.StaleReapError{Number: at.known}
@@ -93,8 +95,8 @@ func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	return nil
 }
 
-// beginRaise raises the known number of a partition. It must be called in the store's commit order, and be
-// followed by finishRaise.
+// beginRaise raises a partition's counter in memory, ahead of the commit. It must be called in the store's
+// commit order, and be followed by finishRaise.
 func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -104,8 +106,8 @@ func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.byPartition[partition] = at
 }
 
-// invalidate increments the known number without storing it, so that the current home epoch is rejected from
-// now on. It must be called in the store's commit order.
+// invalidate increments a partition's epoch (leadership term) in memory only, so that requests with the
+// current epoch are rejected from now on. It must be called in the store's commit order.
 func (n *numberTable) invalidate(partition uint16) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -128,19 +130,20 @@ func (n *numberTable) finishRaise(partition uint16, to uint64, err error) {
 	n.byPartition[partition] = at
 }
 
-// ReapNumber returns the reap number (tombstone garbage collection round) that this node knows for a partition.
-// Inside a store step, it returns the number that applies to that step. The number may not be on disk yet, so
-// outgoing records must carry the one from [Replica.Read] or [Replica.Parcels].
+// ReapNumber returns the latest round of tombstone garbage collection that this node knows for a partition.
+// Inside a store transaction, it returns the round as of that transaction. The number may not be on disk yet,
+// so records sent to other nodes must carry the one from [Replica.Read] or [Replica.Parcels].
 func (r *Replica) ReapNumber(partition uint16) uint64 { return r.reapNumbers.get(partition).known }
 
-// StoredReapNumber returns the durable reap number of a partition, which outgoing records must carry. Call it
-// before reading the records.
+// StoredReapNumber returns a partition's latest tombstone garbage collection round that is on disk. Records
+// sent to other nodes must carry this number. Call it before reading the records.
 func (r *Replica) StoredReapNumber(partition uint16) uint64 {
 	return r.reapNumbers.getStored(partition)
 }
 
-// Numbers returns the known nonzero reap numbers by partition, for a node that has lost its own. They need
-// not be on disk yet, because a higher number only makes that node reject more.
+// Numbers returns the latest tombstone garbage collection round of each partition that has had one, for a
+// node that has lost this information. The rounds need not be on disk yet, because a higher round only makes
+// that node reject more old records.
 func (r *Replica) Numbers() map[uint16]uint64 { return r.reapNumbers.snapshot() }
 
 func (n *numberTable) snapshot() map[uint16]uint64 {
@@ -153,18 +156,18 @@ func (n *numberTable) snapshot() map[uint16]uint64 {
 	return all
 }
 
-// Read returns the record in a slot, and the partition's durable reap number from just before the read.
+// Read returns a stored record, and the number of the partition's last tombstone garbage collection round
+// that was on disk just before the read.
 func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 	reap := r.reapNumbers.getStored(slot.Partition)
 	rec, err := r.getRecord(slot)
 	return rec, reap, clientError(err)
 }
 
-// Raise raises a partition's reap number to at least to, and returns once the number is on disk.
-//
-// A node may adopt any higher number that it sees: no garbage collection round completes without its
-// confirmation, which it then refuses for that round. The exception is an unregistered node, whose disk may
-// have been rolled back so that it has forgotten a confirmation. On such a node Raise fails.
+// Raise advances a partition's tombstone garbage collection round to at least the given number, and returns
+// once that is on disk. Skipping ahead is safe: a round completes only with this node's confirmation, which
+// the node refuses for a round that it has skipped to. Raise fails until the node has registered its start
+// with the cluster, because its disk may have been rolled back and have lost a confirmation.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
 	if r.reapNumbers.getStored(partition) >= to {
 		return nil
@@ -175,9 +178,9 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 	return r.RecoverReapNumber(ctx, partition, to)
 }
 
-// RecoverReapNumber durably raises a partition's reap number before the node accepts any writes. Call it only
-// if the disk is known not to have been rolled back, because a rolled-back disk must not appear to have
-// confirmed a garbage collection round.
+// RecoverReapNumber durably advances a partition's tombstone garbage collection round, even before the node
+// accepts writes. Call it only if the disk is known not to have been rolled back, because a rolled-back disk
+// must not appear to have confirmed a round.
 func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to uint64) error {
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
@@ -195,8 +198,8 @@ func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uin
 	}
 }
 
-// tryRaise raises a number on behalf of a reader, and waits for at most one commit. It ignores failures,
-// because the reply carries the actual number.
+// tryRaise raises a partition's counter in n to the value that a read request asks for, and waits for at most
+// one commit. It ignores failures, because the reply carries the counter's actual value.
 func (r *Replica) tryRaise(n *numberTable, partition uint16, to uint64) {
 	if n.getStored(partition) >= to || !r.tracker.Registered() {
 		return
@@ -241,8 +244,8 @@ func decodeNumber(meta []byte) (uint64, error) {
 
 var _ reap.Store = (*Replica)(nil)
 
-// Step implements [reap.Store]. It lets a round of tombstone garbage collection change several records and
-// the reap number in one store transaction.
+// Step implements [reap.Store]. It lets tombstone garbage collection change several records and the
+// partition's round number in one store transaction.
 func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) error {
 	s := reapTx{replica: r} // only the store's commit goroutine uses s until Done is called
 	done := make(chan error, 1)
@@ -286,16 +289,17 @@ type raisedNumber struct {
 	number    uint64
 }
 
-// Put replaces a record with a smaller version of itself, so it needs no large values. Watchers get no event,
-// because the removed data was already invisible to clients.
+// Put replaces a record with a copy from which garbage collection has removed data, so there are no new large
+// values to store. Watchers get no event, because the removed data was already invisible to clients.
 func (s *reapTx) Put(slot kv.Slot, rec kv.Record) {
 	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: true})
 }
 
-// Session returns the session in which dots (version ids) are currently assigned.
+// Session returns the current session number. It changes whenever a dot (version id) may have been lost, so
+// that no dot is assigned twice.
 func (s *reapTx) Session() uint64 { return s.replica.currentSession(s.Tx.Session()) }
 
-// ReapNumber returns the reap number of a partition.
+// ReapNumber returns a partition's latest round of tombstone garbage collection.
 func (s *reapTx) ReapNumber(partition uint16) (uint64, error) {
 	meta, err := s.Meta(s.replica.reapNumbers.metaKey(partition))
 	if err != nil {
@@ -304,8 +308,8 @@ func (s *reapTx) ReapNumber(partition uint16) (uint64, error) {
 	return decodeNumber(meta)
 }
 
-// Raise sets the reap number of a partition to a higher value. The number takes effect immediately, before
-// the commit, so that all later requests see it.
+// Raise advances a partition's tombstone garbage collection round. The new round takes effect immediately,
+// before the commit, so that all later requests see it.
 func (s *reapTx) Raise(partition uint16, to uint64) {
 	s.SetMeta(s.replica.reapNumbers.metaKey(partition), binary.AppendUvarint(nil, to))
 	s.replica.reapNumbers.beginRaise(partition, to)

@@ -23,7 +23,8 @@ func (r *testReplica) raiseTo(to uint64) {
 	}
 }
 
-// staleNumber returns the reap number in a StaleReapError, or zero for any other error.
+// staleNumber returns the garbage collection round that a StaleReapError reports, or zero for any other
+// error.
 func staleNumber(err error) uint64 {
 	if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
 		return stale.Number
@@ -55,8 +56,8 @@ func TestNumbersAreDurable(t *testing.T) {
 	}
 }
 
-// A fetch can require a minimum reap number, which the replica adopts first. An unregistered replica does not
-// adopt it, and replies with its lower number.
+// If a fetch names a newer tombstone garbage collection round, the replica advances to that round before it
+// reads. A replica that has not registered with the cluster replies with its older round instead.
 func TestFetchAdoptsReapNumber(t *testing.T) {
 	for _, unregistered := range []bool{false, true} {
 		r := newTestReplica(t, storage.Options{})
@@ -92,8 +93,8 @@ func TestDamagedNumber(t *testing.T) {
 	}
 }
 
-// Writes, fallback writes and repairs that carry a lower reap number are rejected and store nothing. An equal
-// or higher number is accepted.
+// Writes, hinted writes and repairs that carry an outdated tombstone garbage collection round are rejected
+// and store nothing. The current round or a later one is accepted.
 func TestStaleNumbersAreRefused(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, take := range map[string]func(r *testReplica, reap uint64) error{
@@ -127,7 +128,7 @@ func TestStaleNumbersAreRefused(t *testing.T) {
 }
 
 // blockStore blocks the store's commit goroutine until release is called. Updates submitted meanwhile are
-// committed together in the next round.
+// then committed in one batch.
 func (r *testReplica) blockStore() (release func()) {
 	begun, end := make(chan bool), make(chan bool)
 	ended := make(chan error, 1)
@@ -147,9 +148,9 @@ func (r *testReplica) blockStore() (release func()) {
 	}
 }
 
-// A reap number applies from its position in the commit order, but is sent to other nodes only once it is on
-// disk. So an older record later in the same commit round is rejected, and Assign is deferred to the next
-// round.
+// A new tombstone garbage collection round applies to later writes in the same commit batch, but is sent to
+// other nodes only once it is on disk. So within that batch, a record from an older round is rejected, and
+// Assign is deferred to the next batch.
 func TestNumbersInOneRound(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -191,7 +192,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	}
 }
 
-// If the commit of a reap number fails, the number in memory is rolled back.
+// If storing a new garbage collection round number fails, the number in memory is rolled back.
 func TestNumberThatIsNotStored(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	r.raiseTo(3)
@@ -206,8 +207,8 @@ func TestNumberThatIsNotStored(t *testing.T) {
 	r.raiseTo(4)
 }
 
-// For any interleaving of raises and commits, the known number is never below the stored one, and they are
-// equal when nothing is pending.
+// For any interleaving of increases and commits, a partition's in-memory counter is never below the one on
+// disk, and they are equal when no commit is pending.
 func TestNumbersSettle(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := numberTable{byPartition: make(map[uint16]partitionNumber)}

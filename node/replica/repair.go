@@ -19,16 +19,15 @@ import (
 // pageBytes limits the size of the keys and records in one reply. A page may exceed it by one record.
 const pageBytes = 1 << 20
 
-// yieldEvery is the number of records that a pull reads before it yields the processor. Without yielding,
-// client requests would wait behind the pull at every goroutine handoff.
+// yieldEvery is the number of records that a repair request reads before it yields the processor. Without
+// yielding, client requests would wait behind the repair at every goroutine handoff.
 const yieldEvery = 32
 
 // Parcels returns this node's encoded records for keys, in the order of the keys and about 1 MiB at a time.
-// taken is the number of keys that the page covers; a covered key that is missing from parcels is unreadable.
-// If fallback is set, each record is merged with the copies that this node keeps for other replicas. fence is
-// the digest of the requester's view.
-//
-// Parcels also works while this node is unregistered or catching up.
+// taken is the number of keys processed; a processed key that is missing from parcels is unreadable. If
+// fallback is set, each record is merged with the hinted copies that this node keeps for other replicas.
+// fence is the digest of the requester's ring layouts. Parcels also works while this node is starting or
+// catching up.
 func (r *Replica) Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error) {
 	v, err := r.checkFence(fence)
 	if err != nil {
@@ -61,10 +60,10 @@ func parcelSize(p kv.Parcel) int { return p.Key.Size() + len(p.Record) + 16 }
 
 var errPageFull = errors.New("the page is full")
 
-// LeafParcels returns the encoded records in some Merkle tree leaves of a partition, limited to the keys that
-// node to owns. It follows the order of leaves and returns about 1 MiB at a time; more reports that records
-// remain. If after is set, the first leaf is read from after that key. Unreadable records are skipped, which
-// damaged reports.
+// LeafParcels returns the encoded records in the given Merkle tree leaves of a partition, in the order of the
+// leaves. It includes only keys that the requesting node (the argument to) owns. It returns about 1 MiB at a
+// time, and sets more if records remain. If the argument after is set, the first leaf resumes after that key.
+// It skips unreadable records, and sets damaged if there were any.
 func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 	parcels []kv.Parcel, more, damaged bool, err error,
 ) {
@@ -109,8 +108,8 @@ func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leav
 	return parcels, false, damaged, nil
 }
 
-// countAdjacentLeaves returns how many leaves at the start of the list one range scan can read without
-// meeting records of other leaves.
+// countAdjacentLeaves returns how many of the given Merkle tree leaves, counting from the first, one range
+// scan can read without meeting records of other leaves.
 func (r *Replica) countAdjacentLeaves(partition uint16, leaves []uint8) int {
 	n := 1
 	for ; n < len(leaves); n++ {
@@ -123,7 +122,8 @@ func (r *Replica) countAdjacentLeaves(partition uint16, leaves []uint8) int {
 	return n
 }
 
-// markDamagedLeaves scans the given leaves and marks each one that contains a damaged record as suspect.
+// markDamagedLeaves scans the given Merkle tree leaves, and marks each one that contains a damaged record for
+// repair.
 func (r *Replica) markDamagedLeaves(partition uint16, leaves []uint8) {
 	for _, leaf := range leaves {
 		err := r.store.ScanLeaf(partition, leaf, func(kv.Key, kv.Record, uint64) error { return nil })
@@ -135,23 +135,24 @@ func (r *Replica) markDamagedLeaves(partition uint16, leaves []uint8) {
 
 // Concurrency limits for one call to MergeParcels.
 const (
-	maxPendingMerges = 1024 // merges waiting in the store's queue
+	maxPendingMerges = 1024 // record merges waiting in the store's queue
 	maxValueFetches  = 4    // records whose large values are being fetched
 )
 
 // ValueFetcher fetches a large value, which is stored outside its record, from the node that sent the record.
 type ValueFetcher = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)
 
-// MergeParcels merges encoded records that another node read under the view whose digest is fence. Each
-// record is merged in the store's commit order. The result has one entry per record, which is nil if this
-// node now holds the whole record or the record was empty. values fetches the large values that this node
-// lacks. The merged records are durable only after [Replica.Sync].
+// MergeParcels merges encoded records from another node into the store, in the store's commit order. fence is
+// the digest of that node's ring layouts, and the function values fetches the large values that this node
+// lacks. The result has one error per record, which is nil if this node now holds the whole record or the
+// record was empty. The merged records are durable only after [Replica.Sync].
 //
-// A damaged local record is overwritten only if its Merkle tree leaf is already marked suspect. Otherwise the
-// error is [storage.ErrCorrupt], and the leaf becomes suspect.
+// A damaged local record is overwritten only if its Merkle tree leaf is already marked as suspected of data
+// loss. Otherwise the error is [storage.ErrCorrupt], and the leaf gets that mark.
 //
-// A record with a lower reap number than this node's is rejected with a [message.StaleReapError]. A record of
-// a key that this node neither owns nor holds is rejected with [message.ErrNotOwner].
+// A record that was read before the latest round of tombstone garbage collection is rejected with a
+// [message.StaleReapError]. A record of a key that this node neither owns nor holds is rejected with
+// [message.ErrNotOwner].
 func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values ValueFetcher) []error {
 	m := &mergeCall{r: r, fence: fence, parcels: parcels, results: make(chan mergeResult, len(parcels)), errs: make([]error, len(parcels))}
 	v, err := r.admitWrite(fence)
@@ -179,7 +180,7 @@ type mergeCall struct {
 	results chan mergeResult
 }
 
-// mergeResult is the outcome of merging the record at one index.
+// mergeResult is the result of merging one record, with that record's index in the MergeParcels call.
 type mergeResult struct {
 	index int
 	err   error
@@ -293,7 +294,7 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 				return err
 			}
 			read := tx.Get
-			if suspect { // overwrite a damaged record only after its leaf has been marked suspect
+			if suspect { // overwrite a damaged record only once the data loss is recorded for its Merkle leaf
 				read = tx.GetForRepair
 			}
 			old, err := read(slot)
@@ -336,13 +337,14 @@ func (r *Replica) Sync(ctx context.Context) error {
 	}
 }
 
-// These constants define how many keys a node offers to repair per request. The offer falls to zero as the
+// These constants define how many keys a node accepts in one repair request. The number falls to zero as the
 // store's queue fills.
 const (
-	// maxRepairKeys is the offer of an idle node. It occupies the store, and delays writes, for a few
-	// milliseconds.
+	// maxRepairKeys is how many keys an idle node accepts in one repair request. Merging that many delays
+	// client writes by a few milliseconds.
 	maxRepairKeys = 384
-	// queuedPerRepairKey is the number of queued updates that lower the offer by one key.
+	// queuedPerRepairKey is how many updates in the store's queue reduce the size of a repair request by one
+	// key.
 	queuedPerRepairKey = 4
 )
 

@@ -51,7 +51,7 @@ func byLeaf(a, b kv.Key) int {
 	return compareStored(a, b)
 }
 
-// compareStored orders the keys of one leaf in the store's scan order.
+// compareStored orders the keys of one Merkle tree leaf as the store scans them.
 func compareStored(a, b kv.Key) int {
 	return cmp.Or(cmp.Compare(len(a.Bucket), len(b.Bucket)), strings.Compare(a.Bucket, b.Bucket), strings.Compare(a.Name, b.Name))
 }
@@ -97,7 +97,8 @@ func TestParcels(t *testing.T) {
 			t.Errorf("fallback %v: %v", fallback, got)
 		}
 	}
-	// An unregistered replica still serves records, but only under its own view.
+	// A replica that has not registered with the cluster still serves records, but only to nodes with the
+	// same ring layout.
 	r.fake.set(func() { r.fake.unregistered = true })
 	if _, _, err := r.Parcels(r.view.Digest(), []kv.Key{key}, false); err != nil {
 		t.Error(err)
@@ -159,8 +160,8 @@ func TestPagesOfLeaves(t *testing.T) {
 	}
 }
 
-// When one scan covers several leaves, only the requested leaves are returned, and only the leaves with
-// damaged records become suspect.
+// When one scan covers several Merkle tree leaves, it returns only the requested leaves, and marks only those
+// with damaged records for repair.
 func TestScanOfSeveralLeaves(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	keys := r.fill(60, 100)
@@ -224,7 +225,8 @@ func (r *testReplica) corruptRecord(key kv.Key, hidden bool) {
 	}
 }
 
-// A damaged record is never reported as absent, either to a read or to a pull, and its leaf becomes suspect.
+// A damaged record is never reported as absent, either to a read or to a repair request, and its Merkle tree
+// leaf is marked for repair.
 func TestDamagedRecords(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		t.Run(fmt.Sprintf("hidden %v", hidden), func(t *testing.T) {
@@ -265,8 +267,8 @@ func (r *testReplica) keyInSameLeaf(key kv.Key) kv.Key {
 	return other
 }
 
-// A missing key in a damaged leaf counts as absent while the store knows that the key never existed. A
-// restart loses that knowledge.
+// A missing key in a damaged Merkle tree leaf counts as absent only while the store knows that the key never
+// existed. A restart loses that knowledge.
 func TestAbsentKeyInDamagedLeaf(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -345,7 +347,8 @@ func TestSync(t *testing.T) {
 	}
 }
 
-// A node merges the records of keys that it owns or already holds. It checks the view again at commit time.
+// A node merges only the records of keys that it owns or already holds. It checks the ring layout again at
+// commit time.
 func TestMergeOfUnownedKey(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
@@ -388,7 +391,8 @@ func TestMergeFetchesValues(t *testing.T) {
 	if errs[0] != nil || !errors.Is(errs[1], errGone) || errs[2] != nil {
 		t.Fatal(errs)
 	}
-	if err := errors.Join(r.mergeRecords([]kv.Blob{blobB}, b)...); err != nil { // the value of a is already stored
+	// omit the large value of record a, which is already stored
+	if err := errors.Join(r.mergeRecords([]kv.Blob{blobB}, b)...); err != nil {
 		t.Fatal(err)
 	}
 	other, _ := withValue(kv.Record{}, 5, big+"d", 3)
@@ -435,8 +439,8 @@ func TestFetchesAreBounded(t *testing.T) {
 	}
 }
 
-// The first merge into a damaged record marks its leaf as suspect, and the second replaces the record.
-// Replies do not count toward a quorum while the leaf is suspect.
+// The first merge into a damaged record marks its Merkle tree leaf as suspected of data loss, and the second
+// replaces the record. Replies do not count toward a quorum while the leaf is marked.
 func TestDamagedRecordIsReplaced(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -540,8 +544,8 @@ func TestUnsynced(t *testing.T) {
 	}
 }
 
-// A garbage collection step changes records and the reap number atomically. The new number applies to all
-// later writes.
+// A tombstone garbage collection step changes records and the round number atomically. All later writes are
+// checked against the new round.
 func TestStep(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)

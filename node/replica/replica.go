@@ -50,16 +50,17 @@ type Replica struct {
 	reused        atomic.Uint64
 	abortedWrites atomic.Uint64
 
-	fencedBuckets sync.Map // set of bucket names; see [Replica.isFenced]
+	fencedBuckets sync.Map // buckets known to accept only linearizable writes; see [Replica.isFenced]
 
-	storeCalls sync.Pool // pool of *storeCall, since every write causes one on each replica
+	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
 }
 
 // SyncTracker tracks whether this node's data is complete enough to count toward quorums. Its methods are
 // safe for concurrent use, and only BeforeUnsynced may block.
 type SyncTracker interface {
-	// Registered reports whether the cluster has recorded this start of the node. Until then the node accepts
-	// no writes, and its replies do not count toward quorums.
+	// Registered reports whether the cluster has recorded the node's latest process start, which rules out an
+	// unnoticed rollback of its disk. Until then the node accepts no writes, and its replies do not count
+	// toward quorums.
 	Registered() bool
 	// InSync reports whether this node has merged everything that the given replicas of a partition hold.
 	// owners includes this node.
@@ -67,13 +68,13 @@ type SyncTracker interface {
 	// IsSuspect reports whether the disk has lost data in a Merkle tree leaf, and the leaf has not yet been
 	// merged from all other replicas.
 	IsSuspect(partition uint16, leaf uint8) bool
-	// SuspectCount returns the number of suspect leaves.
+	// SuspectCount returns the number of Merkle tree leaves that have lost data and await repair.
 	SuspectCount() int
-	// MarkSuspect marks a leaf as having lost data. It must be called before anything in the leaf is
-	// repaired.
+	// MarkSuspect marks a Merkle tree leaf as having lost data. It must be called before anything in the leaf
+	// is repaired.
 	MarkSuspect(partition uint16, leaf uint8)
-	// BeforeUnsynced must return nil before a write is acknowledged without a sync. It waits for the disk
-	// only once per process.
+	// BeforeUnsynced records on disk that a crash may lose acknowledged writes. It must succeed before any
+	// write is acknowledged without an fsync. Only the first call in a process waits for the disk.
 	BeforeUnsynced() error
 }
 
@@ -83,8 +84,8 @@ type Config struct {
 	Store *storage.Store
 	// View returns the cluster layouts that the node currently knows.
 	View func() ring.View
-	// PendingView returns the view that repairs use. It includes the proposed layout, so that joining nodes
-	// can copy their data before that layout is active.
+	// PendingView returns the ring layouts that repairs use. They include a proposed layout, so that joining
+	// nodes can copy their data before that layout is active.
 	PendingView func() ring.View
 	// Sync makes writes with the default durability reach the disk before they are acknowledged.
 	Sync    bool
@@ -92,14 +93,15 @@ type Config struct {
 	// ScheduleCheck schedules a check of the records and large values in a Merkle tree leaf, after one of its
 	// values was unreadable. It must not block.
 	ScheduleCheck func(partition uint16, leaf uint8)
-	// HomeBuckets tracks which buckets have homes. If it is nil, no bucket has them.
+	// HomeBuckets tracks which buckets are linearizable. If it is nil, none is.
 	HomeBuckets HomeBuckets
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
 }
 
-// New returns a replica for c.Store, and loads the reap numbers and home epochs from that store.
+// New returns a replica for c.Store. It loads each partition's garbage collection round and leadership epoch
+// from that store.
 func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
@@ -122,8 +124,9 @@ func (r *Replica) Lease(req message.LeaseRequest) error {
 	return r.leases.Handle(req, time.Now())
 }
 
-// ReusedDots returns how often, since this node started, it has received a write that carries one of its own
-// actor ids but that it never made. Such a write means that a copy of its data directory is running.
+// ReusedDots counts the writes received since startup that carry one of this node's version vector ids
+// (actors), although this node never made them. Such a write means that another process runs on a copy of its
+// data directory.
 func (r *Replica) ReusedDots() uint64 { return r.reused.Load() }
 
 // Acknowledged returns the number of writes that this node has stored and acknowledged since it started.
@@ -138,8 +141,8 @@ func (r *Replica) needsSync(d message.Durability) (bool, error) {
 	return false, clientError(r.tracker.BeforeUnsynced())
 }
 
-// clientError converts a store error into an error for clients. The errors for a full queue or disk promise
-// that nothing was applied.
+// clientError converts a store error into an error for clients. The errors for a full queue or a full disk
+// guarantee that the write was not applied.
 func clientError(err error) error {
 	refuse := func(code kv.Code, remedy string) error {
 		return &kv.Error{Code: code, Outcome: kv.NotApplied, Message: fmt.Sprintf("%v: %s", err, remedy), RetryAfter: time.Second}
@@ -155,8 +158,8 @@ func clientError(err error) error {
 	return err
 }
 
-// checkFence returns the current view of the cluster layout, or an error if the request was made under a view
-// with a different digest.
+// checkFence returns this node's view of the ring layout, or an error if its digest differs from the one in
+// the request.
 func (r *Replica) checkFence(digest uint64) (ring.View, error) {
 	v := r.view()
 	if v.Digest() != digest {
@@ -165,8 +168,8 @@ func (r *Replica) checkFence(digest uint64) (ring.View, error) {
 	return v, nil
 }
 
-// admitWrite is checkFence for requests that change records. It also rejects them until the node has
-// registered its start with the cluster, because its disk may have been rolled back.
+// admitWrite checks a write's ring layout digest, like checkFence. It also rejects the write until the node
+// has registered its start with the cluster, because its disk may have been rolled back.
 func (r *Replica) admitWrite(digest uint64) (ring.View, error) {
 	if !r.tracker.Registered() {
 		return ring.View{}, errNotRegistered()
@@ -181,14 +184,14 @@ func errNotRegistered() error {
 	}
 }
 
-// ownsKey reports whether a node is among the first n replicas of a key in any active layout.
+// ownsKey reports whether a node is among the first n replicas of a key in any active ring layout.
 func ownsKey(v ring.View, key kv.Key, n uint8, id kv.NodeID) bool {
 	return v.Owns(id, v.Partition(key.Hash()), int(n))
 }
 
-// slotsOf returns the storage slots in which this node may hold a key. The first is its own record. If
-// fallback is set, the slots that it keeps for other nodes follow, even for nodes that have ceased to own the
-// key.
+// slotsOf returns the storage addresses (slots) at which this node may hold a key. The first is that of its
+// own record. If fallback is set, those of the hinted copies for other nodes follow, even for nodes that have
+// ceased to own the key.
 func (r *Replica) slotsOf(v ring.View, key kv.Key, fallback bool) []kv.Slot {
 	list := []kv.Slot{slotOf(v, key, 0)}
 	if !fallback {

@@ -35,9 +35,11 @@ type testReplica struct {
 	engine engine.Engine
 	view   ring.View
 	fake   *fakeTracker
-	// suspects lists the partition and leaf of every check that the replica has scheduled.
+	// suspects lists the partition and Merkle tree leaf of every integrity check that the replica has
+	// scheduled.
 	suspects [][2]int
-	// onViewRead, if set, is called on each read of the view, counting from 1. It may replace the view.
+	// onViewRead, if set, is called each time the replica reads the ring view, with the number of reads so
+	// far. It may replace the view.
 	onViewRead func(nth int)
 	viewReads  int
 }
@@ -80,7 +82,7 @@ func (r *testReplica) currentView() ring.View {
 	return r.view
 }
 
-// viewOf returns a view with one layout of the given size and version.
+// viewOf returns a ring view that has one layout, with the given number of nodes and version.
 func viewOf(tb testing.TB, size int, version uint64) ring.View {
 	tb.Helper()
 	v, err := ring.View{}.With(layoutOf(tb, size, version, nil))
@@ -141,7 +143,7 @@ func (r *testReplica) fetch(fallback bool) kv.Record {
 	return got.Record
 }
 
-// slotState is the input of a Decide function for a single slot.
+// slotState is the input of an AssignRequest's Decide function, reduced to a single record.
 type slotState struct {
 	message.SlotState
 
@@ -222,8 +224,8 @@ func TestStoreMerges(t *testing.T) {
 	}
 }
 
-// A replica holds the merge of all writes, in whatever order they arrive, and never reports its own dots as
-// reused.
+// A replica holds the merge of all writes, in whatever order they arrive. It never reports its own writes as
+// coming from a copy of its disk.
 func TestStoreIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newTestReplica(t, storage.Options{})
@@ -311,8 +313,8 @@ func TestStoreAsksForValues(t *testing.T) {
 	}
 }
 
-// A node stores only the keys that it owns, and fallback copies for real owners. No read would find any other
-// record.
+// A node stores only the keys that it owns, and hinted copies for nodes that own the key. It rejects other
+// records, because no read would find them.
 func TestStoreOfUnownedKey(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
@@ -373,12 +375,12 @@ func TestHints(t *testing.T) {
 	}
 }
 
-// A request with a different view is rejected on arrival. A write is checked again at commit time, because
-// the view may change in between.
+// A request made under a different ring layout is rejected on arrival. A write is checked again at commit
+// time, because the layout may change in between.
 func TestFence(t *testing.T) {
 	old, next := viewOf(t, 3, 1), viewOf(t, 3, 2)
 	rec, blob := withValue(kv.Record{}, 1, "v", 3)
-	for _, changeAt := range []int{1, 2} { // the view changes at this read of it
+	for _, changeAt := range []int{1, 2} { // the layout changes on arrival (1) or at commit time (2)
 		r := newTestReplica(t, storage.Options{})
 		fence := message.Fence{Digest: old.Digest()}
 		calls := map[string]func() error{
@@ -455,8 +457,8 @@ func TestAssign(t *testing.T) {
 	}
 }
 
-// An assigned dot may have been sent to other replicas even if its commit failed, so it must not be assigned
-// again.
+// A write's dot (version id) may have reached other replicas even if the local commit failed, so it must not
+// be assigned again.
 func TestDotsAreNotAssignedTwice(t *testing.T) {
 	for name, fail := range map[string]struct {
 		blobs []kv.Blob
@@ -493,8 +495,8 @@ func TestDotsAreNotAssignedTwice(t *testing.T) {
 	}
 }
 
-// If a peer sends a write with this node's actor id that this node never made, a copy of its disk must be
-// running. The replica reports that and drops the actor.
+// If a peer sends a write that carries this node's version vector id (actor) but that this node never made, a
+// copy of its disk must be running. The replica must report that and stop using the id.
 func TestReusedDots(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	var mine kv.Mine

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	maxScanChanges = 1024 // approximate limit on the changes in one scan reply
+	maxScanChanges = 1024 // approximate maximum number of changed keys in one scan reply
 	leavesPerBatch = 16
 	maxScanTime    = 20 * time.Millisecond // approximate limit on the duration of one scan request
 )
@@ -33,8 +33,8 @@ func (r *Replica) Changes(ctx context.Context, req watch.ChangesRequest) (reply 
 	return reply, clientError(err)
 }
 
-// enableWatch makes the store record when each record changes. It fails if the node has not registered with
-// the cluster yet.
+// enableWatch makes the store record when each record changes, for the change feed. It fails if the node has
+// not registered with the cluster yet.
 func (r *Replica) enableWatch() error {
 	if !r.tracker.Registered() {
 		return errNotRegistered()
@@ -86,7 +86,7 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	for range keys {
 		select {
 		case err := <-done:
-			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // if the local record is damaged, the other replicas report the key
+			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // ignore a damaged record: watchers get the key from other replicas
 				return clientError(err)
 			}
 		case <-ctx.Done():
@@ -97,7 +97,7 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 }
 
 // Scan searches this node's records for changes after req.Since. It returns after a bounded amount of work,
-// with the leaf at which to continue.
+// with the Merkle tree leaf at which to continue.
 func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.ScanReply, err error) {
 	if err := r.enableWatch(); err != nil {
 		return reply, err

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// errNumberPending reports that the partition's reap number (its tombstone garbage collection round) is not
-// on disk yet.
+// errNumberPending reports that the number of the partition's latest tombstone garbage collection round is
+// not on disk yet.
 var errNumberPending = errors.New("a tombstone garbage collection round is being confirmed")
 
 // Assign runs the coordinator's read-modify-write function, req.Decide, atomically in the store's commit
@@ -91,7 +91,8 @@ func (a *assignCall) run(tx *storage.Tx) error {
 }
 
 // otherKeyIsSuspect reports whether the disk may have lost a record of any key in the request except the
-// first. The keys of one group can lie in different Merkle tree leaves.
+// first. Data loss is tracked per Merkle tree leaf, and the keys of one atomic write can lie in different
+// leaves.
 func (a *assignCall) otherKeyIsSuspect() bool {
 	slots := a.req.Slots
 	for i := 1; i < len(slots); i++ {
@@ -102,9 +103,10 @@ func (a *assignCall) otherKeyIsSuspect() bool {
 	return false
 }
 
-// finish reports the result of the commit to the coordinator. Records are sent to other replicas while they
-// are being committed, so the reap number that they carry must already be durable. If that number is still
-// being committed, finish resubmits the step, which puts it behind the number in the queue.
+// finish reports the result of the commit to the coordinator. If the write failed only because the
+// partition's garbage collection round is not on disk yet, finish queues the write again, behind that round's
+// commit. The round must be durable first, because the records carry it to other replicas while they are
+// still being committed here.
 func (a *assignCall) finish(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submitStep(); err == nil {
@@ -121,13 +123,13 @@ func (a *assignCall) finish(err error) {
 	a.req.Done(clientError(err))
 }
 
-// currentSession returns the session in which dots (version ids) are assigned. It is the store's session,
-// advanced after every write that got a dot but was not stored. Other replicas may hold such a dot, so it
-// must never be assigned to another value.
+// currentSession returns the session number, which changes whenever a dot (version id) may have been lost. It
+// is the store's session plus the number of writes that got a dot but were not stored. Other replicas may
+// hold such a dot, so it must never be assigned to another value.
 func (r *Replica) currentSession(store uint64) uint64 { return store + r.abortedWrites.Load() }
 
 // Store merges the records of a write into this node's store. If the request names a target node, the records
-// are kept as fallback copies for that node. done is called once, with nil after the merge is committed with
+// are kept for hinted handoff to that node. done is called once, with nil after the merge is committed with
 // the requested durability.
 func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s, ok := r.storeCalls.Get().(*storeCall)
@@ -173,7 +175,7 @@ type incomingRecord struct {
 	encoded  []byte
 }
 
-// buildStep validates the request, decodes its records and returns the store step that merges them.
+// buildStep validates the request, decodes its records and returns the store transaction that merges them.
 func (s *storeCall) buildStep() (step storage.Step, err error) {
 	incoming, err := kv.DecodeRecord(s.req.Record)
 	if err != nil {
@@ -247,7 +249,7 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	over := key.Over(s.clock.Now())
 	conflict, all := &message.SiblingError{Oldest: true}, true
 	for _, d := range s.req.Extra.ExclusiveDots {
-		alone, first := false, false // the result if no record holds the dot
+		alone, first := false, false // both stay false if no record contains this write
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)
 			if err != nil {
@@ -265,8 +267,8 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeInTx merges one record within a transaction. If the record is the receipt of an increment, mergeInTx
-// also updates the counter in the same transaction, to mark which attempt of that increment counts.
+// mergeInTx merges one record within a transaction. The record may be a receipt, which says which attempt of
+// a retried counter increment counts. mergeInTx then also updates the counter in the same transaction.
 func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {
