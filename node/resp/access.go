@@ -98,9 +98,9 @@ func (c *client) unauthenticatedError() error {
 	return proto.Error("NOAUTH Authentication required.")
 }
 
-// passesWhileLoading reports whether cmd may run although the node has not loaded the access table yet. SELECT and
-// MULTI touch no data, and change the meaning of later commands. If they were refused, a client that has not read the
-// error yet would go on to write to the wrong database, or outside its transaction.
+// passesWhileLoading reports whether cmd may run although the node has not loaded the access tokens yet.
+// SELECT and MULTI may, because they touch no data and later commands depend on them. If they were refused, a
+// pipelining client would go on to write to the wrong database, or outside its transaction.
 func (c *call) passesWhileLoading(cmd *command.Spec) bool {
 	switch cmd.Name {
 	case "select", "multi", "discard", "exec":

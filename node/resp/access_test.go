@@ -36,7 +36,7 @@ type localConn struct{ net.Conn }
 
 func (localConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 7} }
 
-// fakeAccess is the access table of a test server.
+// fakeAccess holds the access tokens and permissions of a test server.
 type fakeAccess struct {
 	mu      sync.Mutex
 	table   access.Table
@@ -161,7 +161,7 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 	}
 }
 
-// Until a starting node has loaded the access table, it replies with LOADING, so that clients retry.
+// Until a starting node has loaded the access tokens, it replies with LOADING, so that clients retry.
 func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 	auth := new(fakeAccess)
 	s := newTestServer(t, auth)
@@ -172,7 +172,8 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 			t.Errorf("%.10s = %s, want LOADING", line, got)
 		}
 	}
-	// A client that does not wait for these replies relies on their effect on its later commands.
+	// Commands such as SELECT and MULTI must succeed even now, because a pipelining client relies on their
+	// effect on its later commands.
 	for _, c := range []struct{ line, want string }{
 		{"SELECT 0", "+OK"}, {"MULTI", "+OK"}, {"DISCARD", "+OK"}, {"MULTI", "+OK"}, {"SET a 1", "-LOADING "}, {"EXEC", "-EXECABORT "},
 	} {

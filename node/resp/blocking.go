@@ -17,19 +17,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// A blocking command that finds no data waits in a queue at the home of each key. A blocked client does not
-// count as a request in progress. Its goroutine reads from the socket like that of an idle client, and is
-// interrupted when data may be available.
+// A blocking command that finds no data waits in a queue at each key's home, the replica that orders the
+// key's writes. A blocked client does not count as a request in progress. Its goroutine reads from the socket
+// like that of an idle client, and is interrupted when data may be available.
 
-// maxBlockingKeys limits the keys of one blocking command. Each key costs a request to its home and an entry
-// in the wait queues there, whose capacity all clients share.
+// maxBlockingKeys limits the keys of one blocking command. Each key costs a request to the node that serves
+// it and an entry in that node's wait queues, whose capacity all clients share.
 const maxBlockingKeys = 65_536
 
 // runBlocking runs a command that blocks if it finds no data.
 func (c *call) runBlocking(cmd *command.Spec) error {
 	err := c.validateArgs(cmd)
 	if err == nil {
-		err = c.client.ensureDatabase(c.Ctx) // this may change the client's bucket
+		err = c.client.ensureDatabase(c.Ctx) // may create the database's bucket under another name, so it precedes splitByKey
 	}
 	if err != nil {
 		return err
@@ -57,7 +57,8 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 	return c.blockOnKeys(cmd, all, deadline)
 }
 
-// blockOnKeys queues the client at the homes of its keys until it is served or the deadline passes.
+// blockOnKeys queues the client at each key's home (the replica that orders its writes), and waits until the
+// client gets data or the deadline passes.
 func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Time) error {
 	wait := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
 	err := c.waitUntilServed(wait, deadline)
@@ -77,14 +78,14 @@ func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Ti
 }
 
 // popAtTimeout tries the command once more, bypassing the wait queue, and returns errWaitTimeout if there is
-// no data. The absence of a wake-up does not prove that the keys are empty: the home may be paused or
-// replaced, or may have reserved an element for a client whose node is paused.
+// no data. The absence of a wake-up does not prove that the keys are empty. The node that holds the wait
+// queue may be paused or replaced, or may have reserved an element for a client whose own node is paused.
 func (c *call) popAtTimeout(cmd *command.Spec, homeKey kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
 	}
 	replied, err := c.tryWithoutWaiting(cmd, homeKey, func(reply []byte) bool {
-		return proto.IsNull(reply) || proto.IsWrongType(reply) // as in Redis, a change of the key's type wakes no client
+		return proto.IsNull(reply) || proto.IsWrongType(reply) // as in Redis, a key that now has another type counts as empty
 	})
 	if err == nil && !replied {
 		return errWaitTimeout
@@ -152,7 +153,8 @@ func (c *call) waitUntilServed(wait *waiter, deadline time.Time) error {
 	}
 }
 
-// retryDueKeys tries the command on each key that is due for an attempt, and then acknowledges the wake-ups.
+// retryDueKeys tries a blocked command again on each key that may have data, and then acknowledges the
+// wake-ups.
 func (c *call) retryDueKeys(wait *waiter, first bool) error {
 	due, callbacks, unblocked := c.server.Waits.takeDueEntries(wait)
 	defer runCallbacks(callbacks)
@@ -171,8 +173,8 @@ func isTransient(err error) bool {
 	return ours && e.Outcome == kv.NotApplied && !slices.Contains(executor.RequestErrorCodes, e.Code)
 }
 
-// tryKeys tries the command at the home of each key in turn. A home that has no data adds the client to the
-// key's wait queue.
+// tryKeys tries the command on each key in turn, at the key's home (the replica that orders its writes). A
+// home that has no data adds the client to the key's wait queue.
 func (c *call) tryKeys(entries []*waitEntry) error {
 	for i, p := range entries {
 		err := c.requestForWaiter(p.homeKey, func() error { return c.tryKey(p) })
@@ -200,9 +202,9 @@ func (c *call) tryKey(p *waitEntry) error {
 	return nil
 }
 
-// waitForWakeup waits until one of the client's keys is due for an attempt or until the deadline, which is
-// zero if there is none. Commands that arrive meanwhile stay in the buffer. An error means that the client
-// must stop waiting.
+// waitForWakeup waits until the command should be retried on one of its keys, or until the deadline. A zero
+// deadline means none. Commands that arrive meanwhile stay in the buffer. An error means that the client must
+// stop waiting.
 func (c *client) waitForWakeup(wait *waiter, deadline time.Time) error {
 	if c.flush() != nil {
 		return errDisconnected
@@ -253,10 +255,11 @@ func (c *client) isConnected() bool {
 	return err == nil && !closed
 }
 
-// keyCommand is a blocking command reduced to one of its keys. Each key is tried separately, at its own home.
+// keyCommand is a blocking command reduced to one of its keys. Each key is tried separately, because
+// different nodes may serve the keys.
 type keyCommand struct {
 	key     kv.Key
-	homeKey kv.Key // key that identifies the home at which the command runs
+	homeKey kv.Key // determines the replica (home) at which the command runs
 	args    [][]byte
 }
 
@@ -292,7 +295,7 @@ func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 	if len(all) == 1 {
 		return all, nil
 	}
-	// Each part repeats all options, and an option may be long.
+	// Reserve memory for the per-key commands, because each repeats all options, which may be long.
 	return all, c.client.reserveMemory(size)
 }
 
@@ -341,9 +344,9 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	return nil
 }
 
-// checkConsumerGroups checks an XREADGROUP whose streams have different homes, by running each part with an
-// ID that delivers nothing. If a part fails, it replies with that error before any other part has delivered
-// entries.
+// checkConsumerGroups validates an XREADGROUP whose streams cannot be read in one atomic operation. It runs
+// the command on each stream with an ID that delivers nothing. If one stream fails, the client gets that
+// error before any other stream has delivered entries.
 func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
 	if len(all) < 2 || !c.IsOption(0, "XREADGROUP") {
 		return false, nil
@@ -376,7 +379,7 @@ func (a *partialReplies) addReply(reply []byte, kind kv.ItemKind) (enough bool) 
 		*a = append(*a, reply)
 		return false
 	}
-	if len(*a) == 0 { // an error must not replace entries that XREADGROUP has delivered
+	if len(*a) == 0 { // report an error only if no stream has delivered entries, which would be lost
 		*a = partialReplies{reply}
 	}
 	return true

@@ -27,7 +27,7 @@ type client struct {
 
 	buf       []byte // input that has not been processed yet; the buffer grows on demand
 	parser    proto.Parser
-	argBuffer [][]byte // backing array for the arguments of the commands in batch
+	argBuffer [][]byte // backing array for the arguments of the parsed commands in c.batch
 	batch     []parsedCommand
 	reply     proto.Reply
 	reserved  atomic.Int64 // bytes of memory reserved for replies that have not been sent
@@ -39,16 +39,16 @@ type client struct {
 	replyMode     replyMode
 	subscriptions [2]map[string]struct{} // subscribed channels (index 0) and patterns (index 1)
 	pushes        pushQueue
-	waiter        *waiter // the current or retained blocking command, or nil; guarded by Waits.mu
+	waiter        *waiter // current or recently timed-out blocking command, or nil; guarded by Waits.mu
 
 	lastAcks atomic.Int32 // number of replicas that had acknowledged the last write, for WAIT
 
 	visitor            access.Session
-	hubVisitor         access.Session // copy of visitor for use by the hub; guarded by Hub.mu
+	hubVisitor         access.Session // copy of the access session for pub/sub delivery; guarded by Hub.mu
 	subscriptionBucket string         // bucket that was selected when the client last subscribed
 
 	authenticated  bool // the client has a valid token, or needs none
-	leftPreAuth    bool // the client has sent data while authenticated, and so has left the pre-auth pool
+	leftPreAuth    bool // the connection no longer counts against the limit on unauthenticated ones
 	closing        bool
 	protocolBroken bool                       // a protocol error has made further input unparsable
 	db             int                        // number of the selected database
@@ -65,7 +65,7 @@ type parsedCommand struct {
 
 // Limits of a connection's buffers.
 const (
-	minBufferSize  = 1 << 10  // bytes of buffer that a connection has without a reservation
+	minBufferSize  = 1 << 10  // buffer size that does not count against the memory limit
 	flushThreshold = 64 << 10 // bytes of buffered replies that trigger a flush before the next command
 	maxBatch       = 1024     // number of commands that are parsed before any of them runs
 )
@@ -143,7 +143,7 @@ func (c *client) releaseResources() {
 	c.releaseReplyMemory()
 }
 
-// reserveMemory reserves n bytes of redis-memory until the client's replies are sent.
+// reserveMemory reserves n bytes of the redis-memory budget until the client's replies are sent.
 func (c *client) reserveMemory(n int) error {
 	err := c.server.reserveMemory(n)
 	if err == nil {
@@ -153,8 +153,8 @@ func (c *client) reserveMemory(n int) error {
 }
 
 // reserveReply reserves memory for a reply that already exists, and reports whether there was enough. If not,
-// the reply is added to the client's overdraft, because replacing it with an error would hide the outcome of
-// a write.
+// the reply is kept anyway and its size is added to c.overdraft, because replacing it with an error would
+// hide the result of a write.
 func (c *client) reserveReply(reply []byte) (reserved bool) {
 	if len(reply) <= minBufferSize || c.reserveMemory(len(reply)) == nil {
 		return true
@@ -228,7 +228,8 @@ func (c *client) parseCommands() error {
 }
 
 // mayAuthenticate reports whether the command may be AUTH or HELLO from an unauthenticated client. Parsing
-// must pause there, because longer commands are allowed afterwards.
+// must pause until that command has run, because authentication raises the size limit for the following
+// commands.
 func (c *client) mayAuthenticate(args [][]byte) bool {
 	return !c.authenticated && len(args[0]) > 0 && (args[0][0]|0x20 == 'a' || args[0][0]|0x20 == 'h')
 }
@@ -287,7 +288,7 @@ func (c *client) setReadDeadline() error {
 	if err := c.conn.SetReadDeadline(deadline); err != nil {
 		return err
 	}
-	if c.server.conns.Closing() { // check after setting the deadline, which could have overwritten that of Finish
+	if c.server.conns.Closing() { // check last: the new deadline may have overwritten the one that Finish sets at shutdown
 		return os.ErrDeadlineExceeded
 	}
 	return nil

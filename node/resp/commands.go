@@ -34,22 +34,24 @@ func commandFamilies() []command.Family {
 	}
 }
 
-// NewRunner returns the executor of a node's procedures. It keeps compiled scripts in the given cache.
+// NewRunner returns the executor for the commands and scripts that are forwarded to this node to run
+// atomically. It keeps compiled scripts in the given cache.
 func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, log *zap.Logger) *executor.Runner {
 	return executor.New(command.NewTable(commandFamilies()), scripts, lines, clock, log)
 }
 
-// Package node uses these parts of package executor.
+// These aliases give package node the types that it needs from package executor.
 type (
-	// Runner runs commands as procedures at the home of their keys.
+	// Runner runs commands atomically at their keys' home, the replica that orders the keys' writes.
 	Runner = executor.Runner
-	// Procedures forwards procedures to the home of their keys.
+	// Procedures forwards commands to their keys' home, the replica that orders the keys' writes, to run
+	// there atomically.
 	Procedures = executor.Procedures
 	// Batch holds the pub/sub messages of one script or transaction.
 	Batch = executor.Batch
 	// Copier copies keys between buckets.
 	Copier = executor.Copier
-	// Fill holds the items for [Copier.Fill].
+	// Fill holds the collection items that [Copier.Fill] writes to a key.
 	Fill = executor.Fill
 )
 

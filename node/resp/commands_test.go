@@ -47,7 +47,7 @@ func commandsTable() string {
 	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
 	for _, f := range commandFamilies() {
 		var names, differs []string
-		of := map[string][]string{} // command names by their note on differences
+		of := map[string][]string{} // command names, by the note on how they differ from Redis
 		for _, c := range f.Commands {
 			name := strings.ToUpper(c.Name)
 			names = append(names, name)

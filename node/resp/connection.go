@@ -139,7 +139,7 @@ func (c *call) applyHelloOptions() error {
 			return proto.Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
-	if err := c.client.visitor.Authenticate(); access.IsTransient(err) { // the node has not loaded the cluster's access table yet
+	if err := c.client.visitor.Authenticate(); access.IsTransient(err) { // the node has not loaded the cluster's access tokens yet
 		return err
 	}
 	if !c.client.authenticated {
@@ -176,7 +176,7 @@ func (c *call) writeServerInfo() {
 }
 
 func handlePing(c *command.Call) error {
-	// a RESP2 subscriber expects the format of a message
+	// A RESP2 client with subscriptions expects the reply in the format of a pub/sub message.
 	if conn, ok := c.Session.(*call); ok && !c.RESP3 && conn.client.subscriptionCount() > 0 && len(c.Args) < 3 {
 		c.WriteTexts([]string{"pong", string(slices.Concat(c.Args[1:]...))})
 		return nil

@@ -15,15 +15,17 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Each Redis database is a bucket. Unless the operator names the buckets, databases 0 to 7 group their keys
-// by {tag}, and in each database from 8 on all keys form one group. A database keeps the bucket that an
-// earlier release created for it, because the bucket's name determines where keys are placed.
+// Each Redis database is a bucket. Keys can change together atomically only within a group. Unless the
+// operator names the buckets, databases 0 to 7 group their keys by {tag}, and in each database from 8 on all
+// keys form one group. A database keeps the bucket that an earlier release created for it, because the
+// bucket's name determines where keys are placed.
 
-// firstSingleGroupDB is the first database in which all keys form one group.
+// firstSingleGroupDB is the first database in which any keys can change together atomically, without sharing
+// a {tag}.
 const firstSingleGroupDB = 8
 
-// bucketOf returns the name of a database's bucket. Among the names that different releases use, it picks the
-// oldest that exists, or else the name to create.
+// bucketOf returns the name of a database's bucket. Releases differ in the name that they use, so it picks
+// the oldest name under which a bucket exists. If there is none, it returns the name to create.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
 		e, exists := t.Get(name)
@@ -50,8 +52,8 @@ func (s Settings) allBuckets(t bucket.Table) []string {
 }
 
 // ensureDatabase creates the bucket of the client's database if it is missing, because reads and writes
-// follow the bucket's conflict policy. Whether a bucket has groups and homes cannot be changed later, so a
-// temporary failure must not create it without them.
+// follow the bucket's conflict policy. Linearizability and atomic multi-key changes are chosen at creation,
+// so a temporary failure must not create the bucket without them.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -71,15 +73,15 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // the cluster's default w is too low for homes, which groups require
+		c.bucket = s.Buckets[c.db] // use a plain bucket: the default w is too low for atomic multi-key writes
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	return err
 }
 
-// createTaggedBucket creates the bucket of a database whose keys are grouped by tag. While a member runs
-// release 0.3, it uses the name that this member would use. Another node may already have created the bucket
-// under either name without this node knowing.
+// createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
+// atomically. While a member still runs Starling 0.3, it uses that release's name for the bucket. Another
+// node may already have created the bucket under either name without this node knowing.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -94,29 +96,30 @@ func (c *client) createTaggedBucket(ctx context.Context) error {
 	return err
 }
 
-// ensureBucket creates a bucket unless it exists. The bucket gets homes if the settings allow that, and a
-// bucket with groups must have them.
+// ensureBucket creates a bucket unless it exists. The bucket is linearizable if the settings allow that. A
+// bucket with atomic groups of keys must be linearizable.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if exists, err := s.checkBucket(name); exists {
 		return err
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
 	_, err := s.Properties.Put(ctx, name, made)
-	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w is too low for homes
+	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the default w is too low for linearizability
 		made.Home = false
 		_, err = s.Properties.Put(ctx, name, made)
 	}
 	return err
 }
 
-// noHomesError returns the error for a feature that needs homes in a database without them.
+// noHomesError returns the error for a feature that needs a linearizable bucket, which the selected database
+// lacks.
 func (c *call) noHomesError(what string) error {
 	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s --home",
 		what, c.client.bucket)
 }
 
-// BucketsWithoutHomes returns the existing database buckets that have no homes. It maps each name to the
-// reason why homes cannot be enabled, or to the empty string if they can.
+// BucketsWithoutHomes returns the existing database buckets that are not linearizable. It maps each name to
+// the reason why the bucket cannot be made linearizable, or to the empty string if it can.
 func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.allBuckets(t) {
@@ -127,8 +130,8 @@ func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	return all
 }
 
-// obstacleToHomes returns the reason why a bucket with the given properties cannot have homes, or the empty
-// string.
+// obstacleToHomes returns the reason why a bucket with the given properties cannot be linearizable, or the
+// empty string if it can.
 func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
 	if s.N != 0 && s.N != s.defaults.N && p.N == 0 {
 		return fmt.Sprintf("redis-n=%d applies only to the Redis port: first run starling bucket set %s --n %d", s.N, name, s.N)
@@ -143,7 +146,7 @@ func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
 	return ""
 }
 
-// writeQuorumWithHomes returns w for a bucket with homes: the configured value, raised to a quorum if it is
+// writeQuorumWithHomes returns w for a linearizable bucket: the configured value, raised to a quorum if it is
 // lower.
 func (s Settings) writeQuorumWithHomes(e *bucket.Entry) coordinator.Count {
 	if s.W != (coordinator.Count{}) && s.defaults.CheckHome(bucket.Properties{N: e.N, W: s.W.String()}) != nil {
@@ -197,7 +200,7 @@ func (c *call) flushBuckets(buckets ...string) error {
 	}
 	for _, name := range buckets {
 		if e, exists := c.server.Properties.Table().Get(name); !exists || e.Policy() != bucket.LWW {
-			continue // no Redis command has ever written to this bucket
+			continue // missing or not last-write-wins, so no Redis command has written to it
 		}
 		if err := datatypes.EmptyBucket(&c.Call, name); err != nil {
 			return err

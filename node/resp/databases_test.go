@@ -28,7 +28,8 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	return table
 }
 
-// A bucket's properties override the port's settings, and the requirements of homes override both.
+// A bucket's quorum properties override the Redis port's settings, and the requirements of a linearizable
+// bucket override both.
 func TestDatabaseOptions(t *testing.T) {
 	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}

@@ -26,7 +26,7 @@ func (c *call) runAndReply() {
 		c.err = c.Guard(c.runOrQueue)
 	}
 	if c.err != nil {
-		c.Buf = c.Buf[:min(start, len(c.Buf))] // a blocking command has already flushed the earlier replies
+		c.Buf = c.Buf[:min(start, len(c.Buf))] // min, because a blocking command may have flushed the buffer
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
@@ -38,7 +38,7 @@ func (c *call) runOrQueue() error {
 	inTransaction := c.client.transaction != nil
 	switch {
 	case err != nil && inTransaction:
-		if c.IsUnsupported() { // like a WRONGTYPE error, this fails only its own command at EXEC
+		if c.IsUnsupported() { // queue it anyway: at EXEC it fails without aborting the other commands
 			return c.queueCommand()
 		}
 		c.client.transaction.aborted = true
@@ -70,8 +70,8 @@ func (c *call) resolveCommand() (*command.Spec, error) {
 // could not distinguish other replies from messages.
 var subscriberCommands = []string{"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ping", "quit", "reset"}
 
-// routeCommand authorizes the command, and then either runs its handler on this node or forwards it to the
-// home of its keys.
+// routeCommand authorizes the command, and then either runs its handler on this node or forwards it to its
+// keys' home, the replica that orders their writes.
 func (c *call) routeCommand(cmd *command.Spec) error {
 	if !c.admitted {
 		if err := c.authorizeCommand(cmd, c.client.bucket); err != nil {
@@ -96,8 +96,8 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 			return err
 		}
 		if atHome {
-			// A home with a full disk cannot take over a group. Reads must keep working, so they fall through
-			// to the local handler.
+			// A replica with a full disk cannot become the keys' home (the replica that orders their writes).
+			// Reads must keep working, so on that error they fall through to the local handler.
 			if err := c.ForwardToHome(homeKey); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
 				return err
 			}
@@ -106,9 +106,10 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 	})
 }
 
-// withAdmission calls do as one admitted request, after making sure that the client's bucket exists.
+// withAdmission waits until the node's limit on concurrent requests admits the command, makes sure that the
+// client's bucket exists, and calls the function do.
 func (c *call) withAdmission(do func() error) error {
-	if c.admitted { // admitted with other commands, for which the bucket already exists
+	if c.admitted { // already admitted as part of a batch, whose bucket exists
 		return do()
 	}
 	if err := c.server.awaitAdmission(); err != nil {
@@ -128,9 +129,9 @@ func (c *call) withAdmission(do func() error) error {
 const errCrossGroup = proto.Error("ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names")
 
-// commonHomeKey returns the key at whose home all named keys can be changed atomically: the key itself if
-// there is only one, or else the key that represents their group. It returns errCrossGroup if the keys are
-// not in one group.
+// commonHomeKey returns the key by which a command is routed to the one replica (home) that can change all
+// named keys atomically. For a single name, it is that key. For several, it is the key that represents their
+// atomic group, and the error is errCrossGroup if they are not in one group.
 func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	homeKey := key(names[0])
@@ -147,8 +148,9 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	return homeKey, nil
 }
 
-// groupHomeKey is like commonHomeKey, but returns the group's key even for a single name. A script needs
-// this, because it may use keys of the group that it has not declared.
+// groupHomeKey returns the key that represents the named keys' group, the set of keys that can change
+// together atomically. Unlike commonHomeKey, it does so even for a single name, because a script may use
+// undeclared keys of the group.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	homeKey, err := c.client.commonHomeKey(names)
 	if group, ok := homeKey.Group(); ok {
@@ -157,12 +159,14 @@ func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	return homeKey, err
 }
 
-// maxAtomicRead is the largest number of keys that a read fetches atomically at their home. A larger read
-// would block the whole group and might exceed the deadline of one request, so it reads each key separately.
+// maxAtomicRead is the largest number of keys that one command reads atomically. A larger atomic read would
+// block other commands for too long and might exceed the request deadline, so each key is then read
+// separately.
 const maxAtomicRead = 10_000
 
-// chooseHome reports whether the command must run at a home, and returns the key that identifies that home. A
-// command on several keys runs there, atomically, if the keys are in one group.
+// chooseHome reports whether the command must run at its keys' home, the replica that orders their writes,
+// and returns the key that identifies that home. A command on several keys runs there, atomically, if the
+// keys are in one group (for example, share a {tag}).
 func (c *call) chooseHome(cmd *command.Spec) (homeKey kv.Key, atHome bool, err error) {
 	if cmd.Keys == command.OneKey {
 		return c.Key(1), cmd.Flags&command.RunsAtHome != 0 || c.readsWatched(), nil

@@ -21,7 +21,8 @@ type Messages interface {
 	// all databases; the bucket is that of the sender's database, and only determines who may receive the
 	// message.
 	Publish(ctx context.Context, bucket string, channel, message []byte) int
-	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
+	// PublishBatches has the other nodes deliver batches of pub/sub messages in order, and returns when they
+	// have replied or timed out.
 	PublishBatches(ctx context.Context, batches []executor.Batch)
 	// SubscriberCounts calls [Hub.Audience] on the other nodes and returns the results of those that reply.
 	SubscriberCounts(ctx context.Context, args []byte) [][]byte
@@ -33,7 +34,7 @@ type Hub struct {
 	mu          sync.Mutex
 	subscribers [2]map[string]map[*client]struct{} // subscribers by channel (index 0) and by pattern (index 1)
 
-	delivered recentIDs // IDs of recently delivered batches
+	delivered recentIDs // IDs of recently delivered message batches, to drop duplicates
 }
 
 // NewHub returns a hub without subscribers.
@@ -100,19 +101,20 @@ func (r *recentIDs) addIfNew(id uint64) bool {
 	return true
 }
 
-// maxRecentIDs exceeds the number of batches that a cluster publishes while one request is being retried.
+// maxRecentIDs is how many IDs of pub/sub batches are remembered to drop duplicates. It exceeds the number of
+// batches that a cluster publishes while one request is being retried.
 const maxRecentIDs = 1 << 16
 
 // delivery is one message that is being sent to several clients. It encodes the message once per format.
 type delivery struct {
 	bucket           string
 	channel, message []byte
-	encoded          map[messageFormat]*sharedMessage // a nil entry means that there was no memory for that format
+	encoded          map[messageFormat]*sharedMessage // the message in each format; nil if there was no memory to encode it
 }
 
 // sendTo queues the message for a client. It returns 1 if the message was queued, and 0 otherwise.
 func (m *delivery) sendTo(c *client, f messageFormat) int {
-	if !c.mayReceive(m.bucket) || c.isDropped() { // skip a dropped client before each of its patterns costs a copy of the message
+	if !c.mayReceive(m.bucket) || c.isDropped() { // check first, to avoid encoding the message for a disconnected client
 		return 0
 	}
 	f.resp3 = c.info.Load().resp3
@@ -183,7 +185,8 @@ func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	}
 }
 
-// updateVisitor makes the hub check a client's permissions against the client's current token.
+// updateVisitor gives the hub the client's current access session, so that pub/sub permissions follow the
+// client's latest token.
 func (h *Hub) updateVisitor(c *client) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -258,7 +261,7 @@ func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // release 0.3 forwards patterns without checking them
+		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // nodes on Starling 0.3 forward patterns unchecked
 			break
 		}
 		for name, clients := range h.subscribers[0] {

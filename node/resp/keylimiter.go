@@ -9,14 +9,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Procedures on one key run sequentially at its home. A node keeps only a few in flight per key, enough that
-// the home always has the next one ready. The others wait on this node and give up their admission meanwhile,
-// so that a busy key takes no capacity from other keys, either here or at the home.
+// Commands on one key run sequentially at its home, the replica that orders its writes. A node keeps only a
+// few in flight per key, enough that the home always has the next one ready. The others wait on this node,
+// and meanwhile do not count against its limit on concurrent requests (they give up their admission). A busy
+// key therefore takes no capacity from other keys, either here or at the home.
 const (
-	maxBlockedAttempts = 16               // concurrent attempts of blocked clients per key
+	maxBlockedAttempts = 16               // blocked clients that may retry their command concurrently, per key
 	maxQueuedPerKey    = 1000             // commands that wait or are in flight per key
-	maxAdmittedPerKey  = 64               // of those, commands that keep their admission because they share it with others
-	keyQueueTimeout    = 10 * time.Second // maximum wait for a permit; longer than the timeout of most clients
+	maxAdmittedPerKey  = 64               // queued commands per key that still count against the node's request limit
+	keyQueueTimeout    = 10 * time.Second // maximum wait for a turn at a busy key; longer than most client timeouts
 )
 
 // keyLimiter limits the number of concurrent requests per key. The zero value is ready to use, and safe for
@@ -29,7 +30,7 @@ type keyLimiter struct {
 // keyQueue is the semaphore of one key.
 type keyQueue struct {
 	permits         chan struct{}
-	total, admitted int // commands that wait or are in flight, and those of them that keep their admission; guarded by keyLimiter.mu
+	total, admitted int // commands waiting or in flight, and those counted in the request limit; guarded by keyLimiter.mu
 }
 
 // joinQueue registers a request for a key and returns the key's queue, or nil if the queue is full. The first
@@ -66,8 +67,9 @@ func (t *keyLimiter) leaveQueue(key kv.Key, queue *keyQueue, admitted bool) {
 	}
 }
 
-// limitAttempt runs an attempt of a blocked client once a permit for the key is free. Clients that wait for
-// the permit hold no admission, and do not compete with ordinary commands.
+// limitAttempt retries a blocked client's command once a permit for the key is free. While it waits for the
+// permit, the client does not count against the node's request limit, and does not compete with ordinary
+// commands.
 func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, attempt func() error) error {
 	queue := t.joinQueue(key, maxBlockedAttempts, false, math.MaxInt)
 	defer t.leaveQueue(key, queue, false)
@@ -99,8 +101,8 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	return send()
 }
 
-// awaitPermit waits for a permit. The command gives up its admission meanwhile, unless it shares the
-// admission with other commands.
+// awaitPermit waits for a permit to send a command on a busy key. Meanwhile the command gives up its
+// admission (its place in the node's request limit), unless it shares that with other commands.
 func (c *call) awaitPermit(queue *keyQueue) error {
 	if !c.admitted {
 		c.server.Leave()

@@ -13,13 +13,13 @@ import (
 	"github.com/starling-kv/starling/node/resp/executor"
 )
 
-// limitedProcedures allows 16 concurrent procedures per key, and cannot run any.
+// limitedProcedures is a stub that reports a limit of 16 concurrent commands per key, and cannot run any.
 type limitedProcedures struct{ executor.Procedures }
 
 func (limitedProcedures) ProceduresPerKey() int { return 16 }
 
-// Commands that wait for a busy key give up their admission, and are refused immediately when the key's queue
-// is full.
+// Commands that wait for a busy key do not count against the node's request limit, and are refused
+// immediately when the key's queue is full.
 func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
@@ -63,7 +63,8 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	})
 }
 
-// Pipelined commands keep their admission while they wait for a busy key, so only a few of them may wait.
+// Pipelined commands still count against the node's request limit while they wait for a busy key, so only a
+// few of them may wait.
 func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{Options: Options{Procedures: limitedProcedures{}}, base: t.Context()}

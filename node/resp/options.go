@@ -27,7 +27,7 @@ type Settings struct {
 	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
 	// Buckets names the bucket of each database, starting with database 0. The default is redis-0 to redis-15
-	// where these exist, and otherwise their variants with key groups.
+	// if those exist. Otherwise the names get a suffix that enables atomic changes to several keys.
 	Buckets []string
 	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
 	N          int
@@ -39,7 +39,7 @@ type Settings struct {
 	// per connection. It is the flag redis-memory. The default is 64 MiB.
 	HeldBytes int
 
-	grouped  bool                 // the buckets have their default names, so new ones get key groups
+	grouped  bool                 // the buckets have default names, so new ones allow atomic multi-key changes
 	defaults coordinator.Defaults // the cluster's default quorum settings
 }
 
@@ -56,7 +56,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 		}
 	}
 	for i, name := range s.Buckets {
-		if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // the key's name is a placeholder
+		if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // validates only the bucket name; "-" is a dummy key
 			return s, fmt.Errorf("redis-buckets: %w", err)
 		}
 		if slices.Contains(s.Buckets[:i], name) {
@@ -108,7 +108,7 @@ type Options struct {
 	Waits      *Waits
 	Watcher    keyspace.Watcher // nil disables keyspace notifications
 	Procedures executor.Procedures
-	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
+	// HasOldMember reports whether a cluster member still runs Starling 0.3. Nil means that none does.
 	HasOldMember func(context.Context) bool
 	Scripts      Scripts
 	KV           Cluster
@@ -142,7 +142,8 @@ func transferTimeout(n int) time.Duration {
 	return transferGrace + time.Duration(n)*time.Second/minTransferRate
 }
 
-// Cluster is the store of client connections. In addition to single requests it accepts batches.
+// Cluster is the store that commands on client connections read and write. In addition to single requests it
+// accepts batches.
 type Cluster interface {
 	command.Store
 	Batch(ctx context.Context, all []*coordinator.Request)

@@ -14,8 +14,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Commands that arrive together run concurrently. Each key, or group of keys, gets a lane in which its
-// commands keep their order. Replies are sent in the order in which the commands arrived.
+// Commands that arrive together run concurrently. Commands on the same key, or on the same atomic group of
+// keys, share a lane, in which they keep their order. Replies are sent in the order in which the commands
+// arrived.
 
 // maxConcurrent limits the number of commands of one connection that run at the same time.
 const maxConcurrent = 128
@@ -70,7 +71,8 @@ func (c *client) concurrentPrefix(n int, argsAt func(i int) [][]byte) int {
 	if n < 2 {
 		return 0
 	}
-	// the first command creates the bucket, and may choose another name for it
+	// If the database's bucket is missing, the first command must run alone: it creates the bucket, possibly
+	// under another name.
 	if exists, err := c.server.checkBucket(c.bucket); !exists || err != nil {
 		return 0
 	}
@@ -113,15 +115,15 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	}
 }
 
-// runConcurrently runs commands concurrently, each with its own reply buffer. They are admitted as one
-// request, so that overload does not reject only some commands of a pipeline.
+// runConcurrently runs commands concurrently, each with its own reply buffer. They count as one request
+// against the node's limit, so that overload does not reject only some commands of a pipeline.
 func (c *client) runConcurrently(calls []call) {
 	replies, enters := make([]proto.Reply, len(calls)), false
 	for i := range calls {
 		one := &calls[i]
 		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 		if !one.admitted && one.err == nil {
-			// authorization counts requests, so it must happen only once
+			// Authorize only here, because each authorization counts against the token's rate limit.
 			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket)
 			enters = enters || one.err == nil
 		}
@@ -141,16 +143,16 @@ func (c *client) runConcurrently(calls []call) {
 
 // lane is a sequence of commands that run in order.
 type lane struct {
-	homeKey kv.Key // the commands' key, or the key that represents their group
+	homeKey kv.Key // the commands' key, or the key that represents their atomic group of keys
 	calls   []*call
 }
 
-// assignLanes distributes commands over lanes by key. All commands on a group share a lane unless each only
-// reads one key. For example, a worker that finds a job's ID in a list must also find the job that was
-// written before.
+// assignLanes distributes commands over lanes (sequences that run in order), by key. Commands on the same
+// atomic group of keys share a lane, unless each only reads one key. For example, a worker that finds a job's
+// ID in a list must also find the job that was written before.
 func (c *client) assignLanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
-	var whole map[string]bool // names of the groups whose commands share one lane
+	var whole map[string]bool // key groups (such as one {tag}) whose commands must all run in order
 	for i := range calls {
 		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
@@ -192,8 +194,8 @@ func (l lane) runCommands(on *coroutine.Coroutine) {
 	}
 }
 
-// retryAfterFlush repeats a read that ran out of memory because of the commands next to it. It first sends
-// their replies, which frees that memory.
+// retryAfterFlush repeats a read that ran out of memory because of the other commands in its pipeline. It
+// first sends their replies, which frees that memory.
 func (c *client) retryAfterFlush(one *call) {
 	if c.closing = c.closing || c.flush() != nil; !c.closing {
 		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
@@ -202,15 +204,15 @@ func (c *client) retryAfterFlush(one *call) {
 }
 
 const (
-	// maxSeriesCommands and maxSeriesBytes limit how much must be sent again if the home runs only the first
-	// commands of a series.
+	// maxSeriesCommands and maxSeriesBytes limit the pipelined commands that are forwarded in one request.
+	// The receiver may run only the first few, and the rest must then be sent again.
 	maxSeriesCommands = 32
 	maxSeriesBytes    = 1 << 20
 )
 
-// buildSeries returns the leading commands of the lane that the home can run as one procedure. It returns nil
-// unless there are at least two and one of them writes. It stops at a read that may be slow, because all
-// writes to the key would wait for it.
+// buildSeries returns the lane's first commands that can be forwarded in one request and committed together.
+// It returns nil unless there are at least two and one of them writes. It stops at a read that may be slow,
+// because all writes to the key would wait for it.
 func (l lane) buildSeries() (all []executor.Procedure) {
 	if len(l.calls) < 2 || !l.calls[0].HasHomes() {
 		return nil
@@ -239,8 +241,8 @@ func (l lane) buildSeries() (all []executor.Procedure) {
 	return all
 }
 
-// runSeries runs the leading commands of the lane as one procedure at their home, and returns how many got a
-// reply. If it returns 0, the first command must run on its own.
+// runSeries sends the lane's first commands in one request to the replica that orders their keys' writes, and
+// returns how many got a reply. If it returns 0, the first command must run on its own.
 func (l lane) runSeries() (n int) {
 	commands := l.buildSeries()
 	if commands == nil {
@@ -267,9 +269,9 @@ func (l lane) runSeries() (n int) {
 	return n
 }
 
-// commandsFailedBy returns how many commands of a series fail with the series' error. If nothing was stored,
-// the later commands get their own attempt. So does the first, if the error might not occur for a single
-// command.
+// commandsFailedBy returns how many pipelined commands must report err after their combined request failed.
+// That is all of them if something may have been stored. Otherwise it is only the first, or none if a single
+// command might avoid the error. The rest are tried again.
 func commandsFailedBy(err error, commands int) int {
 	switch e, ours := errors.AsType[*kv.Error](err); {
 	case !ours || e.Outcome != kv.NotApplied:

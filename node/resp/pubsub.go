@@ -71,7 +71,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 			return err
 		}
 		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
-		// The confirmation must reach the client before the first message.
+		// Send the subscription's confirmation before any message on the new channels.
 		return c.client.flushBeforePushes(func() {
 			for i := 1; i < len(c.Args); i++ {
 				name := c.Text(i)
@@ -189,9 +189,10 @@ func (c *call) Publish(messages [][]byte) (receivers int64) {
 	return receivers
 }
 
-// publishReturned sends the pub/sub messages that came back with the reply of a procedure.
+// publishReturned publishes the pub/sub messages that came back with the reply of a forwarded script or
+// transaction.
 func (c *call) publishReturned(b executor.Batch) {
-	if b.ID == 0 { // the bucket has no homes, or the home runs release 0.3
+	if b.ID == 0 { // not sent yet: the bucket is not linearizable, or the script ran on Starling 0.3
 		c.Publish(b.Parts)
 		return
 	}

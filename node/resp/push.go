@@ -10,8 +10,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// sharedMessage is an encoded pub/sub message whose bytes all receivers share. It counts towards redis-memory
-// until the last reference is released.
+// sharedMessage is an encoded pub/sub message whose bytes all receivers share. It counts towards the
+// redis-memory limit until the last reference is released.
 type sharedMessage struct {
 	server *Server
 	b      []byte
@@ -45,7 +45,7 @@ type pushQueue struct {
 	queue   []*sharedMessage
 	size    int  // total bytes of the queued messages
 	sending bool // a goroutine is draining the queue
-	closed  bool // the client was dropped, and the queue accepts no more messages
+	closed  bool // the client was disconnected, and the queue accepts no more messages
 }
 
 // enqueuePush queues a message for the client and reports whether it did. It never blocks: as in Redis, a

@@ -74,7 +74,8 @@ type Scripts interface {
 	Flush(ctx context.Context) error
 }
 
-// Eval implements [Session]. It forwards the script to the home of its keys.
+// Eval implements [command.Session]. It forwards the script to its keys' home, the replica that orders their
+// writes.
 func (c *call) Eval() error {
 	e, err := c.resolveScript()
 	switch {
@@ -95,7 +96,7 @@ func (c *call) resolveScript() (executor.EvalRequest, error) {
 	if name := command.Lower(c.Args[0]); name == executor.NameEval || name == executor.NameEvalRO {
 		e.Script, err = c.server.Scripts.Keep(c.Text(1))
 	} else {
-		c.coroutine.Detach() // Find may send requests to other nodes
+		c.coroutine.Detach() // Find may block on other nodes, which must not stall the pipeline
 		e.Script = c.server.Scripts.Find(c.Ctx, c.Text(1))
 		if e.Script == nil {
 			return e, proto.Error("NOSCRIPT No matching script. Please use EVAL.")
@@ -107,8 +108,8 @@ func (c *call) resolveScript() (executor.EvalRequest, error) {
 	return e, nil
 }
 
-// evalAtHome forwards a script to the home of the named keys. The script may also use other keys of their
-// group.
+// evalAtHome forwards a script to the named keys' home, the replica that orders their writes. The script may
+// also use other keys of the same atomic group.
 func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
 	homeKey, err := c.groupHomeKey(names)
 	if err != nil {
@@ -119,8 +120,8 @@ func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
 	return c.ForwardToHome(homeKey)
 }
 
-// evalWithoutKey runs a script that declares no keys on this node. If the script uses a key anyway, it is run
-// again at that key's home.
+// evalWithoutKey runs a script that declares no keys, on this node. If the script uses a key anyway, it is
+// run again at the replica that orders that key's writes.
 func (c *call) evalWithoutKey(e executor.EvalRequest) error {
 	if err := c.client.checkOverdraft(); err != nil {
 		return err
@@ -171,8 +172,8 @@ func handleScriptKill(*command.Call) error {
 	return proto.Error("NOTBUSY No scripts in execution right now.")
 }
 
-// noteScript records that the procedure which c will send contains the source of s, so that the source can be
-// replaced by its SHA. A nil script is ignored.
+// noteScript records that the request which c will forward contains the source of s, so that the source can
+// be replaced by its SHA. A nil script is ignored.
 func (c *call) noteScript(s *lua.Script) {
 	if s != nil && len(s.Source) >= executor.MinShortenedSource && len(c.scripts) < executor.MaxShortenedScripts &&
 		!slices.Contains(c.scripts, s) {

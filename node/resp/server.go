@@ -106,7 +106,7 @@ func (s *Server) Close(ctx context.Context) error {
 	return err
 }
 
-// reserveMemory reserves n bytes of redis-memory, which releaseMemory gives back. If necessary, it
+// reserveMemory reserves n bytes of the redis-memory budget, which releaseMemory gives back. If necessary, it
 // disconnects slow subscribers to free memory.
 func (s *Server) reserveMemory(n int) error {
 	err := s.reserveWithin(n, s.HeldBytes)
@@ -137,9 +137,9 @@ func (s *Server) checkBucket(name string) (exists bool, err error) {
 	return exists, err
 }
 
-// admissionTimeout is how long commands wait for admission before they are refused. It can be long, because
-// each connection has only one batch of commands in progress, and it should be, because Redis clients do not
-// retry on their own.
+// admissionTimeout is how long commands wait for an overloaded node to admit them before they are refused. It
+// is long because Redis clients do not retry on their own. That is safe, because each connection has only one
+// batch of commands in progress.
 const admissionTimeout = time.Minute
 
 // awaitAdmission waits until the node admits another request. After a success the caller must call

@@ -24,9 +24,10 @@ type call struct {
 	store     command.Store
 	coroutine *coroutine.Coroutine // coroutine that runs the command; nil on an ordinary goroutine
 
-	// admitted means that the command is authorized and was admitted together with other commands, as one request.
+	// admitted means that the command is already authorized, and counts against the node's request limit as
+	// part of a batch.
 	admitted      bool
-	leftAdmission bool          // the command gave up its admission while it waited for a busy key
+	leftAdmission bool          // the command left the node's request limit while it waited for a busy key
 	queued        bool          // the command is part of a transaction, so it must not block
 	err           error         // reason why the command failed
 	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
@@ -44,7 +45,8 @@ func (c *call) copyFrom(other *call) {
 	c.Session = c
 }
 
-// onConnection adapts a handler that needs the client's connection, and therefore cannot run in a procedure.
+// onConnection adapts a handler that needs the client's connection, and therefore cannot be forwarded to
+// another node.
 func onConnection(handler func(*call) error) func(*command.Call) error {
 	return func(c *command.Call) error {
 		conn, ok := c.Session.(*call)
@@ -62,7 +64,7 @@ func (c *call) Bucket() string { return c.client.bucket }
 func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
 
 // Options implements [command.Session]. It returns the quorum options of the Redis port, except for those
-// that the bucket's own properties override. A bucket with homes has a fixed n and needs at least a quorum
+// that the bucket's own properties override. A linearizable bucket has a fixed n and needs at least a quorum
 // for writes.
 func (c *call) Options() coordinator.Options {
 	o := c.server.options
@@ -112,7 +114,8 @@ func (c *call) Query(query coordinator.Query) (coordinator.QueryResult, error) {
 
 // Mutate implements [command.Storage]. It also records how many replicas acknowledged the write, for WAIT.
 func (c *call) Mutate(mutation coordinator.Mutation) (result coordinator.MutationResult, err error) {
-	// A batch does not check that all members can store long item names.
+	// Do not batch a write with long item names. Only the unbatched path checks that all cluster members can
+	// store them.
 	if c.coroutine.CanBatch() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
 		result, err = c.coroutine.Mutate(&mutation)
 	} else {
@@ -142,7 +145,7 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on
-			one.admitted = true // otherwise each copy would give up the same admission while it waits for a busy key
+			one.admitted = true // so that the copies do not each release the command's one request slot
 			errs[i] = one.Guard(func() error { return do(&one.Call, from+i) })
 		})
 		err = cmp.Or(errs...)
@@ -150,7 +153,8 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 	return err
 }
 
-// RunAtHome implements [command.Session]. It also publishes the messages that the procedure returns.
+// RunAtHome implements [command.Session]. It also publishes the pub/sub messages that come back with the
+// reply.
 func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err

@@ -42,7 +42,7 @@ var transactionCommands = []command.Spec{
 // transaction holds the commands that are queued between MULTI and EXEC.
 type transaction struct {
 	commands [][][]byte
-	size     int  // bytes of redis-memory reserved for the commands
+	size     int  // bytes of the redis-memory budget reserved for the commands
 	aborted  bool // a command was rejected while being queued, so EXEC must fail
 
 	watched *watchSet // the keys that were watched when the transaction ended, or nil
@@ -121,8 +121,8 @@ func handleExec(c *call) error {
 	return nil
 }
 
-// transactionHomeKey returns the key at whose home the whole transaction can run. It returns an error if the
-// commands have no common home.
+// transactionHomeKey returns the key by which a transaction is routed to the one replica (home) that can run
+// all of it atomically. It returns an error if there is no such replica.
 func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	var names [][]byte
 	if w := t.watched; w != nil {
@@ -178,8 +178,9 @@ func (c *call) execSeparately(calls []call) {
 	}
 }
 
-// In a bucket with homes, a transaction on one key or one group runs as a single procedure. That procedure
-// also checks the watched keys, so no write can come between the check and the commit.
+// In a linearizable bucket, a transaction on one key or one atomic group of keys is sent as a single request
+// to the replica that orders their writes. That replica also checks the watched keys, so no write can come
+// between the check and the commit.
 
 // watchSet holds the keys that a client has watched with WATCH.
 type watchSet struct {
@@ -187,8 +188,8 @@ type watchSet struct {
 	names  [][]byte
 	states []byte // 8-byte digest of each key's state at the time of WATCH
 
-	index    map[string]bool // the names as a set
-	reserved int             // bytes of redis-memory reserved for the set
+	index    map[string]bool // the watched key names, for fast lookup
+	reserved int             // bytes of the redis-memory budget reserved for the watched keys
 }
 
 // watchOverhead is the approximate memory of a watched key apart from the two copies of its name.
@@ -232,7 +233,7 @@ func handleWatch(c *call) error {
 	}
 	var names [][]byte
 	for _, name := range c.Args[1:] {
-		if !w.hasKey(name) { // a key that is watched again keeps its first state
+		if !w.hasKey(name) { // a repeated WATCH keeps the key's original state digest
 			names = append(names, bytes.Clone(name))
 		}
 	}
@@ -243,7 +244,8 @@ func handleWatch(c *call) error {
 	return c.withAdmission(func() error { return c.watchKeys(names) })
 }
 
-// watchKeys fetches the states of the named keys from their home and adds them to the client's watch set.
+// watchKeys fetches a digest of each named key's state from the replica that orders its writes, and adds the
+// keys to the client's watch set.
 func (c *call) watchKeys(names [][]byte) error {
 	if !c.HasHomes() {
 		return c.noHomesError("WATCH needs")
@@ -252,7 +254,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	w := c.client.watched
 	if w == nil {
 		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
-	} else if err == nil { // the watched keys are already in one group, so the first represents them all
+	} else if err == nil { // the watched keys already share an atomic group, so compare with the first only
 		_, err = c.client.commonHomeKey([][]byte{w.names[0], names[0]})
 	}
 	if err != nil {
@@ -280,8 +282,8 @@ func handleUnwatch(c *call) error {
 	return nil
 }
 
-// readsWatched reports whether the command only reads a watched key. Such a read must go to the home, because
-// other replicas may show a write that is never committed.
+// readsWatched reports whether the command only reads a watched key. Such a read must go to the key's home,
+// the replica that orders its writes, because other replicas may show a write that is never committed.
 func (c *call) readsWatched() bool {
 	w := c.client.watched
 	if w == nil || w.bucket != c.client.bucket {
@@ -291,8 +293,8 @@ func (c *call) readsWatched() bool {
 	return key != nil && cmd.Flags&(command.Reads|command.NoScript) == command.Reads && w.hasKey(key)
 }
 
-// execInGroup runs a transaction whose keys share one home. Commands without keys, such as PUBLISH, run on
-// this node afterwards.
+// execInGroup runs a transaction atomically at the one replica that orders the writes of all its keys.
+// Commands without keys, such as PUBLISH, run on this node afterwards.
 func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 	args := [][]byte{[]byte(executor.ProcExec), nil}
 	if w != nil {
@@ -310,8 +312,8 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 			one.Args, script, one.err = one.argsForHome(cmd)
 			one.noteScript(script)
 		}
-		// Stop encoding at the size limit, beyond which nothing is sent. Continuing would copy a script's
-		// source for every EVALSHA.
+		// Stop encoding once the transaction is too large to send. Continuing would needlessly copy a
+		// script's source for every EVALSHA.
 		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
 			args = append(args, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
 			size += len(args[len(args)-1])
@@ -327,7 +329,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 		if size <= executor.MaxValueBytes && c.HasHomes() {
 			err = c.execAtHome(calls, homeKey, args)
 		}
-		// fall back to running the commands separately, as in a bucket without homes
+		// If the transaction is too large to be atomic and no key is watched, run its commands separately.
 		if w == nil && errors.Is(err, errTransactionTooLarge) {
 			c.execSeparately(calls)
 			return nil
@@ -336,8 +338,8 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 	})
 }
 
-// execAtHome sends an encoded transaction to the home, and writes the reply of EXEC. Commands that were not
-// sent get their reply on this node.
+// execAtHome sends an encoded transaction to its keys' home (the replica that orders their writes), and
+// writes the reply of EXEC. Commands that were not sent get their reply on this node.
 func (c *call) execAtHome(calls []call, key kv.Key, args [][]byte) error {
 	reply, err := c.RunAtHome(key, args...)
 	if command.IsTooLarge(err) {
@@ -363,8 +365,9 @@ func (c *call) execAtHome(calls []call, key kv.Key, args [][]byte) error {
 	return rd.Err()
 }
 
-// argsForHome returns the command's arguments in the form in which a home can run them. For EVALSHA they contain the
-// script's source, which the home may not know. The script is nil unless the command is EVAL or one of its variants.
+// argsForHome returns the command's arguments in a form that another node can run. For EVALSHA they contain
+// the script's source, which that node may not know. The returned script is nil unless the command is EVAL or
+// one of its variants.
 func (c *call) argsForHome(cmd *command.Spec) ([][]byte, *lua.Script, error) {
 	if !strings.HasPrefix(cmd.Name, executor.NameEval) {
 		return c.Args, nil, nil

@@ -12,8 +12,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
-// Waits tracks blocked clients. It holds this node's own clients, wherever they are queued, and embeds the
-// queues of the keys whose home is this node. It is safe for concurrent use.
+// Waits tracks blocked clients. A client is queued at its key's home, the replica that orders the key's
+// writes. Waits holds this node's own clients, wherever they are queued, and embeds the queues for which this
+// node is the home. It is safe for concurrent use.
 type Waits struct {
 	executor.WaitQueues
 
@@ -21,27 +22,29 @@ type Waits struct {
 	attempts keyLimiter
 
 	mu         sync.Mutex
-	retained   map[*waiter]time.Time // timed-out commands that keep their entries, with the time of the timeout
-	lastTicket uint64                // last ticket number that was assigned
+	retained   map[*waiter]time.Time // timed-out commands that keep their places in the wait queues, and when they timed out
+	lastTicket uint64                // last number assigned to a wait queue entry (ticket)
 	entries    map[uint64]*waitEntry
-	// visits holds the latest visit number from each home. A home assigns a higher number after it has
-	// forgotten this node's tickets.
+	// visits holds the latest visit number from each node at which this node's clients are queued. That node
+	// raises the number after dropping them from its queues, which shows that they must be queued again.
 	visits     map[kv.NodeID]kv.HLC
-	abandoned  map[kv.NodeID][]uint64 // tickets that were given up and not yet reported, by home
-	changed    chan struct{}          // signals that abandoned has grown
-	monitoring bool                   // monitorHomes is running
+	abandoned  map[kv.NodeID][]uint64 // canceled queue entries not yet reported, by the node that holds them
+	changed    chan struct{}          // signals that w.abandoned has new entries to report
+	monitoring bool                   // whether the monitorHomes goroutine is running
 }
 
-// Homes connects the nodes of blocked clients with the homes of their keys.
+// Homes carries messages between the node of a blocked client and the key's home, the replica that orders the
+// key's writes and holds its wait queue.
 type Homes interface {
 	// Wake asks a node to let a blocked client try its command again. It does not block. It calls done after
 	// the client's attempt, or with an error if the outcome is unknown.
 	Wake(to kv.NodeID, ticket uint64, done func(error))
-	// Heartbeat sends abandoned tickets to a home, and reports whether the home still knows this node's other
-	// tickets under the given visit number.
+	// Heartbeat tells a node that holds wait queues which of this node's tickets (queue entries) were
+	// abandoned. It reports whether the other tickets are still queued there. visit is the number that the
+	// receiver returned when it queued them.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
-	// HomeOf returns the home of a key as far as this node knows. Its result can change only when the result
-	// of Reached changes.
+	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The result
+	// can change only when the result of Reached changes.
 	HomeOf(key kv.Key) kv.NodeID
 	Reached() uint64
 }
@@ -63,7 +66,7 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	return w
 }
 
-// Connect sets how other nodes are reached.
+// Connect sets the transport through which w exchanges wake-ups and heartbeats with other nodes.
 func (w *Waits) Connect(h Homes) { w.homes = h }
 
 // waitEntry is the state of one blocked client of this node for one of its keys.
@@ -74,9 +77,9 @@ type waitEntry struct {
 	ticket       uint64
 	waiter       *waiter
 	served       bool      // an attempt on this key has produced a reply
-	due          bool      // the client must make another attempt on this key
+	due          bool      // the client must try its command on this key again
 	lastAttempt  time.Time // time of the last attempt that left the client queued
-	expectedHome kv.NodeID // the key's home at the start of the last attempt
+	expectedHome kv.NodeID // node believed to hold the key's wait queue when the last attempt began
 }
 
 // waiter is one blocking command of a client. All fields are guarded by Waits.mu.
@@ -87,11 +90,11 @@ type waiter struct {
 	replies   partialReplies // replies from the keys that had data
 	onAttempt []func()       // callbacks that acknowledge wake-ups after the next attempt
 	unblocked error          // set by CLIENT UNBLOCK to the error that ends the wait
-	retained  bool           // the command has timed out but keeps its entries; see endWait
+	retained  bool           // timed out, but keeps its places in the wait queues; see endWait
 }
 
-// beginWait registers a blocking command. Every key is due for an attempt, except for those where the client
-// has retained its entry.
+// beginWait registers a blocking command. The command must then be tried on every key, except where the
+// client is still queued from its previous command.
 func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -111,7 +114,8 @@ func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *wait
 	return wait
 }
 
-// retainedEntries returns the entries that a client still has from its previous command, by key. See endWait.
+// retainedEntries returns, by key, the wait queue entries that a client still has from its previous,
+// timed-out command. See endWait.
 func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*waitEntry {
 	if previous == nil || previous.kind != kind {
 		return nil
@@ -125,7 +129,8 @@ func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*
 	return kept
 }
 
-// releaseEntries gives up a waiter's entries, except for those that a later command has taken over.
+// releaseEntries gives up a blocking command's wait queue entries, except for those that the client's next
+// command has taken over.
 func (w *Waits) releaseEntries(wait *waiter) {
 	if wait == nil {
 		return
@@ -140,9 +145,9 @@ func (w *Waits) releaseEntries(wait *waiter) {
 	wait.client.waiter = nil
 }
 
-// endWait ends a blocking command. After a timeout the client retains its entries briefly, because most
-// clients repeat the command and then need not join the queues again. Otherwise the homes are notified soon,
-// except for a home that served the client.
+// endWait ends a blocking command. After a timeout the client briefly keeps its wait queue entries, because
+// most clients repeat the command and then need not join the queues again. Otherwise the nodes that hold the
+// queues are notified soon, except for one that served the client.
 func (w *Waits) endWait(wait *waiter, timedOut bool) {
 	runCallbacks(w.retainOrRelease(wait, timedOut))
 }
@@ -165,7 +170,8 @@ func (w *Waits) retainOrRelease(wait *waiter, timedOut bool) (callbacks []func()
 	return wait.onAttempt
 }
 
-// abandonEntry arranges for the entry's home to be told that the client has stopped waiting there.
+// abandonEntry arranges to notify the node that holds the entry's wait queue that the client has stopped
+// waiting.
 func (w *Waits) abandonEntry(p *waitEntry) {
 	if p.Home != 0 {
 		w.abandoned[p.Home] = append(w.abandoned[p.Home], p.ticket)
@@ -173,15 +179,14 @@ func (w *Waits) abandonEntry(p *waitEntry) {
 	}
 }
 
-// runCallbacks calls each of the functions.
 func runCallbacks(callbacks []func()) {
 	for _, done := range callbacks {
 		done()
 	}
 }
 
-// WakeClient handles a wake-up from a home. It calls done after the client's next attempt, or immediately if the
-// client is not waiting.
+// WakeClient handles a wake-up from the node that holds a key's wait queue. It calls done after the client
+// has retried its command, or immediately if the client is not waiting.
 func (w *Waits) WakeClient(ticket uint64, done func()) {
 	w.mu.Lock()
 	p := w.entries[ticket]
@@ -190,7 +195,7 @@ func (w *Waits) WakeClient(ticket uint64, done func()) {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waiting { // the home drops a ticket whose wake-up leads to no attempt
+	if !waiting { // acknowledging without a retry makes the sender drop the queue entry
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
@@ -199,7 +204,7 @@ func (w *Waits) WakeClient(ticket uint64, done func()) {
 	}
 }
 
-// markDue schedules an attempt on the entry's key and wakes the client.
+// markDue wakes the blocked client to try its command again on the entry's key.
 func (p *waitEntry) markDue() {
 	p.due = true
 	if !p.waiter.retained {
@@ -207,8 +212,8 @@ func (p *waitEntry) markDue() {
 	}
 }
 
-// takeDueEntries returns the entries that are due for an attempt, and the callbacks to run after the
-// attempts.
+// takeDueEntries returns the entries of the keys on which a blocked command must be retried, and the
+// callbacks to run after the retries.
 func (w *Waits) takeDueEntries(wait *waiter) (entries []*waitEntry, callbacks []func(), unblocked error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -217,8 +222,8 @@ func (w *Waits) takeDueEntries(wait *waiter) (entries []*waitEntry, callbacks []
 			continue
 		}
 		p.due, p.expectedHome, entries = false, w.homes.HomeOf(p.key), append(entries, p)
-		// The home has changed. Use a new ticket, because the old home may learn late that the old one was
-		// abandoned.
+		// The key's wait queue has moved to another node. Use a new ticket number, so that a late
+		// cancellation of the old ticket cannot remove the new queue entry.
 		if p.Home != 0 && p.Home != p.expectedHome {
 			delete(w.entries, p.ticket)
 			w.abandonEntry(p)
@@ -231,7 +236,7 @@ func (w *Waits) takeDueEntries(wait *waiter) (entries []*waitEntry, callbacks []
 	return entries, callbacks, wait.unblocked
 }
 
-// markDueAgain makes entries due again after an attempt has failed.
+// markDueAgain schedules another retry on the entries' keys after an attempt has failed.
 func (w *Waits) markDueAgain(entries []*waitEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -240,7 +245,8 @@ func (w *Waits) markDueAgain(entries []*waitEntry) {
 	}
 }
 
-// isDue reports whether the client has an attempt to make or was unblocked.
+// isDue reports whether a blocked client must wake up, either to retry its command or because of CLIENT
+// UNBLOCK.
 func (w *Waits) isDue(wait *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -254,7 +260,8 @@ func (w *Waits) isUnblocked(wait *waiter) bool {
 	return wait.unblocked != nil
 }
 
-// procedureArgs returns the procedure that makes one attempt for an entry.
+// procedureArgs returns the arguments of the internal request that tries a blocking command once on the
+// entry's key.
 func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
 	claim := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
 	return append([][]byte{[]byte(executor.ProcWait), claim.Encode()}, p.args...)
@@ -292,7 +299,8 @@ func (w *Waits) isBlocked(c *client) bool {
 	return c.waiter != nil && !c.waiter.retained && !slices.ContainsFunc(c.waiter.entries, func(p *waitEntry) bool { return p.Home == 0 })
 }
 
-// recordStatus records where an attempt has queued a client, and starts monitorHomes if necessary.
+// recordStatus records which node has put a blocked client in its wait queue, and starts monitorHomes if
+// necessary.
 func (w *Waits) recordStatus(p *waitEntry, status executor.WaitStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -314,8 +322,8 @@ func (w *Waits) recordStatus(p *waitEntry, status executor.WaitStatus) {
 	}
 }
 
-// retryStaleEntries schedules a new attempt for the entries that a home has queued under a visit number lower
-// than the given one. The home has forgotten those entries. The caller must hold w.mu.
+// retryStaleEntries makes blocked clients retry after the given node has dropped them from its wait queues.
+// The dropped entries are those with a lower visit number than the given one. The caller must hold w.mu.
 func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 	for _, p := range w.entries {
 		if p.Home == home && p.Visit < visit {
@@ -325,22 +333,22 @@ func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 }
 
 const (
-	// homeCheckInterval is how often the node checks whether the homes of keys may have changed. The check
-	// sends no message.
+	// homeCheckInterval is how often the node checks whether the keys of its blocked clients have a new home
+	// (the replica that holds their wait queue). The check sends no message.
 	homeCheckInterval = 250 * time.Millisecond
-	// heartbeatInterval is how often the node asks each home whether it still has this node's clients queued.
-	// heartbeatTimeout limits that request.
+	// heartbeatInterval is how often the node asks other nodes whether its blocked clients are still in their
+	// wait queues. heartbeatTimeout limits that request.
 	heartbeatInterval = 3 * time.Second
 	heartbeatTimeout  = 2 * time.Second
 	// retainPeriod is how long a client keeps its queue entries after its blocking command has timed out.
 	retainPeriod = 500 * time.Millisecond
-	// maxEntryAge is the time since the last attempt after which a retained entry is not reused, because the
-	// key's type may have changed.
+	// maxEntryAge limits the reuse of a timed-out command's wait queue entry. If its last attempt is older
+	// than this, the entry is not reused, because the key's type may have changed.
 	maxEntryAge = 10 * time.Second
 )
 
-// monitorHomes sends heartbeats to the homes at which clients are queued, and reacts when a key's home
-// changes. It returns when no client is blocked.
+// monitorHomes sends heartbeats to the nodes (homes) in whose wait queues this node's clients are waiting,
+// and reacts when a key's queue moves to another node. It returns when no client is blocked.
 func (w *Waits) monitorHomes(ctx context.Context) {
 	timer := time.NewTicker(homeCheckInterval)
 	defer timer.Stop()
@@ -373,15 +381,16 @@ func (w *Waits) monitorHomes(ctx context.Context) {
 	}
 }
 
-// heartbeat is a message to a home: the visit number that this node expects there, and the tickets that it
-// has abandoned.
+// heartbeat is a message to a node that holds wait queues. It lists the abandoned tickets (queue entries),
+// and has the visit number with which that node queued the sender's clients.
 type heartbeat struct {
 	visit kv.HLC
 	gone  []uint64
 }
 
-// collectHeartbeats returns the heartbeats for homes with abandoned tickets, or for all homes if periodic is
-// true. It sets done if monitoring must stop, because no client is blocked or the node is stopping.
+// collectHeartbeats returns the heartbeats to send: to the nodes that hold abandoned wait queue entries, or
+// to all nodes with entries if periodic is true. It sets done if monitoring must stop, because no client is
+// blocked or the node is stopping.
 func (w *Waits) collectHeartbeats(periodic, stopping bool) (all map[kv.NodeID]heartbeat, done bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -424,8 +433,8 @@ func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) 
 	w.retryStaleEntries(home, r.visit+1)
 }
 
-// followMovedHomes schedules a new attempt for each entry whose key has a different home than at the last
-// attempt.
+// followMovedHomes makes blocked clients retry on each key whose home (the replica that holds its wait queue)
+// has changed since their last attempt.
 func (w *Waits) followMovedHomes() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -436,7 +445,8 @@ func (w *Waits) followMovedHomes() {
 	}
 }
 
-// releaseRetained gives up the retained entries of clients that have not repeated their command in time.
+// releaseRetained gives up the wait queue entries of clients whose command timed out and was not repeated in
+// time.
 func (w *Waits) releaseRetained() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

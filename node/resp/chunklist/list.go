@@ -23,11 +23,11 @@ type List struct {
 	read      func(numbers []uint64) ([][]byte, error)
 	chunks    map[uint64][][]byte // the chunks that were read or created, by number
 	changed   map[uint64]bool
-	readAhead int // number of chunks in the latest read-ahead
+	readAhead int // number of chunks that the last read fetched; grows with each read
 }
 
-// A list consists of parts, each identified by a number: the front elements in the head, then the chunks,
-// then the back elements in the head.
+// A list consists of numbered parts: the front elements stored in the head record, then the chunks, then the
+// back elements stored in the head record.
 const (
 	frontPart    = 0
 	initialChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides
@@ -50,7 +50,8 @@ func (c *List) HasDeadChunks() bool { return len(c.dead) > 0 }
 // Chunks returns the number of chunks.
 func (c *List) Chunks() int { return c.runs.chunkCount() }
 
-// outermostPart returns the number of the part at the given end of the list.
+// outermostPart returns the number of the list's first or last part, that is, the front or back elements
+// stored in the head record.
 func outermostPart(end End) uint64 {
 	if end == Back {
 		return backPart
@@ -58,8 +59,8 @@ func outermostPart(end End) uint64 {
 	return frontPart
 }
 
-// nextPart returns the number of the part that follows the part at in the direction to. ok is false if no
-// part follows.
+// nextPart returns the number of the next part (a chunk, or the head record's elements at one end) in the
+// given direction. ok is false if no part follows.
 func (c *List) nextPart(at uint64, to End) (next uint64, ok bool) {
 	if to == Front {
 		return c.previousPart(at)
@@ -87,8 +88,9 @@ func (c *List) previousPart(at uint64) (uint64, bool) {
 	return frontPart, true
 }
 
-// readPart returns the elements of a part, without those that were popped. If it has to load a chunk, it also
-// reads ahead in the direction to, and each further load reads more chunks.
+// readPart returns the elements of a part (a chunk, or the head record's elements at one end), without those
+// that were popped. If it has to load a chunk, it also reads ahead in the given direction, further with each
+// load.
 func (c *List) readPart(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
@@ -128,7 +130,7 @@ func (c *List) loadChunks(at uint64, to End) error {
 		return err
 	}
 	for i, b := range got {
-		if c.dead.indexOf(numbers[i]) >= 0 { // a merged run may include a dead chunk whose record still exists
+		if c.dead.indexOf(numbers[i]) >= 0 { // ignore the stale record of a chunk that was emptied but not yet removed
 			b = nil
 		}
 		if c.chunks[numbers[i]], err = decodeChunk(b); err != nil {
@@ -138,7 +140,8 @@ func (c *List) loadChunks(at uint64, to End) error {
 	return nil
 }
 
-// setPart replaces the elements of a part. A chunk that becomes empty is removed.
+// setPart replaces the elements of a part: a chunk, or one end of the list in the head record. A chunk that
+// becomes empty is removed.
 func (c *List) setPart(at uint64, elements [][]byte) {
 	switch at {
 	case frontPart:
@@ -202,16 +205,16 @@ func (c *List) Pop(end End, n int) (popped [][]byte, err error) {
 		var more bool
 		from, more = c.nextPart(from, !end)
 		c.shortenPart(at, end, k, all)
-		if n, c.length = n-k, c.length-k; !more { // the list is shorter than its head says, so a disk has lost chunks
+		if n, c.length = n-k, c.length-k; !more { // fewer elements than the recorded length: a disk has lost chunks
 			n, c.length = 0, len(c.front)+len(c.back)
 		}
 	}
 	return popped, nil
 }
 
-// shortenPart removes n elements at the given end from the outermost non-empty part, which leaves the
-// elements in rest. A chunk's record is not rewritten: the head counts the removed elements until the chunk
-// is empty.
+// shortenPart removes n elements from the given end of the list. They all belong to the given part, whose
+// remaining elements are in rest. If that part is a chunk, its record is not rewritten: the head record
+// counts the removed elements until the chunk is empty.
 func (c *List) shortenPart(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
@@ -223,7 +226,8 @@ func (c *List) shortenPart(at uint64, end End, n int, rest [][]byte) {
 	}
 }
 
-// shrinkHead moves elements from the head into chunks if the head holds too many elements or bytes.
+// shrinkHead moves elements from the list's head record into chunks if that record holds too many elements or
+// bytes.
 func (c *List) shrinkHead() error {
 	if len(c.front) >= chunkElements {
 		if err := c.spillHead(Front); err != nil {
@@ -246,8 +250,8 @@ func (c *List) shrinkHead() error {
 	}
 }
 
-// spillHead moves the head's elements at the given end into new chunks. If the outermost chunk is partly
-// popped, it is rewritten together with these elements.
+// spillHead moves the elements at the given end from the list's head record into new chunks. If the outermost
+// chunk is partly popped, it is rewritten together with these elements.
 func (c *List) spillHead(end End) error {
 	at, elements, popped := c.lastChunk(), c.back, c.poppedBack
 	if end == Front {
@@ -270,7 +274,7 @@ func (c *List) spillHead(end End) error {
 		}
 	}
 	pieces := splitIntoChunks(elements, end)
-	var keep [][]byte // the last piece stays in the head, where later pushes can fill it
+	var keep [][]byte // a last, unfilled chunk's elements stay in the head record, for later pushes to add to
 	if last := len(pieces) - 1; last > 0 && sizeOf(pieces[last]) <= chunkBytes {
 		keep, pieces = pieces[last], pieces[:last]
 	}
@@ -296,7 +300,7 @@ const (
 	maxChunkBytes    = 32 << 10
 )
 
-// Each calls visit for the elements from index i on, in the direction to, until visit returns false.
+// Each calls visit for the elements from index i on, in the given direction, until visit returns false.
 func (c *List) Each(i int, to End, visit func(i int, element []byte) bool) error {
 	part, offset, err := c.locateIndex(i)
 	if err != nil {
@@ -312,7 +316,7 @@ func (c *List) Each(i int, to End, visit func(i int, element []byte) bool) error
 	})
 }
 
-// Range returns the elements from index first up to but not including index end.
+// Range returns the elements in the half-open index range [first, end).
 func (c *List) Range(first, end int) (all [][]byte, err error) {
 	if first >= end {
 		return nil, nil
@@ -324,10 +328,10 @@ func (c *List) Range(first, end int) (all [][]byte, err error) {
 	return all, err
 }
 
-// locateIndex returns the part that contains the i-th element, and the element's offset in that part. It
-// walks the list from the nearer end.
+// locateIndex returns the part (a chunk, or one end in the head record) that contains the i-th element, and
+// the element's offset in it. It walks the list from the nearer end.
 func (c *List) locateIndex(i int) (at uint64, offset int, err error) {
-	to, before := Back, 0 // before counts the elements in front of the current part
+	to, before := Back, 0 // the variable before counts the elements that precede the current chunk
 	at = frontPart
 	if i >= c.length/2 {
 		to, at, before = Front, backPart, c.length
@@ -364,8 +368,8 @@ func (c *List) spliceAt(i, n int, element []byte) error {
 	return c.Splice(Position{at, offset}, n, element)
 }
 
-// spillOverflow moves the excess elements of an oversized chunk to the next part, and repeats this while that
-// part is oversized too.
+// spillOverflow moves the excess elements of an oversized chunk to its successor, and repeats this while the
+// successor is oversized too.
 func (c *List) spillOverflow(at uint64) error {
 	for at != frontPart && at != backPart {
 		all, err := c.readPart(at, Back)
@@ -431,7 +435,7 @@ func removeEqual(all [][]byte, from End, element []byte, limit int) [][]byte {
 	return all
 }
 
-// Trim keeps only the elements from index first up to but not including index end.
+// Trim keeps only the elements in the half-open index range [first, end).
 func (c *List) Trim(first, end int) error {
 	if first >= end {
 		return c.truncateAt(Back, frontPart, 0, 0)
@@ -453,8 +457,8 @@ func (c *List) Trim(first, end int) error {
 	return c.truncateAt(Front, at, len(all)-offset, end-first)
 }
 
-// truncateAt removes all elements from the given end up to the part at, in which keep elements remain. It
-// does not read the chunks that it removes. length is the new length of the list.
+// truncateAt removes elements from the given end of the list. It drops all chunks outside the given part
+// without reading them, and leaves keep elements in that part. length is the new length of the list.
 func (c *List) truncateAt(end End, at uint64, keep, length int) error {
 	for from := outermostPart(end); from != at; {
 		here := from

@@ -13,9 +13,9 @@ import (
 
 // fakeStore holds the records of one list in place of a cluster.
 type fakeStore struct {
-	records           map[uint64][]byte // by chunk number; 0 is the head
+	records           map[uint64][]byte // by chunk number; 0 is the list's head record
 	reads             int               // number of chunks read
-	multiRecordWrites int               // number of changes that wrote more than the head
+	multiRecordWrites int               // number of changes that wrote a chunk, not just the list's head record
 }
 
 func newFakeStore() *fakeStore { return &fakeStore{records: map[uint64][]byte{}} }
@@ -48,8 +48,8 @@ func (s *fakeStore) saveList(c *List) {
 	}
 }
 
-// After any sequence of operations, a list has the same elements as a plain slice, and its head stays within
-// 4 KiB.
+// After any sequence of operations, a list has the same elements as a plain slice, and its head record stays
+// within 4 KiB.
 func TestListMatchesSlice(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, want := newFakeStore(), [][]byte(nil)

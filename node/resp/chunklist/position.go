@@ -31,7 +31,7 @@ func (c *List) EachFrom(p Position, to End, visit func(Position, []byte) bool) e
 			p.offset = 0
 			continue
 		}
-		if p.offset < 0 { // the walk came from the next part, so start at this part's end
+		if p.offset < 0 { // a backward walk has just entered this chunk, so start at the last element
 			p.offset = len(all)
 		}
 		for p.offset--; p.offset >= 0; p.offset-- {
@@ -59,8 +59,8 @@ func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 }
 
 // compactChunks moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front.
-// Otherwise each element that outlives its neighbors would occupy a chunk and a run, and readers would have
-// to read the empty chunks in merged runs.
+// Otherwise each element that outlives its neighbors would occupy a whole chunk. The gaps between the chunk
+// numbers would also enlarge the head record, or cost reads of chunks that do not exist.
 func (c *List) compactChunks(at uint64) error {
 	for n := 0; n < maxCompacted && at != frontPart && at != backPart; n++ {
 		c.readAhead = 0
@@ -81,8 +81,8 @@ func (c *List) compactChunks(at uint64) error {
 
 const maxCompacted = 8
 
-// moveDown appends the elements of the chunk at to the preceding chunk, to. If they do not fit, it renumbers
-// the chunk to close the gap between the two.
+// moveDown appends a chunk's elements to the preceding chunk. The arguments at and to are the numbers of
+// these two chunks. If the elements do not fit, it renumbers the chunk to close the gap between the two.
 func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	c.readAhead = 0
 	all, err := c.readPart(to, Front)
@@ -99,9 +99,9 @@ func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	return nil
 }
 
-// Search returns the first element of a sorted list for which before is false, and its position. If there is
-// no such element, Search returns nil and the end of the list. It reads the last chunks first, and O(log n)
-// chunks in total.
+// Search returns the first element of a sorted list for which the function before returns false, and its
+// position. If there is no such element, Search returns nil and the end of the list. It reads the last chunks
+// first, and O(log n) chunks in total.
 func (c *List) Search(before func(element []byte) bool) (at Position, found []byte, err error) {
 	from := Begin()
 	switch n := len(c.front); {
@@ -123,8 +123,8 @@ func (c *List) Search(before func(element []byte) bool) (at Position, found []by
 	return at, found, err
 }
 
-// searchChunks returns the number of the first part after the chunks in which before is true for all
-// elements.
+// searchChunks returns the number of the first chunk that has an element for which the function before
+// returns false. It returns backPart if there is no such chunk.
 func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err error) {
 	low, high := 0, c.runs.chunkCount()
 	for step := 1; low < high; step *= 2 {
@@ -135,7 +135,7 @@ func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err 
 		c.readAhead = 0 // a binary search gains nothing from reading ahead
 		var all [][]byte
 		next := at
-		for ; len(all) == 0 && next < high; next++ { // skip the empty chunks in merged runs
+		for ; len(all) == 0 && next < high; next++ { // a range of chunk numbers may include empty chunks
 			if all, err = c.readPart(c.runs.nthChunk(next), Back); err != nil {
 				return 0, err
 			}

@@ -127,8 +127,8 @@ func TestSearchReadsFewChunks(t *testing.T) {
 	}
 }
 
-// A consumer group deletes its pending entries nearly in order, but a few entries stay forever. These
-// survivors must not make later deletions more expensive.
+// A stream's consumer group deletes its pending entries nearly in order, but a few entries stay forever.
+// These survivors must not make later deletions more expensive.
 func TestSurvivorsAreCompacted(t *testing.T) {
 	const all, window, every = 20_000, 300, 211
 	s := newFakeStore()
@@ -155,8 +155,8 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 	}
 }
 
-// If more chunks are emptied than one change can remove, and their runs are merged, the elements in the
-// remaining records must not reappear.
+// If more chunks are emptied than one write can remove, their records remain for a while. Their elements must
+// not reappear, even if a merged range of chunk numbers covers them again.
 func TestDeadChunksStayEmpty(t *testing.T) {
 	s := newFakeStore()
 	c := s.openList(t)
@@ -178,8 +178,8 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 	}
 }
 
-// Deletions in random order cause runs to be merged. The empty chunks in those runs are read once, not by
-// every later search.
+// Deletions in random order leave so many gaps that ranges of chunk numbers are merged, and then include
+// empty chunks. Those must be read only once, not by every later search.
 func TestEmptyChunksAreReadOnce(t *testing.T) {
 	const all = 150 * chunkElements
 	s := newFakeStore()

@@ -9,18 +9,18 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// These constants define the record format and its limits. Chunks and heads normally stay below 4 KiB, the
-// size up to which a value is stored inline in its record.
+// These constants define the record format and its limits. A list's chunks and head record normally stay
+// below 4 KiB, the size up to which the store keeps a value inline.
 const (
-	chunkElements      = 64      // elements per new chunk, and at each end of the head
-	chunkBytes         = 3 << 10 // bytes per new chunk, and in the head; a larger element gets its own chunk
+	chunkElements      = 64      // elements per new chunk, and per list end in the head record
+	chunkBytes         = 3 << 10 // bytes per new chunk or head record; a larger element gets its own chunk
 	maxRuns            = 32
 	maxDecodedElements = 1 << 20 // limit on the number of elements when decoding a record
 	maxDecodedBytes    = 1 << 28
 	version            = 1
 )
 
-// HeadName is the name of the item that stores the head of a list.
+// HeadName is the name under which a list's head record, which holds its metadata and both ends, is stored.
 const HeadName = "head"
 
 // head is the decoded head record, which holds everything about a list except its chunks.
@@ -52,8 +52,8 @@ func (h *head) lastChunk() uint64 {
 	return h.runs[len(h.runs)-1].end - 1
 }
 
-// splitIntoChunks splits elements into pieces that each fit into a chunk. The pieces are ordered in the
-// direction to, and the last piece may not be full.
+// splitIntoChunks splits elements into pieces that each fit into a chunk. The pieces are ordered in the given
+// direction, and the last piece may not be full.
 func splitIntoChunks(elements [][]byte, to End) (parts [][][]byte) {
 	for len(elements) > 0 {
 		n, size := 0, 0
@@ -155,15 +155,16 @@ func decodeChunk(b []byte) ([][]byte, error) {
 // MaxRemovedChunks is the maximum number of chunk records that one call of [List.Changes] removes.
 const MaxRemovedChunks = 900
 
-// Record is a changed head or chunk. If Data is nil, the record must be removed.
+// Record is a changed record of a list: a chunk, or the head record with the list's metadata. If Data is nil,
+// the record must be removed.
 type Record struct {
-	Number uint64 // the chunk's number, or 0 for the head
+	Number uint64 // the chunk's number, or 0 for the list's head record
 	Data   []byte
 }
 
-// Changes returns the changed records, which the caller must store atomically. An empty list without a note
-// eventually has no records. If more than [MaxRemovedChunks] chunks were emptied, later changes remove the
-// rest.
+// Changes returns the changed records, which the caller must store atomically. An empty list eventually has
+// no records, unless it has a Note. If more than [MaxRemovedChunks] chunks were emptied, later changes remove
+// the rest.
 func (c *List) Changes() []Record {
 	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))
@@ -194,8 +195,8 @@ func (c *List) Changes() []Record {
 	return all
 }
 
-// reopenGaps removes the chunks that turned out to be empty from their merged runs, so that later readers do
-// not read them again.
+// reopenGaps removes the chunks that turned out to be empty from the list's ranges of chunk numbers, so that
+// later readers do not read them again.
 func (c *List) reopenGaps() {
 	var empty []uint64
 	for at, elements := range c.chunks {
@@ -211,13 +212,13 @@ func (c *List) reopenGaps() {
 	c.runs = c.runs.mergeDownTo(maxRuns)
 }
 
-// run is a range of consecutive chunk numbers, from first up to but not including end.
+// run is a half-open range [first, end) of chunk numbers.
 type run struct{ first, end uint64 }
 
 // runs is a set of chunk numbers, stored as ranges in ascending order.
 type runs []run
 
-// withChunk returns rs with the chunk number at added. It may modify rs.
+// withChunk returns rs with the given chunk number added. It may modify rs.
 func (rs runs) withChunk(at uint64) runs {
 	i, adjacent := slices.BinarySearchFunc(rs, at, func(r run, at uint64) int {
 		switch {
@@ -240,12 +241,12 @@ func (rs runs) withChunk(at uint64) runs {
 	return rs
 }
 
-// indexOf returns the index of the run that contains the chunk number at, or -1.
+// indexOf returns the index of the range that contains the given chunk number, or -1.
 func (rs runs) indexOf(at uint64) int {
 	return slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
 }
 
-// withoutChunk returns rs with the chunk number at removed. It may modify rs.
+// withoutChunk returns rs with the given chunk number removed. It may modify rs.
 func (rs runs) withoutChunk(at uint64) runs {
 	i := rs.indexOf(at)
 	if i < 0 {
@@ -256,8 +257,8 @@ func (rs runs) withoutChunk(at uint64) runs {
 	return slices.Replace(rs, i, i+1, left...)
 }
 
-// mergeDownTo merges the two closest runs until at most limit runs remain. The numbers in the gap between two
-// merged runs then count as empty chunks.
+// mergeDownTo repeatedly merges the two closest ranges of chunk numbers until at most limit ranges remain.
+// The numbers in the gap between two merged ranges then count as empty chunks.
 func (rs runs) mergeDownTo(limit int) runs {
 	for len(rs) > limit {
 		nearest := 1
@@ -272,7 +273,7 @@ func (rs runs) mergeDownTo(limit int) runs {
 	return rs
 }
 
-// gapBefore returns the number of unused chunk numbers between the i-th run and the previous run.
+// gapBefore returns how many chunk numbers are unused between the i-th range and the previous one.
 func (rs runs) gapBefore(i int) uint64 { return rs[i].first - rs[i-1].end }
 
 func (rs runs) appendTo(dst []byte) []byte {
@@ -292,7 +293,7 @@ func readRuns(rd *wire.Reader) (rs runs) {
 	return rs
 }
 
-// chunkCount returns the total number of chunks in all runs.
+// chunkCount returns the total number of chunks in all ranges.
 func (rs runs) chunkCount() (n int) {
 	for _, r := range rs {
 		n += int(r.end - r.first)

@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// FuzzRecords reads and changes a list with an arbitrary head and arbitrary chunks. A restored backup may
-// hold such records. An operation may then fail, but it must return.
+// FuzzRecords reads and changes a list whose records hold arbitrary bytes, as those of a restored backup
+// might. An operation may then fail, but it must return.
 func FuzzRecords(f *testing.F) {
 	for _, n := range []int{3, 200} {
 		s := newFakeStore()
@@ -27,7 +27,7 @@ func FuzzRecords(f *testing.F) {
 		} {
 			reads := 0
 			c, err := Open(head, func(numbers []uint64) ([][]byte, error) {
-				if reads++; reads > 10 { // ends a long walk, as a command's deadline would
+				if reads++; reads > 10 { // stop a long scan of the list, as a command's deadline would
 					return nil, errShort
 				}
 				all := make([][]byte, len(numbers))

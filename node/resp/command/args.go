@@ -39,8 +39,8 @@ func (c *Call) FiniteFloat(i int) (float64, error) {
 	return f, err
 }
 
-// ParseTimeout parses a timeout in seconds and returns the deadline, which is zero if there is none. A
-// negative position counts from the end of the arguments.
+// ParseTimeout parses the argument at the given position as a timeout in seconds, and returns the deadline,
+// which is zero if there is none. A negative position counts from the end of the arguments.
 func (c *Call) ParseTimeout(at int) (time.Time, error) {
 	if at < 0 {
 		at += len(c.Args)
@@ -98,8 +98,9 @@ type MultiPop struct {
 	Count         int64
 }
 
-// ParseMultiPop parses "numkeys key... end [COUNT count]" starting at argument i, where end is the option low
-// or high. If i is greater than 1, the preceding argument must be a valid timeout.
+// ParseMultiPop parses "numkeys key... end [COUNT count]" starting at argument i. The parameters low and high
+// are the two words accepted for end, such as LEFT and RIGHT. If i is greater than 1, the preceding argument
+// must be a valid timeout.
 func (c *Call) ParseMultiPop(i int, low, high string) (m MultiPop, err error) {
 	n, err := c.Int(i)
 	if err != nil || n < 1 {

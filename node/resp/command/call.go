@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Env holds the dependencies that all commands of a server or an executor share.
+// Env holds the dependencies that all Redis commands share, whether they run on the client's node or are
+// forwarded to another.
 type Env struct {
 	Table    *Table
 	Clock    *kv.Clock
@@ -18,7 +19,8 @@ type Env struct {
 	MaxValue int // size limit of a value, in bytes
 	// ListOptions are the quorum options for listing the keys of a bucket.
 	ListOptions coordinator.Options
-	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure.
+	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure (a command that
+	// runs atomically at one replica).
 	EnsureBucket func(ctx context.Context, name string) error
 }
 
@@ -32,8 +34,8 @@ type Call struct {
 	Ctx context.Context
 	// Args holds the command name and its arguments. The bytes are valid only until the handler returns.
 	Args [][]byte
-	// InProcedure reports whether the command runs in a procedure. It then has exclusive access to its keys, and its
-	// writes are buffered and stored atomically.
+	// InProcedure reports whether the command runs in a procedure, that is, atomically at one replica. It
+	// then has exclusive access to its keys, and its writes are buffered and stored together.
 	InProcedure bool
 
 	nowMillis int64 // time of the command in Unix milliseconds; 0 until it is first needed
@@ -60,15 +62,16 @@ func (c *Call) Guard(do func() error) (err error) {
 	return do()
 }
 
-// ForwardToHome runs the current command as a procedure at the key's home, and appends the home's reply.
+// ForwardToHome runs the current command atomically at the key's home, the replica that orders its writes,
+// and appends the home's reply.
 func (c *Call) ForwardToHome(key kv.Key) error {
 	reply, err := c.RunAtHome(key, c.Args...)
 	c.Buf = append(c.Buf, reply...)
 	return err
 }
 
-// MaxProcedureMemory limits the memory that one command or transaction can reserve in a procedure, where the
-// limit of a connection does not apply.
+// MaxProcedureMemory limits the memory of one command or transaction that runs atomically at a replica (a
+// procedure). The memory limit for client connections does not apply there.
 const MaxProcedureMemory = 64 << 20
 
 // ErrProcedureMemory is the error for a command that exceeds [MaxProcedureMemory].

@@ -50,7 +50,8 @@ func handleCommandInfo(c *Call) error {
 		} else {
 			c.WriteNullArray()
 		}
-		if err := c.Reserve(len(c.Buf) - start); err != nil { // the client may repeat one name many times
+		// reserve memory, because repeating one command name can make the reply huge
+		if err := c.Reserve(len(c.Buf) - start); err != nil {
 			return err
 		}
 	}
@@ -110,7 +111,7 @@ func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	if cmd.Flags&Admin != 0 {
 		list = append(list, "@admin", "@dangerous")
 	}
-	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // these commands are slow, or delete all keys
+	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // KEYS is slow, and the others delete all keys
 		list = append(list, "@dangerous")
 	}
 	if cmd.Flags&Reads != 0 {

@@ -19,7 +19,7 @@ func (c *Call) Read(l coordinator.Query, kind kv.ItemKind) (coordinator.QueryRes
 // ReadReserving is like [Call.Read], but accounts for the memory of the values in the given reservation.
 func (c *Call) ReadReserving(l coordinator.Query, kind kv.ItemKind, reservation *Reservation) (coordinator.QueryResult, error) {
 	l.Options, l.Kinds = c.Options(), true
-	if len(l.Ranges) == 0 { // pages have a bounded size, and the caller reserves memory for them
+	if len(l.Ranges) == 0 { // for range reads, the caller reserves the memory page by page
 		l.Memory = reservation
 	}
 	got, err := c.Query(l)
@@ -86,9 +86,9 @@ type LargeValueError int
 
 func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
 
-// ReadContents returns the operations that recreate a key's value, items and expiry, starting at the item
-// from. It stops after about limit bytes, and next is then the item at which to continue. A key that does not
-// exist yields no operations.
+// ReadContents returns the operations that recreate a key's value, collection items and expiry, starting at
+// the given item. It stops after about limit bytes, and returns in next the item at which to continue. A key
+// that does not exist yields no operations.
 func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), key)
 	if err != nil || len(kinds) == 0 {
@@ -122,8 +122,8 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 	return ops, next, nil
 }
 
-// readItemContents is the part of ReadContents that reads the items of one kind. It subtracts their size from
-// room.
+// readItemContents is the part of ReadContents that reads the collection items of one kind. It subtracts
+// their size from *room, the remaining byte budget.
 func (c *Call) readItemContents(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	for more := true; more; more = from.Name != "" {
 		if *room <= 0 {

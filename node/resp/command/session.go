@@ -8,8 +8,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Session is the environment in which a command runs: either a client's connection, or a procedure at the key's
-// home (the replica that orders the key's writes). Handlers use only this interface, so the same handler serves both.
+// Session is the environment in which a command runs: either a client's connection, or a procedure, which
+// runs atomically at the key's home (the replica that orders the key's writes). Handlers use only this
+// interface, so the same handler serves both.
 type Session interface {
 	Storage
 
@@ -17,20 +18,24 @@ type Session interface {
 	Bucket() string
 	// Options returns the quorum and durability options for requests to the bucket.
 	Options() coordinator.Options
-	// HasHomes reports whether commands can be forwarded to the homes of the bucket's keys. It is false in a procedure.
+	// HasHomes reports whether commands can be forwarded to a key's home, the replica that orders its writes
+	// in a linearizable bucket. It is false for a command that has already been forwarded.
 	HasHomes() bool
-	// HasOldMember reports whether a cluster member runs release 0.3. It is false in a procedure.
+	// HasOldMember reports whether a cluster member still runs Starling 0.3. It is always false for a command
+	// that was forwarded to a replica to run atomically.
 	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
-	// RunAtHome runs a command as a procedure at the key's home and returns the encoded reply. In a bucket without
-	// homes, a replica runs the procedure under a lease. It must not be called from a procedure.
+	// RunAtHome runs a command atomically at the key's home, the replica that orders its writes, and returns
+	// the encoded reply. If the bucket is not linearizable, a replica runs the command under a lease instead.
+	// A command that was itself forwarded must not call RunAtHome.
 	RunAtHome(key kv.Key, args ...[]byte) ([]byte, error)
 	// Parallel calls do for each i below n, concurrently if the session allows that, and returns the first error. The
 	// function must use the Call that it is given for its requests, and must not write a reply.
 	Parallel(n int, do func(one *Call, i int) error) error
-	// Publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of receivers.
-	// A procedure defers its messages until its writes are stored, and returns 0.
+	// Publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of
+	// receivers. In a script or other atomic procedure, it defers the messages until the writes are stored,
+	// and returns 0.
 	Publish(messages [][]byte) int64
 	// Eval runs the current command, which must be EVAL or one of its variants.
 	Eval() error
@@ -44,13 +49,14 @@ type Storage interface {
 	Query(query coordinator.Query) (coordinator.QueryResult, error)
 	// Mutate changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
 	Mutate(mutation coordinator.Mutation) (coordinator.MutationResult, error)
-	// ClearItems removes all collection items of a key, and returns a positive count if there were any. Outside a procedure
-	// this takes several writes and is not atomic.
+	// ClearItems removes all collection items of a key, and returns a positive count if there were any. On a
+	// client's connection this takes several writes and is not atomic.
 	ClearItems(key kv.Key) (removed int, err error)
 }
 
 // Store provides the operations from which commands are built. On a connection it is the cluster's
-// coordinator. In a procedure it is a write buffer, whose reads reflect the procedure's own writes.
+// coordinator. In a procedure (a command that runs atomically at one replica) it is a write buffer, whose
+// reads reflect the procedure's own writes.
 type Store interface {
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
 	Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error)
@@ -119,12 +125,12 @@ func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _
 
 // List implements [Store].
 func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
-	// the bucket is one group, so any name leads to the same home
+	// Record a placeholder key. One replica orders all keys of such a bucket, so any name leads to it.
 	return coordinator.ListResult{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 
-// Savepoint reports that there are no changes. With Undo, Pending and Commit it lets a KeyProbe replace a write
-// buffer.
+// Savepoint reports that there are no changes. With Rollback, Pending and Commit it lets a KeyProbe replace a
+// write buffer.
 func (u *KeyProbe) Savepoint() bool { return false }
 
 // Rollback does nothing.

@@ -41,11 +41,11 @@ const (
 	NoMulti                          // runs immediately inside MULTI instead of being queued
 	ChangesSession                   // changes the meaning of later commands on the connection
 	ScansKeys                        // visits all keys of a database
-	RunsAtHome                       // depends on the key's current data, so it always runs as a procedure
+	RunsAtHome                       // reads before it writes, so it always runs atomically at one replica
 	NeedsRead                        // requires read access to the database although it reads no key
 	NeedsWrite                       // requires write access to the database although it writes no key
 	NeedsWriteAll                    // requires write access to all buckets
-	NeedsHome                        // works on a list or stream, which requires a bucket with homes
+	NeedsHome                        // works on a list or stream, which requires a linearizable bucket
 )
 
 // flagNames lists the flags that COMMAND reports, with their Redis names.
@@ -109,7 +109,7 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 	return at
 }
 
-// Family is a set of related commands.
+// Family is a set of related Redis commands, such as those on hashes.
 type Family struct {
 	Name     string // name of the family in COMMAND DOCS and ACL CAT
 	Title    string // heading in docs/redis.md

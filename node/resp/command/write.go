@@ -29,10 +29,11 @@ var errCommandTooLarge = &kv.Error{
 	Message: fmt.Sprintf("one command may change at most %d MiB, names included: split the change", coordinator.ObjectBytes>>20),
 }
 
-// ForwardIfLarge forwards a command to the key's home if its items do not fit into one ordinary write, which
-// keeps the command atomic. Each item takes argsPerItem arguments. If done is false, the caller must apply
-// the changes itself, in several writes if necessary: the command is small, the key has no home, or not all
-// members are known to be upgraded.
+// ForwardIfLarge keeps a command atomic whose items do not fit into one ordinary write, by forwarding it to
+// the key's home (the replica that orders its writes). Each item takes argsPerItem arguments.
+//
+// If done is false, the caller must apply the changes itself, in several writes if necessary. That happens if
+// the command is small, the bucket is not linearizable, or a member may still run Starling 0.3.
 func (c *Call) ForwardIfLarge(argsPerItem int) (done bool, err error) {
 	if c.InProcedure {
 		return false, nil
@@ -65,8 +66,8 @@ func OpsPerStep(ops []coordinator.Op) int {
 	return len(ops)
 }
 
-// ReplaceValue replaces all data of a key with a string value, and reports whether it did. An exclusive
-// operation succeeds only if the key does not exist.
+// ReplaceValue replaces all data of a key with a string value, and reports whether it did. If op is exclusive
+// (create-only), it succeeds only if the key does not exist.
 func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 	_, err := c.overwriteKey(key, op)
 	if proto.HasCode(err, kv.CodePrecondition) {
@@ -76,7 +77,7 @@ func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 }
 
 // overwriteKey sets or removes a key's value and removes all its collection items. It reports whether the key
-// existed. An exclusive operation fails instead of removing items.
+// existed. An exclusive (create-only) operation fails instead of removing items.
 func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
 	done, err := c.ApplyStep(key, coordinator.PreconditionNoItems, op)
@@ -102,14 +103,14 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 	return err == nil && (removed > 0 || done.Ops[0].Was), err
 }
 
-// replaceAtHome removes a key's items and sets or removes its value in one atomic procedure at the key's
-// home.
+// replaceAtHome removes a key's collection items and sets or removes its value. It does so atomically at the
+// key's home, the replica that orders its writes.
 func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
 	if op.Verb != coordinator.VerbSet {
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
 	}
-	args := c.Args // the command is SET, SETEX or PSETEX, and carries the expiry
+	args := c.Args // with an expiry, forward the original SET, SETEX or PSETEX
 	if op.Ends == 0 {
 		args = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
@@ -120,7 +121,8 @@ func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 	return true, err
 }
 
-// IsTooLarge reports whether a procedure was refused because its changes do not fit into one atomic write.
+// IsTooLarge reports whether a command, script or transaction was refused because its changes do not fit into
+// one atomic write.
 func IsTooLarge(err error) bool {
 	return proto.HasCode(err, kv.CodeBadRequest) || proto.HasCode(err, kv.CodeTooLarge)
 }
@@ -130,9 +132,9 @@ func (c *Call) DeleteKey(key kv.Key) (bool, error) {
 	return c.overwriteKey(key, coordinator.Op{Verb: coordinator.VerbRemove})
 }
 
-// UpdateValue replaces a key's value with the result of next, and keeps the key's expiry. The function
-// receives nil for a missing value, and may return nil to store nothing. UpdateValue must be called from a
-// procedure.
+// UpdateValue replaces a key's value with the result of the function next, and keeps the key's expiry. That
+// function receives nil for a missing value, and may return nil to store nothing. The command must have
+// exclusive access to the key; see [Call.InProcedure].
 func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte, error) {
 	old, err := c.Read(coordinator.Query{Key: key}, 0)
 	if err != nil {
@@ -146,14 +148,16 @@ func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([
 	return value, err
 }
 
-// ProcClear is the procedure that removes everything stored under the key that is its argument. No client can send this name.
+// ProcClear names the internal command that removes everything stored under the key in its argument. No
+// client can send this name.
 const ProcClear = "\x00clear"
 
-// ClearAgain is the reply of [ProcClear] if data remains and the procedure must run again.
+// ClearAgain is the reply of [ProcClear] if the key still holds data, so that the caller must send the
+// command again.
 const ClearAgain = "more"
 
-// clearAtHome deletes all data of a key at the key's home. A long list or stream appears empty after the
-// first round, but removing its chunks takes several rounds.
+// clearAtHome deletes all data of a key at its home, the replica that orders its writes. A long list or
+// stream appears empty after the first request, but removing its chunks takes several.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		reply, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))

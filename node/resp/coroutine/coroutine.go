@@ -18,7 +18,7 @@ type Coroutine struct {
 	state   coroutineState
 	request coordinator.Request
 	work    func(co *Coroutine, i int)
-	index   int // argument of the current task
+	index   int // the index i that is passed to the current task
 
 	yield  func(struct{}) bool
 	resume func() (struct{}, bool)
@@ -49,8 +49,8 @@ func newCoroutine() *Coroutine {
 	return s
 }
 
-// CanBatch reports whether the next request can join the batch. It returns false for a nil Coroutine, which
-// stands for an ordinary goroutine.
+// CanBatch reports whether the coroutine's next read or write can join the batch of requests to the cluster.
+// It returns false for a nil Coroutine, which stands for an ordinary goroutine.
 func (s *Coroutine) CanBatch() bool { return s != nil && s.state == stateStarted }
 
 // Query adds a read to the batch and suspends the coroutine until the batch is complete.

@@ -195,7 +195,7 @@ func handleBitPos(c *command.Call) error {
 			return nil
 		}
 	}
-	if bit == 0 && len(c.Args) < 5 && first < end { // without an explicit end, the value counts as padded with zeros
+	if bit == 0 && len(c.Args) < 5 && first < end { // with no upper bound, BITPOS treats the value as padded with zeros
 		c.WriteInt(end)
 		return nil
 	}
@@ -263,7 +263,7 @@ func combineBits(op string, values [][]byte) []byte {
 
 // BITFIELD treats a string as an array of integers of arbitrary width.
 
-// bitField is the type and position of one such integer.
+// bitField is the type and position of one integer that BITFIELD accesses within a string.
 type bitField struct {
 	signed bool
 	width  int
@@ -420,7 +420,7 @@ func applyBitFieldOps(c *command.Call, ops []bitFieldOp, value []byte) []byte {
 		}
 		if ok {
 			c.WriteInt(reply)
-		} else { // the field stays unchanged, but the string is still padded to include it
+		} else { // overflow in mode FAIL: the field is unchanged, but the string still grows to include it
 			c.WriteNull()
 			next = now
 		}

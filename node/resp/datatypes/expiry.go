@@ -9,7 +9,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Expiry times are Unix milliseconds on the cluster's hybrid clock, as records store them. See [kv.Clock].
+// Expiry times are Unix milliseconds on the cluster's hybrid logical clock, the form in which records store
+// them. See [kv.Clock].
 
 // timeUnit describes how a command expresses an expiry.
 type timeUnit struct {
@@ -61,7 +62,7 @@ func toExpiry(c *command.Call, u timeUnit, n int64) (int64, bool) {
 	} else {
 		n += c.Now()
 	}
-	return min(max(n, 1), maxExpiry), true // 0 would mean that the key never expires
+	return min(max(n, 1), maxExpiry), true // clamp to at least 1, because 0 means no expiry
 }
 
 // expireCommand returns the table entry of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT.
@@ -113,8 +114,8 @@ func parseExpireConditions(c *command.Call) (when expireConditions, err error) {
 	return when, err
 }
 
-// areMet reports whether the conditions allow changing a key's expiry from old to next. An old expiry of 0
-// means never.
+// areMet reports whether the options NX, XX, GT and LT allow a key's expiry to change. old is the current
+// expiry, or 0 if there is none, and next is the new one.
 func (when expireConditions) areMet(old, next int64) bool {
 	if old == 0 {
 		return !when.present && !when.later

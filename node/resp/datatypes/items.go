@@ -24,7 +24,7 @@ const (
 	noteFloats       = "Numbers are 64-bit floats: 1.1 plus 2.2 is 3.3000000000000003."
 )
 
-// storedItem returns the item under which a field or member is stored.
+// storedItem returns the identifier of the record (item) that stores a hash field or set member.
 func storedItem(kind kv.ItemKind, name string) coordinator.Item {
 	return coordinator.Item{Kind: kind, Name: kv.StoredName(escapeName(name))}
 }
@@ -56,8 +56,8 @@ func unescapeName(name string) string {
 	return name
 }
 
-// withClientNames returns the items under the names that the client gave them. It copies the slice before
-// changing it, because a write buffer may return the same slice again.
+// withClientNames converts the items' stored (escaped or shortened) names back to the names that the client
+// gave. It copies the slice before changing it, because a write buffer may return the same slice again.
 func withClientNames(items []coordinator.Entry) []coordinator.Entry {
 	if !slices.ContainsFunc(items, func(i coordinator.Entry) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
 		return items
@@ -88,7 +88,7 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 			return nil, err
 		}
 		for i, item := range withClientNames(got.Items) {
-			if found[at[i]] = item; isLongName(some[i].Name) { // the read does not return the tail of a long name
+			if found[at[i]] = item; isLongName(some[i].Name) { // long names are stored shortened, so restore the full name
 				found[at[i]].Name = string(names[at[i]])
 			}
 		}
@@ -105,8 +105,8 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 	return found, c.Reserve(size)
 }
 
-// findRepeats maps the position of each repeated name to the position of its first occurrence, so that a large item is
-// read once. It does not examine a short list, whose repeats cost little.
+// findRepeats maps the position of each repeated name to the position of its first occurrence, so that a
+// large item is read only once. It skips the search if there are few names, because repeats then cost little.
 func findRepeats(names [][]byte) map[int]int {
 	const short = 16
 	if len(names) <= short {
@@ -175,7 +175,7 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 			break
 		}
 	}
-	// stored order differs from Redis order for long names
+	// Long names are stored shortened, which changes their order, so sort by full name as Redis does.
 	if slices.ContainsFunc(all, func(i coordinator.Entry) bool { return isLongName(i.Name) }) {
 		slices.SortFunc(all, func(a, b coordinator.Entry) int { return strings.Compare(a.Name, b.Name) })
 	}
@@ -203,7 +203,7 @@ func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*
 		return nil, err
 	}
 	items, err := sampleSlice(pointersTo(all), n)
-	if err == nil && n < 0 { // the reply may repeat one item many times
+	if err == nil && n < 0 { // a negative count allows repeats, so reserve memory for the larger reply
 		size := 0
 		for i := range items {
 			size += len(items[i].Name) + len(items[i].Data)
@@ -229,7 +229,8 @@ func writeSampleNames(c *command.Call, items []*coordinator.Entry) {
 	}
 }
 
-// maxRemoteSample is the largest sample that is requested from the replicas item by item.
+// maxRemoteSample is the largest random sample that the replicas pick. A larger one is drawn from a listing
+// of the whole collection.
 const maxRemoteSample = 100
 
 // sampleAtReplicas has the replicas choose random items of a large collection, and then reads those items. It
@@ -344,7 +345,7 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 }
 
 // scanItemPage returns the items of a range that follow the command's cursor, and the cursor of the next
-// page. A procedure cannot store a cursor, so it gets all items at once.
+// page. A script or transaction that runs atomically cannot store a cursor, so it gets all items in one page.
 func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Entry, next uint64, err error) {
 	key := c.Key(1)
 	scope := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name

@@ -136,7 +136,7 @@ func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.QueryResult, exis
 	return got, got.Own.Exists || len(got.Kinds) > 0, err
 }
 
-// countKeysWhere calls do once for each distinct key among the arguments from first on, and returns how many
+// countKeysWhere calls the function do once for each distinct key in c.Args[first:], and returns how many
 // calls returned true.
 func countKeysWhere(c *command.Call, first int, do func(*command.Call, kv.Key) (bool, error)) (count int64, err error) {
 	names := slices.Clone(c.Args[first:])

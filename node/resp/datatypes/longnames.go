@@ -14,7 +14,8 @@ import (
 // long names that share the first 2 KiB and, in a listing by score, the same score. This file restores the
 // order of Redis by reading the rest of a tie at either end of a selection and sorting by full name.
 
-// isLongName reports whether a stored or full name belongs to an item with a long name.
+// isLongName reports whether a field or member name exceeds 2 KiB and is therefore stored shortened. It
+// accepts the stored or the full name.
 func isLongName(name string) bool { return len(name) > kv.MaxItemBytes }
 
 // tieRange returns the range of stored names that share their first 2 KiB with a long name.
@@ -23,14 +24,14 @@ func tieRange(name string) coordinator.Range {
 	return coordinator.Range{From: prefix + "\x00", To: prefix + strings.Repeat("\xff", kv.LongNameBytes-kv.MaxItemBytes+1)}
 }
 
-// mayExist reports whether an item with this name can exist. No long name exists while a member runs release
-// 0.3, and such a member would fail a request for one.
+// mayExist reports whether a field or member with this name can exist. Names over 2 KiB cannot while a node
+// still runs Starling 0.3, and that node would fail a request for one.
 func mayExist(c *command.Call, name []byte) bool {
 	return len(name) <= kv.MaxItemBytes || !c.HasOldMember()
 }
 
-// readTie returns the members that follow m in the given direction and have the same score and the same first
-// 2 KiB.
+// readTie returns the sorted set members that follow m in the given direction and tie with it: they have the
+// same score, and their names share the first 2 KiB.
 func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bool) (tied []coordinator.ScoredMember, err error) {
 	if !isLongName(m.Name) {
 		return nil, nil
@@ -48,9 +49,9 @@ func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bo
 	return tied, nil
 }
 
-// inRedisOrder takes consecutive members in stored order and returns the members that have the same ranks in
-// Redis, under their full names. The flags skipped and cut say whether members before and after them were
-// left out.
+// inRedisOrder corrects a range of sorted set members for long names, which are stored shortened and may sort
+// differently. It returns the members that Redis would have at the same ranks, under their full names. The
+// flag skipped means that other members precede the range, and cut that others follow it.
 func inRedisOrder(
 	c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool,
 ) ([]coordinator.ScoredMember, error) {
@@ -81,7 +82,8 @@ func withGivenNames(members []coordinator.ScoredMember) []coordinator.ScoredMemb
 	return members
 }
 
-// rankCorrection returns a member's rank in Redis minus its rank in stored order.
+// rankCorrection returns a member's rank in Redis minus its rank in the store. They can differ because names
+// over 2 KiB are stored shortened.
 func rankCorrection(c *command.Call, key kv.Key, name string, score float64, reverse bool) (int, error) {
 	if !isLongName(escapeName(name)) {
 		return 0, nil
@@ -101,7 +103,7 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 	return correction, err
 }
 
-// listByName is like listItems for a range whose bounds may be long names.
+// listByName is like listItems for a range whose bounds may be names over 2 KiB, which are stored shortened.
 func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Entry, err error) {
 	stored := r
 	if isLongName(r.To) {
@@ -117,7 +119,8 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
-	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut off part of a tie
+	// the limit may split names that share their first 2 KiB
+	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) {
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
 		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Entry) bool { return escapeName(i.Name) >= first })...)

@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// The commands in this file involve several keys. They run atomically at the home that those keys share.
+// The commands in this file involve several keys. They run atomically at the keys' common home, the replica
+// that orders their writes.
 
 const storeFlags = command.Writes | command.RunsAtHome
 
@@ -66,8 +67,8 @@ var MultiKeyCommands = []command.Spec{
 	},
 }
 
-// copyContents replaces the key to with a copy of the key from. It reports whether the source exists, and
-// changes nothing otherwise.
+// copyContents replaces the destination key with a copy of the source key. It reports whether the source
+// exists, and changes nothing otherwise.
 func copyContents(c *command.Call, to, from kv.Key) (exists bool, err error) {
 	ops, _, err := c.ReadContents(from, coordinator.Item{}, math.MaxInt)
 	if err != nil || len(ops) == 0 {
@@ -213,7 +214,7 @@ func handleZRangeStore(c *command.Call) error {
 	for _, m := range found {
 		scores[m.Name] = m.Score.Float()
 	}
-	if s.by == byName { // a selection by name does not return scores
+	if s.by == byName { // a BYLEX range is read without scores, so fetch them
 		for name := range scores {
 			item, err := readItems(c, c.Key(2), kv.ItemZSet, []byte(name))
 			if err != nil {

@@ -66,7 +66,8 @@ func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
 }
 
 // incrementText increments a number that is stored in a form which Redis accepts but the cluster's counters
-// do not, such as 07 or .5. It must be called from a procedure.
+// do not, such as 07 or .5. The command must have exclusive access to the key; see
+// [command.Call.InProcedure].
 func incrementText(c *command.Call, op coordinator.Op, notNumber error) (kv.Number, error) {
 	look := coordinator.Query{Key: c.Key(1)}
 	if op.Item.Kind != 0 {

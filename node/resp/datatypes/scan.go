@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// A Redis cursor is a number, but the cluster resumes a listing after a name. The name is therefore stored
-// under the number as an ordinary value, so that any node can continue the scan even if another has failed.
-// The number is a hash of the position, so repeated scans reuse the same record.
+// A Redis cursor is a number, but the cluster resumes a listing from the last name returned. That name is
+// therefore stored in the cluster as an ordinary value, with the cursor as its key, so that any node can
+// continue the scan. The cursor is a hash of the position, so repeated scans reuse the same record.
 const (
 	cursorBucket = "redis-cursors"
 	cursorTTL    = time.Hour
@@ -135,8 +135,8 @@ func handleScan(c *command.Call) error {
 // nameOverhead is the approximate memory of a listed name apart from its bytes.
 const nameOverhead = 64
 
-// scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A procedure gets
-// all pages, because it cannot store a cursor.
+// scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A script or
+// transaction that runs atomically gets all pages, because it cannot store a cursor.
 func scanKeys(c *command.Call, after string, s scanOptions, visit func([]ListedKey) error) (next uint64, err error) {
 	bucket := c.Bucket()
 	if c.InProcedure {
@@ -168,8 +168,8 @@ type KeyPage struct {
 	Next string
 }
 
-// ListKeys lists up to limit keys of a bucket that follow the name after, and returns those that match the
-// pattern. A nil pattern matches all keys.
+// ListKeys lists up to limit keys of a bucket, starting after the given name, and returns those that match
+// the pattern. A nil pattern matches all keys.
 func ListKeys(c *command.Call, bucket string, pattern []byte, after string, limit int) (KeyPage, error) {
 	begin := proto.LiteralPrefix(pattern)
 	got, err := c.Store().List(c.Ctx, coordinator.List{
@@ -197,24 +197,26 @@ func forEachKeyPage(c *command.Call, bucket string, pattern []byte, visit func([
 	}
 }
 
-// canScanAtHome reports whether the home of a bucket can run a command on all of its keys atomically.
+// canScanAtHome reports whether a command on all keys of a bucket can be forwarded to run atomically. That
+// requires one replica, the bucket's home, to order all its writes.
 func canScanAtHome(c *command.Call, bucket string) bool {
 	return !c.InProcedure && kv.IsOneGroup(bucket) && !c.HasOldMember()
 }
 
-// fitsOnePage reports whether so few keys can match a pattern that listing them at the home will not delay
-// other clients for long.
+// fitsOnePage reports whether so few keys can match a pattern that listing them atomically, which blocks the
+// bucket, will not delay other clients for long.
 func fitsOnePage(c *command.Call, bucket string, pattern []byte) (bool, error) {
 	page, err := ListKeys(c, bucket, pattern, "", MaxScanCount)
 	return page.Next == "", err
 }
 
-// groupKey returns the key that represents a bucket in which all keys form one group.
+// groupKey returns the key by which commands on a whole bucket are routed, for a bucket in which all keys can
+// change together atomically.
 func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
 
-// listAtHome forwards a command that lists keys to the bucket's home, if possible. A listing from the
-// replicas could show a key that is renamed concurrently twice or not at all. If done is false, the caller
-// must list the keys itself.
+// listAtHome forwards a command that lists keys to the bucket's home (the replica that orders all its
+// writes), if possible. An ordinary listing is not atomic, and could show a concurrently renamed key twice or
+// not at all. If done is false, the caller must list the keys itself.
 func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
 	bucket := c.Bucket()
 	if !canScanAtHome(c, bucket) {
@@ -224,7 +226,7 @@ func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
 		return err != nil, err
 	}
 	err = c.ForwardToHome(groupKey(bucket))
-	return !proto.HasCode(err, kv.CodeDiskFull), err // reads must keep working when a full disk stops the home
+	return !proto.HasCode(err, kv.CodeDiskFull), err // on a full disk, fall back to an ordinary listing
 }
 
 func handleDBSize(c *command.Call) error {
@@ -281,9 +283,9 @@ func handleRandomKey(c *command.Call) error {
 	return nil
 }
 
-// EmptyBucket deletes all keys of a bucket. If the bucket is one group and small enough, it does so
-// atomically. A larger group is deleted key by key, followed by an atomic flush that catches keys which were
-// renamed or moved meanwhile.
+// EmptyBucket deletes all keys of a bucket. It does so atomically if the bucket allows atomic changes across
+// all keys and is small enough. If such a bucket is too large, it is deleted key by key, and a final atomic
+// flush catches keys that were renamed or moved meanwhile.
 func EmptyBucket(c *command.Call, bucket string) error {
 	if !canScanAtHome(c, bucket) {
 		return DeleteAllKeys(c, bucket)
@@ -306,12 +308,12 @@ func EmptyBucket(c *command.Call, bucket string) error {
 	return nil // the final flush was refused, but every listed key is deleted
 }
 
-// flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
-// large or the disk is full.
+// flushAtHome deletes all keys of a bucket atomically at its home, the replica that orders its writes. If
+// refused is true, nothing was deleted, because the change is too large or the disk is full.
 func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		return false, err // an earlier attempt may still run, and would delete keys that are written after a reply of OK
+		return false, err // do not fall back: this flush may still run later and delete newer keys
 	}
 	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }

@@ -278,7 +278,8 @@ func handleMGet(c *command.Call) error {
 		}
 		return err
 	}
-	// A procedure loads whole values in any case, so it gains nothing from deferring large ones.
+	// Defer large values only on a client's connection. A command that runs atomically at one replica loads
+	// whole values in any case.
 	err := c.Parallel(len(values), func(one *command.Call, i int) error {
 		return read(one, i, &command.Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
 	})

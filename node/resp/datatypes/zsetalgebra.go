@@ -110,7 +110,8 @@ func handleZInter(c *command.Call) error { return combineSortedSets(c, true, int
 
 func handleZDiff(c *command.Call) error { return combineSortedSets(c, false, subtractScores) }
 
-// scoreMerger merges a sorted set into the result so far, which it may change. Its cost depends only on the size of other.
+// scoreMerger merges the sorted set other into result, which it may change. Its cost depends only on the size
+// of the set that is merged in.
 type scoreMerger func(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64
 
 func uniteScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {

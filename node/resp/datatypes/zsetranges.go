@@ -113,8 +113,8 @@ func (s *selection) checkOptions() error {
 	return nil
 }
 
-// parseScoreBound parses one bound of a score range. It converts an exclusive bound to the next float in the
-// direction of inward, which is an infinity.
+// parseScoreBound parses one bound of a score range. It makes an exclusive bound inclusive by moving it to
+// the next float towards inward, which is +Inf for a lower bound and -Inf for an upper bound.
 func parseScoreBound(arg []byte, inward float64) (float64, error) {
 	excluded := len(arg) > 0 && arg[0] == '('
 	if excluded {
@@ -127,7 +127,7 @@ func parseScoreBound(arg []byte, inward float64) (float64, error) {
 	switch {
 	case excluded:
 		f = math.Nextafter(storedScore(f), inward)
-	case f == inward: // the range contains only infinite scores, which are stored as finite numbers
+	case f == inward: // a minimum of +inf or maximum of -inf must match infinite scores, stored as finite
 		f = storedScore(f)
 	}
 	return f, nil
@@ -149,8 +149,9 @@ func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err erro
 	return coordinator.Range{From: from, To: to}, false, nil
 }
 
-// parseNameBound parses one bound of a lexicographic range, and returns its stored name and its first byte.
-// If the first byte equals after, it returns the name's immediate successor instead.
+// parseNameBound parses one bound of a lexicographic range. It returns the name in its stored form, and the
+// bound's first byte, such as '[' or '('. If that byte equals the argument after, it returns the name's
+// immediate successor instead.
 func parseNameBound(arg []byte, after byte) (name string, kind byte, err error) {
 	switch {
 	case len(arg) == 1 && (arg[0] == '-' || arg[0] == '+'):
@@ -316,8 +317,8 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	return found, nil
 }
 
-// zrangeHandler returns the handler of a variant of ZRANGE. The form holds the options that the command's
-// name implies.
+// zrangeHandler returns the handler of a variant of ZRANGE. The argument form holds the options that the
+// command's name implies, such as REV for ZREVRANGE.
 func zrangeHandler(form selection) func(*command.Call) error {
 	return func(c *command.Call) error {
 		s, err := parseSelection(c, form)
@@ -373,8 +374,8 @@ func writeScoreCount(c *command.Call, q kv.Scores) error {
 	return err
 }
 
-// zremRangeHandler returns the handler of ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. The key's home
-// selects and removes the members atomically, unless they are too many for one write.
+// zremRangeHandler returns the handler of ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. The members
+// are selected and removed atomically at one replica, unless they are too many for one write.
 func zremRangeHandler(by rangeKind) func(*command.Call) error {
 	return func(c *command.Call) error {
 		if !c.InProcedure && c.HasHomes() {

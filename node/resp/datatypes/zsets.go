@@ -268,8 +268,8 @@ func incrementScore(c *command.Call, member string, by float64) error {
 	return err
 }
 
-// addInfiniteScore adds an infinity to a member's score. A counter cannot represent that sum, so the score is
-// replaced in a procedure.
+// addInfiniteScore adds an infinity to a member's score. A replicated counter cannot represent that sum, so
+// the score is read and replaced atomically at one replica.
 func addInfiniteScore(c *command.Call, member string, score float64) error {
 	if !c.InProcedure {
 		return c.ForwardToHome(c.Key(1))

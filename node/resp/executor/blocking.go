@@ -18,15 +18,15 @@ import (
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
-// ProcWait is the procedure for one attempt of a blocking command. Its arguments are an encoded [Claim] and
-// the command.
+// ProcWait names the internal command that makes one attempt of a blocking command such as BLPOP. Its
+// arguments are an encoded [Claim] and the blocking command.
 const ProcWait = "\x00wait"
 
 // Claim identifies a blocked client and its position in the wait queue of a key.
 type Claim struct {
 	waitqueue.Ticket
 
-	Since kv.HLC // when the client began to wait, by the clock of its first home; 0 on the first attempt
+	Since kv.HLC // when the client began to wait, by the clock of the node that first queued it; 0 before that
 }
 
 // Encode returns the claim's wire format.
@@ -40,8 +40,8 @@ func decodeClaim(b []byte) (c Claim, err error) {
 	return c, rd.Close()
 }
 
-// WaitStatus is the home's reply to a blocking command that found no data and was queued. Its encoding begins
-// with a zero byte, which no RESP reply does.
+// WaitStatus is the reply to a blocking command that found no data and was put in a key's wait queue. Its
+// encoding begins with a zero byte, which no RESP reply does.
 type WaitStatus struct {
 	Home         kv.NodeID
 	Visit, Since kv.HLC
@@ -116,7 +116,7 @@ type attemptResult struct {
 func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before int, waited bool) (o attemptResult, err error) {
 	if before > 0 || waited {
 		available, err := e.countItems(ctx, at)
-		if err != nil || available <= before && (available > 0 || waited) { // a key of another type counts as empty
+		if err != nil || available <= before && (available > 0 || waited) { // countItems returns 0 for a key of another type
 			return attemptResult{mustWait: true, itemsLeft: available > 0}, err
 		}
 	}
@@ -164,16 +164,16 @@ func (e *execution) countItems(ctx context.Context, at kv.Key) (int, error) {
 	return n, err
 }
 
-// WaitQueues holds the clients, of any node, that are blocked on keys whose home is this node. It is safe for
-// concurrent use.
+// WaitQueues holds the blocked clients, of any node, that wait for keys whose writes this node orders as
+// their home. It is safe for concurrent use.
 type WaitQueues struct {
 	Self  kv.NodeID
 	Clock *kv.Clock
-	// Wake asks the node of a ticket to wake the blocked client. It must not block, and must call done with
-	// the result.
+	// Wake asks the node to which a blocked client is connected to wake that client. It must not block, and
+	// must call done with the result.
 	Wake func(t waitqueue.Ticket, done func(error))
 
-	nonEmpty atomic.Bool // some client is queued; read without the lock for every stored record
+	nonEmpty atomic.Bool // whether any client is queued; atomic, so that each write can check it without the lock
 	mu       sync.Mutex
 	queues   waitqueue.Queues
 	waking   bool // a goroutine is sending the pending wake-ups
@@ -182,7 +182,7 @@ type WaitQueues struct {
 // Stored wakes the clients that a changed record may unblock. The node calls it for every record that it
 // stores.
 func (l *WaitQueues) Stored(key kv.Key, r kv.Record) {
-	// deleting a stream also unblocks its consumers
+	// Ignore deletions, except in a stream: deleting it unblocks its consumers.
 	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) {
 		return
 	}
@@ -199,8 +199,8 @@ func (l *WaitQueues) Stored(key kv.Key, r kv.Record) {
 	}
 }
 
-// listLength returns the length of a list from its head record. If the head's value is not stored inline, it
-// returns a large number.
+// listLength returns the length of a list from its head (metadata) record. If that record's value is stored
+// separately and so is not at hand, it returns a large number.
 func listLength(head kv.Record) int {
 	v, _ := head.Latest(0)
 	if v.Value.External {
@@ -209,8 +209,9 @@ func listLength(head kv.Record) int {
 	return chunklist.Length(v.Value.Inline)
 }
 
-// Heartbeat handles a heartbeat from a node with blocked clients. It removes the tickets that the node has
-// abandoned, and reports whether this home still knows the node's other tickets under the given visit number.
+// Heartbeat handles a heartbeat from a node whose clients are queued here. It removes the tickets (queue
+// entries) that the node has abandoned, and reports whether the node's other tickets are still queued. visit
+// is the number that the node received when they were queued; it changes if they are dropped.
 func (l *WaitQueues) Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
 	l.updateAndWake(func(all *waitqueue.Queues) {
 		for _, number := range gone {
@@ -221,7 +222,7 @@ func (l *WaitQueues) Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) (kno
 	return known
 }
 
-// Len returns the number of queued tickets. A blocked client has one ticket per key.
+// Len returns the number of entries in the wait queues. A blocked client has one entry per key.
 func (l *WaitQueues) Len() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -248,8 +249,8 @@ func (l *WaitQueues) updateAndWake(change func(*waitqueue.Queues)) {
 	l.waking = false
 }
 
-// finishWake handles the result of a wake-up. If the node was unreachable, all of its tickets are dropped.
-// The node learns that from its next heartbeat.
+// finishWake handles the result of a wake-up. If the client's node was unreachable, all of that node's
+// clients are dropped from the queues. The node learns that from its next heartbeat.
 func (l *WaitQueues) finishWake(c waitqueue.Wakeup, err error) {
 	l.updateAndWake(func(all *waitqueue.Queues) {
 		if err != nil {
@@ -276,7 +277,7 @@ func (l *WaitQueues) parkClient(claim Claim, at kv.Key, o attemptResult) []byte 
 	s := WaitStatus{Home: l.Self, Since: claim.Since, LastID: o.lastID}
 	now := l.Clock.Stamp()
 	l.updateAndWake(func(all *waitqueue.Queues) {
-		all.BeginAttempt(claim.Ticket, at, claim.Since, now) // the node's tickets may have been dropped during the attempt
+		all.BeginAttempt(claim.Ticket, at, claim.Since, now) // queue the client again if it was dropped during the attempt
 		all.Wait(claim.Ticket, o.itemsLeft)
 		s.Visit = all.Visit(claim.Node)
 	})

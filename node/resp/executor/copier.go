@@ -15,19 +15,22 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// Procedures runs procedures at the home of their key. The coordinator implements it.
+// Procedures runs commands, scripts and transactions atomically at their key's home, the replica that orders
+// its writes. The coordinator implements it.
 type Procedures interface {
 	Run(ctx context.Context, p coordinator.Procedure) (reply []byte, err error)
-	// ProceduresPerKey returns how many procedures a node should have in flight for one key.
+	// ProceduresPerKey returns how many forwarded commands (procedures) a node should have in flight for one
+	// key.
 	ProceduresPerKey() int
 }
 
-// Copier copies keys from one bucket to another, through the homes of the keys.
+// Copier copies keys from one bucket to another. It reads and writes each key at its home, the replica that
+// orders the key's writes.
 type Copier struct{ Procedures }
 
-// Copy makes the key to equal to the key from, and reports whether it changed anything. If missing is true,
-// Copy leaves an existing key unchanged. The source is read at a single point in time, and the target changes
-// atomically if the difference fits into one write.
+// Copy makes the destination key equal to the source key, and reports whether it changed anything. If the
+// flag missing is set, Copy leaves an existing destination unchanged. The source is read at a single point in
+// time, and the destination changes atomically if the difference fits into one write.
 func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	wanted, err := c.readConsistent(ctx, from)
 	if err != nil {
@@ -42,12 +45,13 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 	}
 	ops := wanted.diffOps(has)
 	for when := writeFirst; ; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-1) // leave room for the expiry or the unfinished marker
+		n := min(command.OpsPerStep(ops), coordinator.MaxOps-1) // leave room for one more op: the expiry or the partial-copy marker
 		some := slices.Clip(ops[:n])
 		ops = ops[n:]
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-			// a larger value must be the only operation
+			// This is the last write, so set the expiry. A value above MaxMutationBytes must be the only
+			// operation of its write, so skip this if such a value has no expiry.
 		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
@@ -64,11 +68,12 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 // UnfinishedCopy is the content type of the value that marks a key as only partly copied.
 const UnfinishedCopy = unfinishedType
 
-// Fill holds items for [Copier.Fill]. The head of a list or a stream must come first.
+// Fill holds the collection items that [Copier.Fill] writes. The head (metadata) record of a list or a stream
+// must come first.
 type Fill struct {
 	Items   []coordinator.Op
 	Expires int64 // expiry of the key in Unix milliseconds; 0 means never
-	// Begun means that an earlier call wrote items of the key, and Unfinished that a later call will write
+	// Begun means that an earlier call wrote items of the key. Unfinished means that a later call will write
 	// more.
 	Begun, Unfinished bool
 }
@@ -81,7 +86,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 		when = writeNext
 	}
 	for ops := f.Items; len(ops) > 0; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-2) // leave room for the unfinished marker and the expiry
+		n := min(command.OpsPerStep(ops), coordinator.MaxOps-2) // leave room for two more ops: the partial-copy marker and the expiry
 		some := slices.Clip(ops[:n])
 		if ops = ops[n:]; len(ops) > 0 || f.Unfinished {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
@@ -119,8 +124,9 @@ func equalOps(a, b coordinator.Op) bool {
 		a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
 }
 
-// diffOps returns the operations that turn the contents has into k, except for the expiry. The heads of lists
-// and streams come first, so that clients can append before the copy is complete. The value comes last.
+// diffOps returns the operations that turn a key's current contents (the argument has) into k, except for the
+// expiry. The head (metadata) records of lists and streams come first, so that clients can append before the
+// copy is complete. The value comes last.
 func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	left := make(map[coordinator.Item]coordinator.Op, len(has.items))
 	for _, op := range has.items {
@@ -148,7 +154,8 @@ func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	return ops
 }
 
-// maxReadAttempts limits how often a large key is read again because it changed between two parts.
+// maxReadAttempts limits how often the read of a large key restarts because the key changed between two
+// pages.
 const maxReadAttempts = 10
 
 // readConsistent reads the contents of a key as of a single point in time.
@@ -198,7 +205,8 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 	}
 }
 
-// runProcedure runs the named procedure at the key's home, with the key's name as the first argument.
+// runProcedure runs the named internal command at the key's home (the replica that orders its writes), with
+// the key's name as the first argument.
 func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args ...[]byte) ([]byte, error) {
 	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, args...)}
 	reply, err := c.Run(ctx, coordinator.Procedure{Key: key, Body: p.Encode()})
@@ -211,7 +219,7 @@ func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args 
 	return reply, err
 }
 
-// The following procedures are the part of a [Copier] that runs at the home of a key.
+// The following functions serve a [Copier]'s requests at the key's home, the replica that orders its writes.
 
 // maxReadBytes is the size at which a key's contents continue in another reply. A message between nodes has
 // room for this much plus one value of the maximum size.
@@ -236,8 +244,9 @@ func (e *execution) runRead(ctx context.Context, args [][]byte) (reply []byte, e
 	return message.AppendOps(reply, ops), nil
 }
 
-// Modes of procWrite. writeAlways writes unconditionally. writeFirst writes only to a key that is missing or
-// marked as unfinished, and writeNext only to a key that is marked as unfinished.
+// These are the write modes of a copy (see procWrite). writeAlways writes unconditionally. writeFirst writes
+// only to a key that is missing or marked as partly copied, and writeNext only to a key that is marked as
+// partly copied.
 const (
 	writeAlways = "always"
 	writeFirst  = "first"
@@ -262,8 +271,8 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 	return wire.AppendBool(nil, true), err
 }
 
-// missingItemOps returns the operations on the key's value and on items that do not exist yet. It returns
-// none if the key is not an unfinished copy, unless first is true and the key is missing.
+// missingItemOps filters ops down to those on the key's value and on items that do not exist yet. It returns
+// none unless the key is marked as partly copied, or the key is missing and the flag first is set.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {

@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// The home that runs a script also sends the script's pub/sub messages, because only the home knows the order
-// in which scripts ran. The reply that it stores for retries contains the messages too. If the client's node
-// receives that stored reply, the home may have crashed before sending them. The client's node therefore
+// The node that runs a script (its keys' home) also sends the script's pub/sub messages, because only it
+// knows the order in which scripts ran. The reply that it stores for retries contains the messages too. If a
+// retry returns that stored reply, the home may have crashed before sending them. The client's node therefore
 // sends them again, and each node drops batches that it has already delivered.
 
 // Batch holds the pub/sub messages of one script or transaction.
@@ -23,19 +23,22 @@ type Batch struct {
 
 // LocalSubscribers delivers pub/sub messages to the clients of this node.
 type LocalSubscribers interface {
-	// DeliverOnce delivers the parts of a [Batch], unless a batch with that id was delivered recently.
+	// DeliverOnce delivers the pub/sub messages of a [Batch], unless a batch with that id was delivered
+	// recently.
 	DeliverOnce(id uint64, bucket string, parts [][]byte)
 }
 
 // RemoteSubscribers delivers pub/sub messages to the clients of the other live nodes.
 type RemoteSubscribers interface {
-	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
+	// PublishBatches has the other nodes deliver batches of pub/sub messages in order, and returns when they
+	// have replied or timed out.
 	PublishBatches(ctx context.Context, batches []Batch)
 }
 
-// outbox sends batches to the subscribers of all nodes, in the order in which they were added. It has no
-// goroutine of its own. A request that adds a batch waits until the batch is sent, and does the sending
-// itself if no other request does. The limit on concurrent requests therefore also bounds the queue.
+// outbox sends batches of pub/sub messages to the subscribers of all nodes, in the order in which they were
+// added. It has no goroutine of its own. A request that adds a batch waits until the batch is sent, and does
+// the sending itself if no other request does. The limit on concurrent requests therefore also bounds the
+// queue.
 type outbox struct {
 	local   LocalSubscribers
 	remote  RemoteSubscribers
@@ -54,7 +57,8 @@ type queuedBatch struct {
 // outboxBytes limits the total size of batches that are sent together. A larger batch is sent on its own.
 const outboxBytes = 1 << 20
 
-// newEffect returns the side effect that sends a procedure's batch once the procedure's writes are committed.
+// newEffect returns the side effect that sends the pub/sub messages of a script or transaction once its
+// writes are committed.
 func (o *outbox) newEffect(b Batch) coordinator.Effect {
 	return func() func(context.Context) {
 		sent := make(chan struct{})

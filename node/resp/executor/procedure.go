@@ -7,12 +7,13 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Procedure is a command, or one of the internal Proc requests, that is sent to the home of its key.
+// Procedure is a Redis command or internal request (such as [ProcExec]) that is sent to run atomically at its
+// key's home, the replica that orders the key's writes.
 type Procedure struct {
 	RESP3 bool // the client expects replies in RESP3
 	Args  [][]byte
 
-	restored bool // the procedure arrived as a procBySHA, and its script sources were restored
+	restored bool // it arrived with SHAs in place of script sources, which were restored from the cache
 }
 
 // Encode returns the procedure's wire format.
@@ -28,15 +29,16 @@ func (p Procedure) Encode() []byte {
 	return b
 }
 
-// Names of internal procedures. They are not in the command table, so no client can call them.
+// These are the names of internal commands that nodes send to each other. They are not in the command table,
+// so no client can call them.
 const (
-	ProcWatch = "\x00watch" // returns digests of the states of the keys that are its arguments
-	ProcExec  = "\x00exec"  // runs a transaction; takes the encoded watch set, or nothing, and the encoded commands
+	ProcWatch = "\x00watch" // for WATCH: returns a digest of the state of each key in its arguments
+	ProcExec  = "\x00exec"  // for EXEC: takes the encoded watched keys (may be empty) and the commands
 	procRead  = "\x00read"  // reads the contents of a key; see runRead
 	procWrite = "\x00write" // applies operations to a key; see runWrite
 )
 
-// Limits for decoding a procedure.
+// These limits apply when a [Procedure] is decoded.
 const (
 	maxProcedureArgs  = 1 << 20
 	MaxProcedureBytes = 1 << 28
@@ -60,11 +62,11 @@ func readProcedure(rd *wire.Reader) (p Procedure) {
 	return p
 }
 
-// result is the outcome of one procedure.
+// result holds the reply and the pub/sub messages of one command, script or transaction.
 type result struct {
 	reply    []byte
 	messages [][]byte // channels and payloads that the client's node must publish after the commit
-	batchID  uint64   // ID of the [Batch] in which the home tried to send the messages; 0 if it did not
+	batchID  uint64   // ID of the [Batch] in which this node tried to send the messages; 0 if it did not
 }
 
 // encode returns the reply, followed by the messages and the number of replicas that acknowledged the commit.
@@ -73,7 +75,7 @@ func (d result) encode(acked int) []byte {
 	if len(d.messages) == 0 {
 		return append(reply, byte(acked))
 	}
-	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // release 0.3 ignores the batch ID
+	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // nodes on Starling 0.3 ignore the trailing ID
 	reply = binary.BigEndian.AppendUint32(append(reply, messages...), uint32(len(messages)))
 	return append(reply, byte(acked)|hasMessages)
 }
@@ -82,9 +84,9 @@ func (d result) encode(acked int) []byte {
 // messages and their length.
 const hasMessages = 0x80
 
-// DecodeResult splits the result of a procedure into the reply, the number of replicas that acknowledged the
-// commit, and the messages to publish. The batch has no bucket, and has an ID only if the home tried to send
-// it.
+// DecodeResult splits the result of a forwarded command into the reply, the number of replicas that
+// acknowledged the commit, and the pub/sub messages to publish. The returned batch has no bucket, and has an
+// ID only if the node that ran the command tried to send it.
 func DecodeResult(reply []byte) (text []byte, acked byte, published Batch, err error) {
 	if len(reply) == 0 {
 		return nil, 0, published, nil

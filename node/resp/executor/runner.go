@@ -17,19 +17,20 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// Runner runs commands as procedures at the home of their key: with exclusive access to the key, and with all
-// changes stored atomically. Every node has a Runner, even if it has no Redis port.
+// Runner runs commands at their key's home, the replica that orders its writes. Each command has exclusive
+// access to the key, and its changes are stored atomically. Every node has a Runner, even if it has no Redis
+// port.
 type Runner struct {
 	env     *command.Env
 	scripts *lua.Cache
-	queues  *WaitQueues // clients that are blocked on keys whose home is this node
-	outbox  *outbox     // if nil, the client's node sends a procedure's pub/sub messages
+	queues  *WaitQueues // clients that are blocked on keys whose writes this node orders
+	outbox  *outbox     // sends the pub/sub messages of scripts; if nil, the client's node sends them
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
 
-// MaxValueBytes limits the size of a value that a procedure creates, regardless of the limit on the client's
-// node.
+// MaxValueBytes limits the size of a value that a forwarded command or script creates, regardless of the
+// limit on the client's node.
 const MaxValueBytes = 16 << 20
 
 // New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
@@ -38,13 +39,14 @@ func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *
 }
 
 // Connect makes the runner send the pub/sub messages of scripts itself, in order. It must be called before
-// any procedure runs.
+// [Runner.Run].
 func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
 
-// Run runs a batch of encoded procedures on one key or group, commits their changes atomically and returns
-// their results. It may run only the first procedures of the batch. The coordinator calls it at the home.
+// Run runs a batch of encoded procedures (commands, scripts or transactions) on one key or one atomic group
+// of keys. It commits their changes together and returns their results. It may stop before the end of the
+// batch. The coordinator calls it at the replica that orders the keys' writes.
 func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
 	e := &execution{Runner: r, txn: t, bucket: t.Key.Bucket, buffer: newWriteBuffer(t), started: time.Now()}
 	for i, body := range bodies {
@@ -69,8 +71,8 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 	return replies, err
 }
 
-// runNext runs one procedure of a batch, and reports whether it fits into the same commit as the earlier
-// ones. The first procedure always fits.
+// runNext runs one procedure (a command, script or transaction) of a batch, and reports whether it fits into
+// the same commit as the earlier ones. The first procedure always fits.
 func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits bool, err error) {
 	if !first && e.needsStoredState(p) {
 		return false, nil
@@ -80,13 +82,13 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if first && err != nil {
 		return false, err
 	}
-	// Rollback cannot revert the changes that a series has already kept, so a series checks the size of the
-	// commit itself.
+	// e.changed means that a series of pipelined commands has kept changes, which Rollback cannot revert.
+	// Such a series has already checked that it fits into the commit.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Rollback()
-		return fits, nil // the procedure will be first in the next batch, where its error is reported
+		return fits, nil // it runs again first in the next batch, which reports any error
 	}
-	if failed { // a failed procedure stores and publishes nothing
+	if failed { // a failed command or script stores and publishes nothing
 		e.buffer.Rollback()
 		e.messages = nil
 	}
@@ -97,7 +99,8 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	return true, nil
 }
 
-// recordResult keeps the changes of a procedure, and records its reply and its messages.
+// recordResult protects the changes of a finished command or script from rollback, and records its reply and
+// pub/sub messages.
 func (e *execution) recordResult(one result) {
 	var effect coordinator.Effect
 	if len(one.messages) > 0 && e.outbox != nil && e.txn.AtHome() {
@@ -115,25 +118,27 @@ func (e *execution) recordResult(one result) {
 	e.results, e.txn.Replies = append(e.results, one), append(e.txn.Replies, kept)
 }
 
-// maxBatchOps is the number of pending operations beyond which no further procedure joins the commit.
+// maxBatchOps is the number of buffered write operations beyond which no further command or script joins the
+// commit.
 const maxBatchOps = coordinator.MaxOps / 4
 
-// hasRoom reports whether the pending changes are small enough to share a commit with those of another
-// procedure.
+// hasRoom reports whether the buffered changes are small enough to share a commit with those of another
+// command or script.
 func (e *execution) hasRoom() bool {
 	ops, size := e.buffer.Pending()
 	return ops <= maxBatchOps && size <= coordinator.MaxMutationBytes/2
 }
 
-// needsStoredState reports whether p must wait for the next batch. That is the case if p reads the stored
-// state of keys for WATCH while earlier procedures have uncommitted changes.
+// needsStoredState reports whether p must wait for the next commit. That is the case if p reads the stored
+// state of keys for WATCH while earlier commands in the batch have uncommitted changes.
 func (e *execution) needsStoredState(p Procedure) bool {
 	name := string(p.Args[0])
 	ops, _ := e.buffer.Pending()
 	return ops > 0 && (name == ProcWatch || name == ProcExec && len(p.Args[1]) > 0)
 }
 
-// writeBuffer is the store of a procedure. It buffers the changes to one key or one group of keys.
+// writeBuffer is the store of a command or script that runs atomically. It buffers the changes until they are
+// committed together.
 type writeBuffer interface {
 	command.Store
 	// Savepoint protects the changes so far from Rollback, and reports whether there were new ones. Rollback reverts
@@ -152,7 +157,8 @@ func newWriteBuffer(t *coordinator.Txn) writeBuffer {
 	return txn.New(t, t.Key, t.Clock)
 }
 
-// execution is the state of one batch of procedures.
+// execution is the state of one batch of procedures (commands, scripts or transactions) that are committed
+// together.
 type execution struct {
 	*Runner
 
@@ -161,17 +167,18 @@ type execution struct {
 	bucket   string
 	buffer   writeBuffer
 	results  []result
-	messages [][]byte              // channels and payloads that the current procedure has published
+	messages [][]byte              // channels and payloads that the current script or transaction has published
 	replied  int                   // bytes of the replies and messages so far in the current transaction
-	changed  bool                  // the current procedure is a series that has kept changes
+	changed  bool                  // the current series of pipelined commands has changes that Rollback cannot revert
 	reserved int                   // bytes that the current command has reserved, plus those of earlier replies in its transaction
-	clearing *queues.ClearProgress // non-nil while a DEL may remove a long list or stream in several rounds
+	clearing *queues.ClearProgress // non-nil while a DEL may spread a long list's or stream's removal over several commits
 }
 
-// runProcedure runs one procedure. If failed is true, its changes must be discarded.
+// runProcedure runs one command, script, transaction or internal request. If failed is true, its changes must
+// be discarded.
 func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	switch string(p.Args[0]) {
-	case procBySHA: // restoreSources did not find all scripts in the cache
+	case procBySHA: // still has SHAs in place of sources, because a script is not in the cache
 		return []byte{scriptsMissing}, true, nil
 	case ProcWatch:
 		reply, err = e.keyStates(ctx, p.Args[1:])
@@ -195,7 +202,7 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 	return e.runCommand(ctx, p)
 }
 
-// newCall returns the Call for one command of a procedure.
+// newCall returns the Call for one Redis command that runs against the execution's write buffer.
 func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	e.reserved = e.replied
 	s := &procedureSession{exec: e}
@@ -236,7 +243,7 @@ var RequestErrorCodes = []kv.Code{
 	kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind,
 }
 
-// runClear runs one round of [command.ProcClear].
+// runClear removes as much of a key's data as fits into one commit; see [command.ProcClear].
 func (e *execution) runClear(ctx context.Context, name []byte) (reply []byte, failed bool, err error) {
 	e.clearing = &queues.ClearProgress{}
 	defer func() { e.clearing = nil }()

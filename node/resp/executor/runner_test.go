@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// A handler that panics in a procedure fails its own command and does not crash the home.
+// A handler that panics in a forwarded command fails only that command, and does not crash the node that runs
+// it.
 func TestHandlerPanicInProcedure(t *testing.T) {
 	for name, run := range map[string]func(*command.Call) error{
 		"in the handler": func(*command.Call) error { panic("no") },

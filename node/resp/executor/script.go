@@ -25,8 +25,8 @@ type EvalRequest struct {
 	readOnly bool
 }
 
-// ArgsWithSource returns the request as EVAL or EVAL_RO with the script's source, because the home may not
-// know the SHA.
+// ArgsWithSource returns the request as EVAL or EVAL_RO with the script's source, because the node that will
+// run it may not know the SHA.
 func (e *EvalRequest) ArgsWithSource() [][]byte {
 	name := NameEval
 	if e.readOnly {
@@ -53,9 +53,9 @@ func ParseEval(c *command.Call) (e EvalRequest, err error) {
 	return e, nil
 }
 
-// EvalWithoutKeys runs a script on the client's node, without access to any data, and returns the messages that the
-// script published. If the script uses a key, it is aborted and that key is returned, so that the caller can run the
-// script again at the key's home.
+// EvalWithoutKeys runs a script on the client's node, without access to any data, and returns the messages
+// that the script published. If the script uses a key, it is aborted and that key is returned. The caller can
+// then run the script again at the replica that orders the key's writes.
 func EvalWithoutKeys(c *command.Call, e EvalRequest) (key kv.Key, messages [][]byte, err error) {
 	probe := new(command.KeyProbe)
 	exec := &execution{Runner: &Runner{env: c.Env}, bucket: c.Bucket(), buffer: probe}

@@ -9,31 +9,34 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// The scripts of job queues are far longer than their arguments, so a procedure is sent with each script's
-// SHA in place of its source. The home restores the sources from its cache before it runs anything. If it
-// lacks one, nothing runs, and the sender repeats the procedure with the sources, which the home then caches.
+// The scripts of job queue libraries are far longer than their arguments, so a request is forwarded with each
+// script's SHA in place of its source. The receiver restores the sources from its cache before it runs
+// anything. If it lacks one, nothing runs, and the sender repeats the request with the sources, which the
+// receiver then caches.
 
 const (
-	// procBySHA is followed by the pieces of an encoded procedure, with the SHA of a removed source between
-	// every two pieces.
+	// procBySHA names a request whose script sources were cut out. Its arguments alternate between the
+	// remaining pieces of the encoded request and the SHAs of the removed sources.
 	procBySHA = "\x00sha"
 	// MinShortenedSource is the length from which omitting a script's source is worth the risk of a second
 	// round trip.
 	MinShortenedSource = 512
-	// MaxShortenedScripts limits the number of different scripts that are searched for in one procedure.
+	// MaxShortenedScripts limits the number of different scripts whose sources are replaced by SHAs in one
+	// request.
 	MaxShortenedScripts = 32
-	// sendSourcesPeriod is how long a node sends full sources after it has met a home that runs release 0.3.
+	// sendSourcesPeriod is how long a node sends full script sources after a node on Starling 0.3 has
+	// rejected a request with SHAs.
 	sendSourcesPeriod = time.Minute
 )
 
-// The first byte of the reply to a procBySHA. Release 0.3 replies with an error, which begins with a minus sign.
+// The first byte of the reply to a procBySHA request says whether the receiver had all scripts cached.
+// Starling 0.3 replies with an error instead, which begins with a minus sign.
 const (
 	scriptsMissing = 0
 	scriptsFound   = 1
 )
 
-// removeSources converts an encoded procedure to a procBySHA by replacing the scripts' sources with their
-// SHAs.
+// removeSources shortens an encoded request by replacing the scripts' sources with their SHAs; see procBySHA.
 func removeSources(body []byte, scripts []*lua.Script) Procedure {
 	args := [][]byte{body}
 	for _, s := range scripts {
@@ -76,14 +79,14 @@ func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 	return whole, err
 }
 
-// ScriptSender sends procedures that may contain scripts. The zero value is ready to use, and safe for
-// concurrent use.
+// ScriptSender forwards requests that may contain Lua scripts, with SHAs in place of the sources where
+// possible. The zero value is ready to use, and safe for concurrent use.
 type ScriptSender struct {
-	metOldHome atomic.Pointer[time.Time] // last time at which a home did not understand procBySHA
+	metOldHome atomic.Pointer[time.Time] // last time that a node on an older release rejected a request with SHAs
 }
 
-// Send passes an encoded procedure to run and returns the reply. It first tries without the sources of the
-// given scripts.
+// Send sends an encoded request by calling the function run, and returns the reply. It first tries with SHAs
+// in place of the given scripts' sources.
 func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
 	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
 		return run(body)

@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// A home that runs release 0.3 does not know procBySHA. The sender repeats the procedure with the sources,
-// and does not try a SHA again for a while.
+// A node on Starling 0.3 rejects requests that have SHAs in place of script sources. The sender must repeat
+// the request with the sources, and not try a SHA again for a while.
 func TestScriptSenderFallsBackToSources(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, err := lua.Compile("return 1" + strings.Repeat(" ", MinShortenedSource))

@@ -12,21 +12,23 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// A series is a run of pipelined commands on one key or group that is sent to the home as one procedure and
-// committed together. Sent one at a time, each command would wait for the disks of a quorum.
+// A series is a sequence of pipelined commands on one key, or one atomic group of keys. It is sent as one
+// request to the replica that orders the keys' writes, and committed together. Sent one at a time, each
+// command would wait for the disks of a quorum.
 
 const (
-	// procSeries is followed by one encoded procedure per command. Its reply holds the replies of the leading
-	// commands that the home ran.
+	// procSeries names the internal request that runs several pipelined commands in one commit. Each argument
+	// is an encoded command. The receiver may stop early, and returns the replies of the commands that it
+	// ran.
 	procSeries = "\x00series"
-	// seriesTimeLimit ends a series early, so that slow scripts do not use up a deadline that each would have
-	// had to itself.
+	// seriesTimeLimit ends a series of pipelined commands early. They share one request deadline, so slow
+	// scripts could otherwise time out together although each would succeed separately.
 	seriesTimeLimit = 500 * time.Millisecond
 )
 
-// EncodeSeries returns the arguments of the procedure that runs the commands as a series. A command's first
-// argument is omitted if it equals that of the previous command, because the scripts of job queues such as
-// BullMQ are far longer than their jobs.
+// EncodeSeries returns the arguments of a request that runs pipelined commands in one commit. A command's
+// first argument is omitted if it equals that of the previous command. This avoids repeating the long scripts
+// of job queues such as BullMQ.
 func EncodeSeries(commands []Procedure) [][]byte {
 	args := append(make([][]byte, 0, 1+len(commands)), []byte(procSeries))
 	for i, p := range commands {
@@ -50,7 +52,8 @@ func decodeInSeries(arg, previous []byte) (Procedure, error) {
 	return p, nil
 }
 
-// errNextStep defers a series to the next batch of procedures.
+// errNextStep defers pipelined commands to the next commit, because the current one is full or has taken too
+// long.
 var errNextStep = errors.New("the series does not fit into the current commit")
 
 // runSeries runs as many commands as fit into the current commit. It stops before a command that fails. The
@@ -79,14 +82,14 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies [
 	return replies, nil
 }
 
-// runSeriesCommand runs one command of a series. The argument before is the size of the series' replies so
-// far.
+// runSeriesCommand runs one of a series of pipelined commands. The argument before is the total size of the
+// earlier replies, in bytes.
 func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before int) (reply []byte, failed bool, err error) {
 	if reply, failed, err = e.runCommand(ctx, p); failed || err != nil {
 		return nil, true, err
 	}
-	// A longer reply would not be stored for a retry at the next home, and the client's node does not account
-	// for its memory.
+	// Stop the series if its replies grow too long. They could not be stored to answer a retry after a
+	// failover, and the client's node has reserved no memory for them.
 	if before+len(reply) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
 		return nil, true, nil
 	}

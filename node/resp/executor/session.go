@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// procedureSession is the [command.Session] of one command in a procedure. All reads and writes go to the procedure's write
-// buffer, which only one goroutine may use.
+// procedureSession is the [command.Session] of a command that runs atomically at one replica (in a
+// procedure). All reads and writes go to a write buffer, which only one goroutine may use.
 type procedureSession struct {
 	call command.Call
 	exec *execution
@@ -27,8 +27,8 @@ func (s *procedureSession) HasOldMember() bool { return false }
 
 func (s *procedureSession) Store() command.Store { return s.exec.buffer }
 
-// Options returns the zero value, because the quorum options arrive with the procedure and apply to it as a
-// whole.
+// Options returns the zero value, because the quorum options of the forwarded request apply to its whole
+// commit, not to single commands.
 func (s *procedureSession) Options() coordinator.Options { return coordinator.Options{} }
 
 func (s *procedureSession) Reserve(n int) error {

@@ -22,7 +22,8 @@ import (
 
 // Watcher reports changes of keys in the whole cluster.
 type Watcher interface {
-	// Watch calls take with each batch of events that match the query, until ctx ends or an error occurs.
+	// Watch calls the function take with each batch of events that match the query, until ctx ends or an
+	// error occurs.
 	Watch(ctx context.Context, q watching.Query, from watching.Cursor, take func([]*watching.Event, watching.Cursor) error) error
 }
 
@@ -72,8 +73,8 @@ type databaseWatch struct {
 // but Redis clients use the "expired" event as a timer.
 type expiryFilter struct {
 	start int64 // time of the first subscription; earlier expiries are not reported
-	// reported holds two generations of hashes of key and time. The older one is dropped when the newer one
-	// is full.
+	// reported holds the hashes of the expiries (key and time) already reported, in two generations. The
+	// older one is dropped when the newer one is full.
 	reported [2]map[uint64]struct{}
 }
 
@@ -191,7 +192,7 @@ func (r *databaseWatch) run() {
 func (r *databaseWatch) publishEvents(events []*watching.Event) error {
 	channels := channelPrefixes(r.db)
 	for _, e := range events {
-		if e.Reset { // after a reset the watch would report every key, changed or not
+		if e.Reset { // the watch lost its position and would now report every key, changed or not
 			return errWatchAgain
 		}
 		if e.ExpiredAt != 0 && !r.expired.shouldReport(e.Key, e.ExpiredAt) {

@@ -195,7 +195,7 @@ func typeOf(_ *execution, ls *glua.LState) int {
 // maxUnpacked limits the number of values that one library call may return.
 const maxUnpacked = 8000
 
-// nameUnpack is a function name that several libraries use.
+// nameUnpack is the function name "unpack", which several Lua libraries use.
 const nameUnpack = "unpack"
 
 func luaUnpack(r *execution, ls *glua.LState) int {

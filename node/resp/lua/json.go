@@ -14,12 +14,12 @@ import (
 type jsonSettings struct {
 	encodeDepth, decodeDepth int
 	precision                int  // significant digits of encoded numbers
-	keepBuffer               bool // accepted for compatibility; has no effect
+	keepBuffer               bool // cjson's encode_keep_buffer setting; accepted for compatibility, but has no effect
 	decodeInvalid            bool // whether to decode numbers that are not valid JSON, such as 0x10
 	encodeInvalid            string
 
-	// An array is sparse if its highest index exceeds both safe and ratio times the number of values. A
-	// sparse array is encoded as an object if convert is set, and is an error otherwise.
+	// An array is sparse if its highest index exceeds both the field safe and the field ratio times the
+	// number of values. A sparse array is encoded as an object if convert is set, and is an error otherwise.
 	convert     bool
 	ratio, safe int
 }

@@ -59,7 +59,7 @@ type budget struct {
 	timedOut atomic.Bool
 	timer    *time.Timer   // sets timedOut
 	deadline time.Time     // when the time limit expires; each Redis command extends it
-	done     chan struct{} // nil while the script may run, and a closed channel afterwards
+	done     chan struct{} // returned by Done: nil while the script may run, closed once it must stop
 	err      error         // the reason why the script was stopped
 
 	memory   *Memory

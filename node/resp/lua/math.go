@@ -194,8 +194,8 @@ func readFloat(s string) (f float64, n int) {
 	return f, end
 }
 
-// skipExponent returns the index after the exponent that starts at s[at] with the given letter. It returns at
-// if no exponent starts there.
+// skipExponent returns the index after the exponent that starts at s[at] with the given letter. If no
+// exponent starts there, it returns the index unchanged.
 func skipExponent(s string, at int, letter byte) int {
 	if at == len(s) || s[at]|0x20 != letter {
 		return at

@@ -16,9 +16,9 @@ import (
 // assignments and table constructors with calls to guard functions, which charge for the memory. A script
 // cannot refer to the guards, because they are local variables whose names are not valid identifiers.
 const (
-	nameConcat = "(concat)" // concatenates all its arguments
-	nameSet    = "(set)"    // arguments: table, key, value
-	nameTable  = "(table)"  // arguments: table, number of named fields, then pairs of key and value
+	nameConcat = "(concat)" // guard for the .. operator; concatenates all its arguments
+	nameSet    = "(set)"    // guard for t[k] = v; takes the table, key and value
+	nameTable  = "(table)"  // guard for table constructors; takes the table, its number of named fields, and key-value pairs
 	// nameNumber converts an operand of a numeric for loop to a number, because the interpreter does not
 	// accept strings there.
 	nameNumber = "(number)"
@@ -36,7 +36,8 @@ const (
 	// linearly each time a constant is used. The value is the number of comparisons for 15,000 distinct
 	// constants.
 	maxConstantSearch = 15_000 * 15_000 / 2
-	// pairsPerCall is the maximum number of computed keys that are passed to one call of the (table) guard.
+	// pairsPerCall limits how many key-value pairs of a table constructor are passed in one call to the
+	// function that charges for the table's memory.
 	pairsPerCall = 32
 )
 
@@ -46,8 +47,8 @@ var (
 	errConstants = errors.New("too many distinct constants to compile quickly (about 15,000 in one function): pass the data in ARGV")
 )
 
-// insertGuards rewrites a parsed script to call the guard functions. The rewritten chunk expects the guards
-// as its arguments, in the order of guardNames.
+// insertGuards rewrites a parsed script to call the guard functions, which charge it for the memory that it
+// allocates. The rewritten chunk expects the guards as its arguments, in the order of guardNames.
 func insertGuards(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -185,7 +186,9 @@ func (g *rewriter) rewriteExpr(e ast.Expr) ast.Expr {
 	case *ast.TableExpr:
 		return g.rewriteTable(e)
 	case *ast.Comma3Expr:
-		if g.functionDepth == 0 { // "..." is nil at the top level: the script must not see the guards
+		// At the top level, replace "..." with nil. It holds the injected guard functions, which the script
+		// must not see.
+		if g.functionDepth == 0 {
 			return withPosition(&ast.NilExpr{}, e)
 		}
 	case *ast.AttrGetExpr:
@@ -223,8 +226,8 @@ func (g *rewriter) rewriteOperands(e ast.Expr) {
 	}
 }
 
-// rewriteConcat replaces a chain of concatenations with one call of the (concat) guard. The parser represents
-// a..b..c as a..(b..c).
+// rewriteConcat replaces a chain of concatenations with one call of the guard function that charges for the
+// result's memory. The parser represents a..b..c as a..(b..c).
 func (g *rewriter) rewriteConcat(e *ast.StringConcatOpExpr) ast.Expr {
 	var parts []ast.Expr
 	var last ast.Expr = e
@@ -266,8 +269,8 @@ func (g *rewriter) rewriteTable(e *ast.TableExpr) ast.Expr {
 	return out
 }
 
-// asTableField reports whether an assignment target is a table field, which must be assigned through the
-// (set) guard.
+// asTableField reports whether an assignment target is a table field. Such an assignment must go through the
+// guard function that charges for the table's growth.
 func asTableField(target ast.Expr) (field *ast.AttrGetExpr, ok bool) {
 	field, ok = target.(*ast.AttrGetExpr)
 	return field, ok
@@ -344,7 +347,8 @@ func withPosition[T ast.PositionHolder](node T, from ast.PositionHolder) T {
 	return node
 }
 
-// guardFunctions returns the guard functions, in the order of guardNames.
+// guardFunctions returns the functions that a rewritten script calls to be charged for its memory, in the
+// order of guardNames.
 func (r *execution) guardFunctions(ls *glua.LState) []glua.LValue {
 	return []glua.LValue{ls.NewFunction(r.guardConcat), ls.NewFunction(r.guardSet), ls.NewFunction(r.guardTable), ls.NewFunction(guardNumber)}
 }
@@ -381,7 +385,7 @@ func isStringOrNumber(v glua.LValue) bool {
 	return v.Type() == glua.LTString || v.Type() == glua.LTNumber
 }
 
-// joinArgs concatenates the arguments from index first through last, followed by end.
+// joinArgs concatenates the Lua arguments at the indexes [first, last], and then the value end.
 func (r *execution) joinArgs(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
 	parts, size := make([]string, 0, last-first+2), 0
 	for i := first; i <= last; i++ {

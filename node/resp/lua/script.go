@@ -108,7 +108,7 @@ func (c *Cache) Find(sha string) *Script {
 		return nil
 	}
 	c.lru.MoveToFront(at)
-	s, _ := at.Value.(*Script) // the list holds only scripts
+	s, _ := at.Value.(*Script) // cannot fail: the LRU list holds only *Script values
 	return s
 }
 

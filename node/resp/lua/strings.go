@@ -120,7 +120,7 @@ func strRep(r *execution, ls *glua.LState) int {
 		return 1
 	}
 	if n > int(r.limits.Bytes) {
-		n = int(r.limits.Bytes) + 1 // avoids an overflow, and still exceeds the limit
+		n = int(r.limits.Bytes) + 1 // cap n to avoid an overflow; it still exceeds the memory limit
 	}
 	r.chargeBytes(ls, len(s)*n)
 	ls.Push(glua.LString(strings.Repeat(s, n)))
@@ -241,8 +241,8 @@ func strGsub(r *execution, ls *glua.LState) int {
 	return 2
 }
 
-// appendReplacement appends the replacement for one match of string.gsub. by is a string, a table or a
-// function.
+// appendReplacement appends the replacement for one match of string.gsub. The argument by is gsub's
+// replacement: a string, a table or a function.
 func (m *matcher) appendReplacement(out []byte, by glua.LValue, from, to int) []byte {
 	var v glua.LValue
 	switch by := by.(type) {
@@ -267,8 +267,8 @@ func (m *matcher) appendReplacement(out []byte, by glua.LValue, from, to int) []
 	return append(out, s...)
 }
 
-// expandTemplate appends the replacement string by, in which %0 stands for the whole match and %1 to %9 for
-// the captures.
+// expandTemplate appends a replacement string of string.gsub, in which %0 stands for the whole match and %1
+// to %9 for the captures.
 func (m *matcher) expandTemplate(out []byte, by string, from, to int) []byte {
 	m.chargeBytes(m.ls, len(by))
 	for i := 0; i < len(by); i++ {

@@ -30,7 +30,7 @@ type structField struct {
 	padding int // number of padding bytes before the value
 }
 
-// These are sizes in bytes, and the option letters for strings.
+// These constants are the sizes, in bytes, and the string option letters of the struct library's format.
 const (
 	sizeOfInt       = 4
 	maxIntSize      = 32

@@ -2,8 +2,9 @@ package proto
 
 import "bytes"
 
-// Limits of a pattern. Matching takes time in proportion to the length of the pattern, plus the length of the name times
-// that of the longest inner part with special characters. An inner part lies between two stars.
+// These constants limit a glob pattern, to bound the time of a match. That time is proportional to the
+// pattern's length, plus the name's length times that of the longest inner part with special characters. An
+// inner part lies between two stars.
 const (
 	maxPattern      = 16 << 10
 	maxInnerPattern = 256
@@ -40,8 +41,8 @@ func Match(pattern, name []byte) bool {
 	if len(pattern) == 0 {
 		return len(name) == 0
 	}
-	// The earliest match of an inner part leaves the longest remainder for the later parts, so there is no
-	// need to backtrack.
+	// Take the earliest match of each part between two stars. That leaves the most of the name for the later
+	// parts, so there is no need to backtrack.
 	for {
 		part, rest, more := cutGlobPart(pattern)
 		if !more {

@@ -24,9 +24,9 @@ type Parser struct {
 
 // Limits bounds the size of a command. The server uses lower limits for unauthenticated clients.
 type Limits struct {
-	Args         int // number of arguments
-	ArgBytes     int // bytes of one argument
-	CommandBytes int // bytes of all arguments together
+	Args         int // maximum number of arguments
+	ArgBytes     int // maximum bytes of one argument
+	CommandBytes int // maximum bytes of all arguments together
 }
 
 // Span is the position of an argument in the buffer.
@@ -36,8 +36,8 @@ const (
 	unknownLength = math.MinInt
 	// maxLine limits the length of header lines and inline commands.
 	maxLine = 16 << 10
-	// maxSkipped is the length of the longest argument that the parser skips. As in Redis, a longer one is a
-	// protocol error.
+	// maxSkipped is the length of the longest oversized argument that the parser rejects by skipping it. As
+	// in Redis, a longer one is a protocol error.
 	maxSkipped = 512 << 20
 	// maxArgs is the number of arguments beyond which a command is a protocol error.
 	maxArgs = 1 << 20

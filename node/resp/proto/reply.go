@@ -137,7 +137,8 @@ func (r *Reply) WriteMap(n int) {
 	r.WriteArray(2 * n)
 }
 
-// WritePairs writes an ordered list of n pairs. It calls show to write the two values of each pair.
+// WritePairs writes an ordered list of n pairs. It calls the function show to write the two values of each
+// pair.
 func (r *Reply) WritePairs(n int, show func(i int)) {
 	if !r.RESP3 {
 		r.WriteArray(2 * n)

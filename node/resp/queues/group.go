@@ -14,9 +14,9 @@ import (
 )
 
 // A consumer group is an additional chunk list under the key of its stream. The list's elements are the
-// pending entries, sorted by ID, and its head also lists the consumers. A delivery or an acknowledgement
-// therefore rewrites only the head and one chunk, however many entries are pending, and leaves no tombstone
-// per entry.
+// pending entries, sorted by ID, and its head (metadata) record also lists the consumers. A delivery or an
+// acknowledgement therefore rewrites only that record and one chunk, however many entries are pending, and
+// leaves no tombstone per entry.
 
 const (
 	groupsPrefix = "group"
@@ -24,16 +24,16 @@ const (
 	// maxDelivered limits the entries that one command delivers, so that their pending entries fit into one
 	// atomic write.
 	maxDelivered = 10_000
-	// maxConsumerBytes limits the encoded list of consumers, so that a full group still has room to store an
-	// acknowledgement.
+	// maxConsumerBytes limits the encoded list of a consumer group's members, so that the group's record
+	// always has room to store an acknowledgement.
 	maxConsumerBytes = 128 << 10
-	// unknownCount stands for a group's number of entries read when deletions in the stream make it
-	// impossible to know.
+	// unknownCount replaces a consumer group's entries-read counter when deletions in the stream make it
+	// impossible to compute.
 	unknownCount = -1
 )
 
-// GroupPrefix returns the prefix of the item names of a consumer group's records. No group's prefix is a
-// prefix of another's.
+// GroupPrefix returns the prefix shared by the names of all records of a consumer group. No group's prefix is
+// a prefix of another's.
 func GroupPrefix(name string) string { return groupsPrefix + hex.EncodeToString([]byte(name)) + ":" }
 
 // consumerGroup is an open consumer group. Its chunk list holds the pending entries.
@@ -47,7 +47,7 @@ type consumerGroup struct {
 	consumers     []*consumer // sorted by name
 
 	byNumber map[uint64]*consumer // index of the consumers, built by the second call of consumerOf
-	searched bool                 // consumerOf has been called before
+	searched bool                 // consumerOf has been called before, so the next call builds an index
 }
 
 // consumer is one member of a consumer group.
@@ -77,7 +77,7 @@ func decodePending(b []byte) pendingEntry {
 	return pendingEntry{readStreamID(rd), rd.Uvarint(), int64(rd.Uvarint()), int64(rd.Uvarint())}
 }
 
-// newGroup returns a consumer group whose chunk list has the given head record. The head is nil for a new
+// newGroup returns a consumer group decoded from the given head (metadata) record, which is nil for a new
 // group.
 func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error) {
 	g = &consumerGroup{storedList: &storedList{call: s.call, key: s.key, kind: s.kind, prefix: GroupPrefix(name)}, stream: s, name: name}
@@ -92,7 +92,7 @@ func (s *stream) openGroup(name string) (*consumerGroup, error) {
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
 	got, err := s.call.Read(coordinator.Query{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
-	if err != nil || !got.Items[0].Exists { // a DEL that takes several rounds removes the groups first
+	if err != nil || !got.Items[0].Exists { // may be missing: a multi-step DEL removes consumer groups first
 		return nil, err
 	}
 	g, err := s.newGroup(name, got.Items[0].Data)
@@ -148,7 +148,7 @@ func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
 			return member
 		}
 	}
-	return new(consumer) // a damaged record must not prevent its entries from being acknowledged
+	return new(consumer) // a dummy for a damaged record, so that the entry can still be acknowledged
 }
 
 // reserveConsumerNames reserves memory for a reply that names the consumer of each entry. One long name may
@@ -315,8 +315,8 @@ func (g *consumerGroup) redeliverPending(name string, first streamID, limit int6
 	return entries, nil
 }
 
-// hasExactCount reports whether entriesRead is known and no deleted entry lies ahead of the group's position.
-// The argument is the first ID in the stream.
+// hasExactCount reports whether the consumer group's entriesRead counter is known, and no entry that the
+// group has yet to read was deleted. The argument is the first ID in the stream.
 func (g *consumerGroup) hasExactCount(first streamID) bool {
 	s := g.stream
 	return g.entriesRead != unknownCount && (s.Len() == 0 || first.compare(s.maxDeletedID) > 0 || g.lastDelivered.compare(s.maxDeletedID) > 0)

@@ -160,7 +160,9 @@ func handleXGroupCreate(c *command.Call) error {
 	case !s.exists() && !create:
 		return errGroupNeedsKey
 	}
-	switch _, err = s.parseGroupID(c.Args[4]); { // validate before saving the stream, because a transaction continues after an error
+	// Validate the ID before saving the stream, because a transaction continues after an error and would keep
+	// the change.
+	switch _, err = s.parseGroupID(c.Args[4]); {
 	case err != nil:
 		return err
 	case g != nil:
@@ -413,7 +415,8 @@ func (t *claimRequest) claimEntry(id streamID) error {
 
 // replyAndSave writes the claimed entries, and saves the group if it has changed.
 func (t *claimRequest) replyAndSave() (err error) {
-	if !t.justID && command.TotalLength(t.claimed) > command.MaxProcedureMemory { // XCLAIM may name one large entry many times
+	// limit the reply, since XCLAIM may name one large entry many times
+	if !t.justID && command.TotalLength(t.claimed) > command.MaxProcedureMemory {
 		return command.ErrProcedureMemory
 	}
 	if t.justID {
@@ -500,7 +503,7 @@ func handleXAutoClaim(c *command.Call) error {
 		return err
 	}
 	attempts := limit * attemptsPerClaim
-	// the extra entry becomes the cursor
+	// Fetch one extra entry, whose ID becomes the cursor for the next call.
 	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1})
 	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < limit && err == nil; attempts-- {
 		err, all = t.claimEntry(all[0].id), all[1:]

@@ -15,7 +15,7 @@ import (
 const (
 	readFlags  = command.Reads | command.RunsAtHome | command.NeedsHome
 	writeFlags = command.Writes | command.RunsAtHome | command.NeedsHome
-	pushFlags  = command.Writes | command.Fast | command.NeedsHome // the handler itself forwards the command to the home
+	pushFlags  = command.Writes | command.Fast | command.NeedsHome // no RunsAtHome: pushInParts forwards the command itself
 
 )
 
@@ -135,14 +135,14 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 	}
 }
 
-// Limits on the elements that a home running release 0.3 can push atomically.
+// These constants limit a push that is sent to a node on Starling 0.3, which cannot store more atomically.
 const (
 	maxPushElements = 30_000
 	maxPushBytes    = coordinator.MaxMutationBytes * 3 / 4
 )
 
-// pushInParts forwards a push to the list's home. It splits the push into several commands if it is too large
-// for a home running release 0.3.
+// pushInParts forwards a push to the list's home, the replica that orders its writes. It splits the push into
+// several commands if it is too large for a home that still runs Starling 0.3.
 func pushInParts(c *command.Call, key kv.Key) error {
 	args := c.Args
 	for from := 2; from < len(args); {
@@ -289,7 +289,7 @@ func handleLRem(c *command.Call) error {
 	if n < 0 {
 		from, n = chunklist.Back, -n
 	}
-	if n <= 0 { // 0 means all; math.MinInt64 is still negative after negation
+	if n <= 0 { // remove all matches for 0, and for math.MinInt64, which negation leaves negative
 		n = math.MaxInt64
 	}
 	removed, err := l.Remove(from, c.Args[3], int(n))

@@ -12,14 +12,15 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// A list or stream is stored as a chunk list: a head record and a number of chunk records, all of which are
-// items of the key. Commands run at the key's home, which changes these records atomically.
+// A list or stream is stored as a chunk list: a head record with its metadata, and a number of chunk records.
+// All are stored under the same key. Commands run at the replica that orders the key's writes, which changes
+// these records atomically.
 
-// HeadName is the name of the item that holds the head of a chunk list. It cannot collide with a chunk, whose
-// name is 8 bytes long.
+// HeadName is the item name of a list's or stream's head (metadata) record. It cannot collide with a chunk,
+// whose name is 8 bytes long.
 const HeadName = "head"
 
-// storedList is a chunk list whose records are items of a key.
+// storedList is a [chunklist.List] whose records are stored as collection items under one key.
 type storedList struct {
 	*chunklist.List
 
@@ -32,7 +33,8 @@ type storedList struct {
 	prefix string
 }
 
-// chunkItem returns the item that stores a chunk, or the head if number is 0.
+// chunkItem returns the item that stores the chunk with the given number. Number 0 is the list's head
+// (metadata) record.
 func (r *storedList) chunkItem(number uint64) coordinator.Item {
 	if number == 0 {
 		return coordinator.Item{Kind: r.kind, Name: r.prefix + HeadName}
@@ -47,7 +49,7 @@ func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, 
 		return nil, err
 	}
 	head := got.Items[0]
-	if !head.Exists && slices.Contains(got.Kinds, kind) { // a non-atomic delete has left chunks without a head
+	if !head.Exists && slices.Contains(got.Kinds, kind) { // a non-atomic delete left chunks but no head record
 		if _, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kind); err != nil {
 			return nil, err
 		}
@@ -84,13 +86,14 @@ func (r *storedList) saveChunks() error {
 	return err
 }
 
-// ClearProgress tracks one round of a DEL that may remove a long list or stream in several atomic rounds.
+// ClearProgress tracks one step of a DEL that may need several atomic writes to remove a long list or stream.
 type ClearProgress struct {
-	Unfinished bool // chunks remain, so another round is needed
+	Unfinished bool // chunks remain, so the deletion must be repeated
 }
 
-// ClearItems removes all collection items of a key from within a procedure. If progress is not nil, it may leave part
-// of a long list or stream for a later round, and records that in progress.
+// ClearItems removes all collection items of a key, to which the command must have exclusive access. If
+// progress is not nil, it may leave part of a long list or stream for a later call, and records that in
+// *progress.
 func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
 	for _, kind := range []kv.ItemKind{kv.ItemList, kv.ItemStream} {
 		r, err := openChunkList(c, key, kind)
@@ -109,9 +112,8 @@ func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed i
 	return removed + others, err
 }
 
-// removeAll removes the chunk list. If progress is not nil, it may leave part of a long list for a later
-// round. The consumer groups of a stream are removed first, because a later round could not find them without
-// the stream's head.
+// removeAll removes the list's records. If progress is not nil, it may leave part of a long list for a later
+// call. The consumer groups of a stream are removed first, because only the stream's head record lists them.
 func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 	swept := 0
 	if r.kind == kv.ItemStream {

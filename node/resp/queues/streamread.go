@@ -55,7 +55,7 @@ type xreadOptions struct {
 	limit    int64
 	firstKey int // position of the first key in the arguments
 	keyCount int // number of keys, which are followed by the same number of IDs
-	group    int // position of the group's name, which the consumer's name follows; 0 in XREAD
+	group    int // position of the consumer group's name in the arguments; 0 in XREAD
 	noAck    bool
 }
 
@@ -103,8 +103,8 @@ func (r *xreadOptions) parseOption(c *command.Call, i int) (last int, err error)
 	return last, err
 }
 
-// ReadCommandPrefix returns the arguments of XREAD or XREADGROUP that precede the first key, with each option at most
-// once, however often the client repeated it. It omits BLOCK, which concerns only the client's node.
+// ReadCommandPrefix returns the arguments of XREAD or XREADGROUP that precede the first key, without repeated
+// options. It omits BLOCK, because the node to which the client is connected handles the timeout.
 func ReadCommandPrefix(c *command.Call) ([][]byte, error) {
 	r, err := parseReadOptions(c)
 	if err != nil {
@@ -168,11 +168,11 @@ func HasUndelivered(c *command.Call, key kv.Key, group string) (bool, error) {
 type streamRead struct {
 	*stream
 
-	group   *consumerGroup // nil in XREAD
+	group   *consumerGroup // the consumer group of XREADGROUP; nil in XREAD
 	history bool           // the consumer rereads its pending entries, so the stream appears in the reply even if there are none
 	after   streamID
 	entries [][]byte
-	changed bool // the group has unsaved changes
+	changed bool // the consumer group has unsaved changes
 }
 
 // handleXRead implements XREAD and XREADGROUP. It saves the consumer groups last, so that a failed command

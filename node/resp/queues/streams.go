@@ -73,7 +73,7 @@ const noteApproximateTrim = "With ~, up to 64 extra entries stay."
 type stream struct {
 	*storedList
 
-	lastID       streamID // highest ID that was ever assigned
+	lastID       streamID // highest entry ID that was ever assigned in the stream
 	added        uint64   // number of entries that were ever added
 	maxDeletedID streamID // highest ID that XDEL has removed
 	groups       []string // sorted names of the stream's consumer groups
@@ -143,7 +143,7 @@ func (s *stream) readRange(first, last streamID, to chunklist.End, limit int64) 
 	}
 	begin := first
 	if to == chunklist.Front {
-		begin, _ = last.next() // the overflow at maxStreamID is harmless, because that case does not seek
+		begin, _ = last.next() // overflows at maxStreamID, but begin is then not used
 	}
 	at := s.PastEnd()
 	if to == chunklist.Back || last != maxStreamID {

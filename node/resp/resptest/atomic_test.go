@@ -11,8 +11,9 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 )
 
-// readWhileWriting repeats the reads while another client repeats the writes. It fails the test if a read
-// gets a reply that reads does not list for it. The first round of writes finishes before any read starts.
+// readWhileWriting repeats the read commands while another client repeats the write commands. The map reads
+// lists the allowed replies for each read command, and any other reply fails the test. All writes run once
+// before any read starts.
 func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
 	t.Helper()
 	writer := connect(t)
@@ -223,7 +224,8 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
-// A database whose bucket was created by release 0.3 keeps that bucket, and therefore its grouping of keys.
+// A database whose bucket was created by Starling 0.3 keeps that bucket, and therefore the same rule for
+// which keys can change together atomically.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 7") // select the database before its bucket exists

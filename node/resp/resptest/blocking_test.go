@@ -156,8 +156,8 @@ func TestManyBlockedStreamReaders(t *testing.T) {
 	}
 }
 
-// A client whose command timed out briefly keeps its place in the queue, but that place must not keep items
-// from clients that are blocked.
+// A client keeps its place in the wait queue for a short time after its command times out. That place must
+// not withhold items from clients that are still blocked.
 func TestBlockAgainAfterTimeout(t *testing.T) {
 	c, other := connect(t), connect(t)
 	again := func(want string) {
@@ -231,7 +231,7 @@ func TestBlockedClientMemory(t *testing.T) {
 	used := func() int64 {
 		var m runtime.MemStats
 		runtime.GC()
-		runtime.GC() // each collection halves a goroutine's stack at most once
+		runtime.GC() // each garbage collection shrinks a goroutine's stack by at most half
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc + m.StackInuse)
 	}

@@ -46,8 +46,8 @@ var repeatingCommands = []string{
 	"CONFIG GET <*a#*>", "CONFIG SET <hash-max-listpack-value #>", "INFO <clients>",
 }
 
-// costFixture creates data whose size grows with n, so that a cost of arguments times data size appears as
-// quadratic growth.
+// costFixture creates data whose size grows with n, like the number of arguments. A command whose cost is the
+// product of the two then shows quadratic growth.
 const costFixture = "SETRANGE KEYbits {256n} x ; HSET KEYhash <m# v> ; SADD KEYset <m#> ; ZADD KEYzset <# m#> ; RPUSH KEYlist <e#> ; " +
 	"MULTI <; XADD KEYstream 1-# f v> ; EXEC ; XGROUP CREATE KEYstream g 0 ; XREADGROUP GROUP g c STREAMS KEYstream {>} ; " +
 	"XGROUP CREATE KEYempty g 0 MKSTREAM ; SCRIPT LOAD return#ARGV"
@@ -249,8 +249,8 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// A blocking read of streams in different key groups returns only as many streams as fit into the reply. A
-// read within one key group is atomic, so it is rejected instead.
+// A blocking read of streams with different hash tags returns only as many streams as fit into the reply. A
+// read of streams with the same hash tag is atomic, so it is rejected instead.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	skipIfShort(t)
 	c, key := connect(t), uniqueTag()

@@ -108,7 +108,8 @@ func TestNoMessageWithoutChanges(t *testing.T) {
 	}
 }
 
-// Every error about keys in different atomic groups points the user to database 8, where the command works.
+// Every error about keys that cannot change together atomically must point the user to database 8, where any
+// keys can.
 func TestRefusalsNameDatabase8(t *testing.T) {
 	c := connect(t)
 	for _, command := range []string{
@@ -133,7 +134,7 @@ func TestPipelinedScripts(t *testing.T) {
 		{count, "", ""},
 		{"redis.call('incr', KEYS[1]) redis.call('publish', 'series', 'failed') error('no')", "ERR ", ""},
 		{fill(200), "", ""},
-		{fill(200), "", ""}, // does not fit into the same batch as the previous script
+		{fill(200), "", ""}, // too large to share a commit with the previous script
 		{"local v = string.rep('x', 1000000) for i = 1, 18 do redis.call('hset', KEYS[1] .. 'h', i, v) end " + count, "ERR ", ""},
 		{"not Lua", "ERR Error compiling", ""},
 		{"redis.call('publish', 'series', 'stored') " + count, "", ""},

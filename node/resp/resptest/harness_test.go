@@ -338,7 +338,7 @@ func waitUntil(t *testing.T, cond func() bool) {
 }
 
 // httpRequest sends a request to the node's admin port. The returned text consists of the response's content
-// type, author metadata and body.
+// type, its "author" metadata header and its body.
 func httpRequest(t *testing.T, method, target, contentType, body string) (status int, reply string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, adminURL+target, strings.NewReader(body))

@@ -113,7 +113,7 @@ func TestScan(t *testing.T) {
 		var found []string
 		steps := 0
 		for cursor := "0"; steps == 0 || cursor != "0"; steps++ {
-			other := connect(t) // any connection can continue a scan
+			other := connect(t) // continue the scan on another connection, which must work
 			other.doLine("SELECT 3")
 			reply := other.doLine("SCAN " + cursor + tt.options)
 			list := strings.Fields(strings.Trim(reply, "[]"))

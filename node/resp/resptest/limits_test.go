@@ -137,8 +137,8 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 	})
 }
 
-// numberedCommand returns a command with n items. Each item consists of its index, repeated as times
-// arguments.
+// numberedCommand returns a command with n items. Each item is its own index, repeated the given number of
+// times.
 func numberedCommand(command, key string, n, times int) []string {
 	args := append(make([]string, 0, 2+n*times), command, key)
 	for i := range n {
@@ -147,8 +147,8 @@ func numberedCommand(command, key string, n, times int) []string {
 	return args
 }
 
-// One command can write, rename and delete a large collection. At full size, the sorted set has more members than
-// one log record of release 0.3 can hold.
+// One command can write, rename and delete a large collection. At full size, the sorted set has more members
+// than Starling 0.3 could change in one atomic write.
 func TestOneCommandChangesManyItems(t *testing.T) {
 	skipIfShort(t)
 	n, length := kv.MaxPendingWritesOld+1000, 100_000

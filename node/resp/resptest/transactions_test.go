@@ -146,7 +146,8 @@ func TestWatchNoticesChangesThatCancelOut(t *testing.T) {
 			other.doLine(withKey("DEL KEY"))
 			other.doLine(withKey(s.before))
 			c.doLine(withKey("WATCH KEY"))
-			for _, line := range []string{"MULTI", s.do, s.undo, "EXEC"} { // one commit, as for a pipeline
+			// a transaction stores both changes in one commit, as a pipeline may
+			for _, line := range []string{"MULTI", s.do, s.undo, "EXEC"} {
 				other.doLine(withKey(line))
 			}
 			c.doLine("MULTI")

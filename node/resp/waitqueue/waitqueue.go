@@ -22,11 +22,11 @@ type Ticket struct {
 	Number uint64
 }
 
-// Wakeup tells a ticket's node that the blocked client should retry its command.
+// Wakeup tells the node of a blocked client that the client should retry its command.
 type Wakeup struct {
 	Ticket
 
-	Seq uint32 // counts the wakeups of this ticket, starting at 1
+	Seq uint32 // counts this client's wakeups in the queue, starting at 1
 }
 
 // Queues holds the wait queues for the keys that one node serves. The zero value is ready to use. It is not
@@ -40,9 +40,9 @@ type Queues struct {
 }
 
 const (
-	// MaxTickets limits the total number of tickets in all queues.
+	// MaxTickets limits the total number of tickets (places of blocked clients) in all queues.
 	MaxTickets = 1 << 17
-	// maxWoken limits the number of tickets in one queue that are woken at the same time.
+	// maxWoken limits the number of blocked clients in one queue that are woken at the same time.
 	maxWoken = 16
 )
 
@@ -50,7 +50,7 @@ type queue struct {
 	key       kv.Key
 	waiters   []*waiter
 	woken     int
-	available int // upper estimate of the available items for which no ticket has been woken yet
+	available int // upper estimate of the items for which no client has been woken yet
 }
 
 type waiter struct {
@@ -70,7 +70,7 @@ const (
 	stateWoken
 )
 
-// visit is an uninterrupted period during which a node has tickets in the queues.
+// visit is an uninterrupted period during which a node has blocked clients in the queues.
 type visit struct {
 	number  kv.HLC
 	tickets int
@@ -80,11 +80,10 @@ func (p *waiter) compare(o *waiter) int {
 	return cmp.Or(cmp.Compare(p.since, o.since), cmp.Compare(p.Node, o.Node), cmp.Compare(p.Number, o.Number))
 }
 
-// BeginAttempt records that a ticket's client is about to try its command. It returns the number of tickets
-// ahead in the queue, which have priority for the available items, or 0 if the ticket was woken.
-//
-// A new ticket is queued by its arrival time, since. ok is false if there are too many tickets to add it. now
-// must increase with every call.
+// BeginAttempt records that a blocked client is about to try its command. It returns the number of clients
+// ahead in the queue, which have priority for the available items, or 0 if this client was woken. A new
+// ticket is queued in the order of its arrival time, the argument since. ok is false if the queues are full.
+// The argument now must increase with every call.
 func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (ahead int, ok bool) {
 	p := l.waiters[t]
 	if p == nil {
@@ -130,8 +129,8 @@ func (l *queue) indexOf(p *waiter) (int, bool) {
 	return slices.BinarySearchFunc(l.waiters, p, (*waiter).compare)
 }
 
-// Wait puts a ticket to sleep after an attempt that got nothing. itemsLeft reports that items are available
-// for the tickets ahead of it.
+// Wait puts a blocked client back to sleep after an attempt that got nothing. itemsLeft reports that items
+// are available for the clients ahead of it.
 func (l *Queues) Wait(t Ticket, itemsLeft bool) {
 	p := l.waiters[t]
 	if p == nil {
@@ -145,7 +144,8 @@ func (l *Queues) Wait(t Ticket, itemsLeft bool) {
 	l.wakeNext(p.queue)
 }
 
-// Complete removes a ticket whose client got an item. itemsLeft reports that more items are available.
+// Complete removes a client that got an item from its wait queue. itemsLeft reports that more items are
+// available.
 func (l *Queues) Complete(t Ticket, itemsLeft bool) {
 	if p := l.waiters[t]; p != nil {
 		l.removeWaiter(p)
@@ -154,8 +154,8 @@ func (l *Queues) Complete(t Ticket, itemsLeft bool) {
 	}
 }
 
-// Leave removes a ticket whose client got nothing. If the ticket was woken for an item, the next ticket is
-// woken instead.
+// Leave removes a client that got nothing from its wait queue. If the client was woken for an item, the next
+// one is woken instead.
 func (l *Queues) Leave(t Ticket) {
 	if p := l.waiters[t]; p != nil {
 		l.removeUnserved(p)
@@ -170,15 +170,15 @@ func (l *Queues) removeUnserved(p *waiter) {
 	}
 }
 
-// AckWakeup records that a ticket's node has replied to a wakeup. If the ticket is still in the woken state,
-// its client is waiting elsewhere or not at all, so the ticket is removed.
+// AckWakeup records that a blocked client's node has replied to a wakeup. If the client has made no attempt
+// since, it is waiting elsewhere or not at all, so it is removed from the queue.
 func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.waiters[c.Ticket]; p != nil && p.state == stateWoken && p.wakeSeq == c.Seq {
 		l.Leave(c.Ticket)
 	}
 }
 
-// RemoveNode removes all tickets of a node from their queues.
+// RemoveNode removes all blocked clients of a node from their queues.
 func (l *Queues) RemoveNode(node kv.NodeID) {
 	affected := map[*queue]bool{}
 	for t, p := range l.waiters {
@@ -221,8 +221,9 @@ func (l *Queues) removeQueue(empty *queue) {
 	}
 }
 
-// Visit identifies the current uninterrupted period in which a node has had tickets here. Later periods have
-// higher numbers. Visit returns 0 if the node has no tickets.
+// Visit returns a number that identifies the current uninterrupted period in which a node has had clients
+// queued here, or 0 if it has none. Later periods have higher numbers, which lets the node notice that its
+// clients were dropped.
 func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	if v := l.visits[node]; v != nil {
 		return v.number
@@ -230,10 +231,10 @@ func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	return 0
 }
 
-// Len returns the number of tickets in all queues.
+// Len returns the number of tickets (places of blocked clients) in all queues.
 func (l *Queues) Len() int { return len(l.waiters) }
 
-// ItemStored records that one item was stored under a key, and wakes a waiting ticket.
+// ItemStored records that one item was stored under a key, and wakes a client that waits for it.
 func (l *Queues) ItemStored(at kv.Key) {
 	if q := l.byKey[at]; q != nil {
 		q.available++
@@ -241,7 +242,8 @@ func (l *Queues) ItemStored(at kv.Key) {
 	}
 }
 
-// LengthChanged records that the collection at a key now has n items, and wakes up to that many tickets.
+// LengthChanged records that the collection at a key now has n items, and wakes up to that many blocked
+// clients.
 func (l *Queues) LengthChanged(at kv.Key, n int) {
 	if q := l.byKey[at]; q != nil {
 		q.available = max(0, n-q.woken)
@@ -249,12 +251,12 @@ func (l *Queues) LengthChanged(at kv.Key, n int) {
 	}
 }
 
-// StreamChanged wakes every plain reader of a stream, and one ticket in the queue of each consumer group. The
+// StreamChanged wakes every XREAD client of a stream, and one client in the queue of each consumer group. The
 // members of a group share the entries, so waking all of them would cost one request per member for a single
 // entry.
 func (l *Queues) StreamChanged(at kv.Key) {
 	for _, q := range l.groupQueues[at] {
-		if q.available = 1; q.woken == 0 { // two consumers that are woken together could be served out of order
+		if q.available = 1; q.woken == 0 { // wake one consumer at a time, or they could be served out of order
 			l.wakeNext(q)
 		}
 	}
@@ -264,14 +266,14 @@ func (l *Queues) StreamChanged(at kv.Key) {
 	}
 }
 
-// noteItemsLeft makes sure that a ticket will be woken if items are left and no ticket is awake.
+// noteItemsLeft makes sure that a blocked client will be woken if items are left and no client is awake.
 func (l *queue) noteItemsLeft(itemsLeft bool) {
 	if itemsLeft && l.woken == 0 {
 		l.available = max(l.available, 1)
 	}
 }
 
-// wakeNext wakes waiting tickets in queue order, one for each item that may be available.
+// wakeNext wakes blocked clients in queue order, one for each item that may be available.
 func (l *Queues) wakeNext(q *queue) {
 	for _, p := range q.waiters {
 		if q.available == 0 || q.woken == maxWoken {

@@ -9,8 +9,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestQueues runs scripts of clients that wait at one key. Each step is a verb and a number, usually a
-// ticket's. The tickets that the step must wake follow a colon. A ticket's node is its number divided by 10.
+// TestQueues runs scenarios in which clients wait at one key. Each step is a verb and a number, usually that
+// of a client's ticket (its place in the queue). The tickets that the step must wake follow a colon. A
+// ticket's node is its number divided by 10.
 func TestQueues(t *testing.T) {
 	for name, steps := range map[string][]string{
 		"the earliest client is woken first": {
@@ -117,7 +118,7 @@ func (l *queueTester) runStep(t *testing.T, step string) string {
 	return strings.Trim(fmt.Sprint(called), "[]")
 }
 
-// A new stream entry wakes one consumer of each group, and all plain readers.
+// A new stream entry wakes one consumer of each consumer group, and all XREAD clients.
 func TestStreamWakesOnePerGroup(t *testing.T) {
 	var l Queues
 	for number, group := range []string{"a", "a", "", "b", "", "b"} {
@@ -140,7 +141,7 @@ func TestStreamWakesOnePerGroup(t *testing.T) {
 	}
 }
 
-// BeginAttempt returns the number of earlier tickets, which have priority for the items.
+// BeginAttempt returns the number of clients ahead in the queue, which have priority for the items.
 func TestBeginAttempt(t *testing.T) {
 	var l Queues
 	look := func(number uint64) int {
@@ -162,7 +163,7 @@ func TestBeginAttempt(t *testing.T) {
 	}
 }
 
-// A node's visit number stays the same for as long as the node has tickets.
+// Visit must return the same number for as long as a node has clients queued without interruption.
 func TestVisit(t *testing.T) {
 	var l Queues
 	one, two := Ticket{1, 1}, Ticket{1, 2}
@@ -181,7 +182,7 @@ func TestVisit(t *testing.T) {
 	}
 }
 
-// One ticket is woken for each stored item, but at most maxWoken at a time.
+// One blocked client is woken for each stored item, but at most maxWoken at a time.
 func TestWakeupLimit(t *testing.T) {
 	var l Queues
 	for i := range uint64(3 * maxWoken) {
