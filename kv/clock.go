@@ -24,27 +24,28 @@ func Instant(ms int64) HLC {
 	return HLC(min(max(0, ms), 1<<48-1)) << 16
 }
 
-// MaxAhead limits how far ahead of the time of day another node's timestamp may be for hybrid time to follow
-// it.
+// MaxAhead limits how far another node's timestamp may be ahead of the wall clock time. The hybrid logical
+// clock does not advance to a timestamp beyond that.
 const MaxAhead = time.Minute
 
-// Clock is a node's hybrid logical clock. All nodes of a cluster share the same hybrid time, which is used to
-// timestamp writes and to set and check expiries. It advances steadily even if the system clock jumps, so
-// that a jump cannot expire a value early.
+// Clock is a node's hybrid logical clock. It keeps two kinds of time.
 //
-// Clients use the time of day instead. [Clock.EndAt] and [Clock.DayOf] convert between the two.
+// Hybrid time is shared by all nodes of a cluster, and is used to timestamp writes and to set and check
+// expiries. It advances steadily even if the system clock jumps, so that a jump cannot expire a value early.
+// The time of day (wall clock time) is what clients use. [Clock.EndAt] and [Clock.DayOf] convert between the
+// two.
 //
 // A Clock is safe for concurrent use.
 type Clock struct {
 	local        func() time.Time
 	last         atomic.Uint64 // latest timestamp that was issued or received
-	hybridOffset atomic.Int64  // hybrid time minus local time, in nanoseconds
-	dayOffset    atomic.Int64  // time of day minus local time, in nanoseconds
-	synced       atomic.Bool   // whether [Clock.Agree] has been called
+	hybridOffset atomic.Int64  // offset of the hybrid logical clock from c.local, in nanoseconds
+	dayOffset    atomic.Int64  // offset of the cluster's wall clock time from c.local, in nanoseconds
+	synced       atomic.Bool   // whether [Clock.Agree] has synchronized the clock with the other nodes
 }
 
-// NewClock returns a clock based on own, a local time source that must never jump. Hybrid time and time of
-// day both equal own until [Clock.Agree] or [Clock.Hear] adjusts them.
+// NewClock returns a clock that reads its local time from the function own, which must never jump. The clock
+// follows that time until [Clock.Agree] or [Clock.Hear] adjusts it to the clocks of other nodes.
 func NewClock(own func() time.Time) *Clock { return &Clock{local: own} }
 
 // Now returns the current hybrid time. It is not earlier than any timestamp that the clock has issued or
@@ -111,7 +112,8 @@ func (c *Clock) Runs() bool { return c.synced.Load() }
 // Day returns the time of day according to the median of the nodes' system clocks.
 func (c *Clock) Day() time.Time { return c.local().Add(time.Duration(c.dayOffset.Load())) }
 
-// Passed returns the earlier of hybrid time and time of day, which is a time that has passed on both.
+// Passed returns the earlier of the hybrid logical time and the wall clock time, so that the result has
+// passed on both clocks.
 func (c *Clock) Passed() time.Time {
 	return c.local().Add(time.Duration(min(c.hybridOffset.Load(), c.dayOffset.Load())))
 }
@@ -127,8 +129,8 @@ func (c *Clock) Ahead() time.Duration {
 // hybrid time, as stored in records.
 func (c *Clock) EndAfter(d time.Duration) int64 { return c.Time().Add(d).UnixMilli() }
 
-// EndAt converts an expiry from time of day to hybrid time, as stored in records. Both are in Unix
-// milliseconds, and 0 means never.
+// EndAt converts an expiry from wall clock time, which clients use, to the hybrid logical time that records
+// store. Both are in Unix milliseconds, and 0 means never.
 func (c *Clock) EndAt(day int64) int64 {
 	if day == 0 {
 		return 0
@@ -136,8 +138,8 @@ func (c *Clock) EndAt(day int64) int64 {
 	return day + c.expiryOffset()
 }
 
-// DayOf converts an expiry stored in a record from hybrid time to time of day. Both are in Unix milliseconds,
-// and 0 means never.
+// DayOf converts an expiry from the hybrid logical time that records store to wall clock time, which clients
+// use. Both are in Unix milliseconds, and 0 means never.
 func (c *Clock) DayOf(end int64) int64 {
 	if end == 0 {
 		return 0
@@ -145,8 +147,8 @@ func (c *Clock) DayOf(end int64) int64 {
 	return end - c.expiryOffset()
 }
 
-// expiryOffset returns [Clock.Ahead] in milliseconds, rounded to whole seconds. Well-set clocks differ by
-// less than that, so a client reads back exactly the expiry time that it set.
+// expiryOffset returns how many milliseconds hybrid time is ahead of wall clock time, rounded to whole
+// seconds. With well-set clocks the result is 0, so a client reads back exactly the expiry time that it set.
 func (c *Clock) expiryOffset() int64 { return c.Ahead().Round(time.Second).Milliseconds() }
 
 // Nodes synchronize two kinds of time. The time of day is the median of their system clocks. Hybrid time is
@@ -161,7 +163,7 @@ type Reading struct {
 	Machine time.Duration // offset of the other node's system clock
 	Hybrid  time.Duration
 	Trip    time.Duration
-	Runs    bool // whether the other node has synchronized its clock since it started
+	Runs    bool // whether the other node has synchronized its clock since its start
 }
 
 // Middle holds the lower and upper bound of the median of several clocks. For an even number of clocks, the
@@ -182,7 +184,7 @@ func (c *timeBounds) median() Middle {
 	return Middle{c.lower[(n-1)/2], c.upper[n/2]}
 }
 
-// Nearest clamps the clock offset c to the range of the median.
+// Nearest returns the clock offset between m.Low and m.High that is nearest to c.
 func (m Middle) Nearest(c time.Duration) time.Duration { return min(max(c, m.Low), m.High) }
 
 // Off returns how far the clock offset c is from the median, or 0 if the distance is at most [MaxAhead]. If
@@ -208,7 +210,7 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	for _, o := range others {
 		machines.add(o.Machine, o.Trip)
 		if o.Runs {
-			running.add(o.Hybrid, o.Trip+time.Millisecond) // hybrid time is truncated to milliseconds
+			running.add(o.Hybrid, o.Trip+time.Millisecond) // add 1 ms of uncertainty, because hybrid time is truncated to milliseconds
 		}
 	}
 	middle := machines.median()
@@ -236,6 +238,6 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 func (c *Clock) setOffset(from, to time.Duration) {
 	c.hybridOffset.Store(int64(to))
 	if to < from {
-		c.last.Store(0) // the last timestamp belongs to the old time base
+		c.last.Store(0) // the clock was set back, so forget the last timestamp, which may be ahead of it
 	}
 }

@@ -31,8 +31,8 @@ func TestClock(t *testing.T) {
 	}
 }
 
-// A clock that has followed a faster clock keeps its lead. Otherwise a value written with a TTL of one second
-// would already be expired on the other node.
+// A clock that was advanced by a timestamp from a faster node stays ahead of its local time afterwards.
+// Otherwise a value that it writes with a TTL of one second would already be expired on the faster node.
 func TestClockKeepsItsLead(t *testing.T) {
 	c, own := newTestClock()
 	c.Hear(Instant(own.Add(30 * time.Second).UnixMilli()))
@@ -49,8 +49,8 @@ func TestClockKeepsItsLead(t *testing.T) {
 	}
 }
 
-// Measurements of the system clock always have some noise. If the noise counted as an offset, an overwrite in
-// the same millisecond as the previous write would leave siblings.
+// Noise in measuring the system clock must not count as an offset between hybrid time and wall clock time. If
+// it did, an overwrite in the same millisecond as the previous write would leave siblings.
 func TestClockIsNotAheadByNoise(t *testing.T) {
 	c, _ := newTestClock()
 	c.Agree(0, nil)

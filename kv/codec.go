@@ -9,8 +9,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// recordVersion is the first byte of an encoded record that needs neither [recordVersionNotes] nor
-// [recordVersionHome]. Decoders reject unknown versions.
+// recordVersion is the first byte of an encoded record in the basic format, which holds only values and
+// tombstones. Other records use [recordVersionNotes] or [recordVersionHome]. Decoders reject unknown
+// versions.
 const recordVersion = 1
 
 // Limits on decoded records, and the flags of an encoded sibling. The limits are far above anything that a
@@ -82,12 +83,12 @@ func DecodeRecord(b []byte) (Record, error) {
 	return r, nil
 }
 
-// AppendLocal appends the encoding in which a replica stores r on disk: r.Mine, followed by the canonical
-// encoding.
+// AppendLocal appends the encoding in which a replica stores r on disk: the replica-local state r.Mine,
+// followed by the output of [AppendRecord].
 func AppendLocal(dst []byte, r Record) []byte { return AppendRecord(AppendMine(dst, r.Mine), r) }
 
-// AppendMine appends the encoding of m, which is the prefix that [AppendLocal] writes before the canonical
-// encoding.
+// AppendMine appends the encoding of m, a record's replica-local state. [AppendLocal] writes it in front of
+// the replicated part of the record.
 func AppendMine(dst []byte, m Mine) []byte {
 	start := len(dst)
 	dst = append(dst, 0)
@@ -103,18 +104,19 @@ func AppendMine(dst []byte, m Mine) []byte {
 	return dst
 }
 
-// The first byte of a stored record has a flag for each field of [Mine] that follows. Releases before
-// [SchemaTimes] know only the first flag.
+// The first byte of a record on disk has a flag for each field of the replica-local state ([Mine]) that
+// follows. Releases before [SchemaTimes] know only the first flag.
 const (
 	mineHasActor = 1 << 0
 	mineHasAt    = 1 << 1
 )
 
-// mineSizes holds the encoded size of [Mine], indexed by the flags in its first byte.
+// mineSizes holds the encoded size of a record's replica-local state ([Mine]), indexed by the flags in its
+// first byte.
 var mineSizes = [...]int{1, 1 + 16, 1 + 8, 1 + 16 + 8}
 
-// Canonical returns the canonical encoding contained in local, an output of [AppendLocal]. The result shares
-// storage with local.
+// Canonical strips the replica-local prefix from a record that [AppendLocal] encoded, and returns the
+// canonical encoding that follows it. The result shares storage with the input.
 func Canonical(local []byte) []byte {
 	if len(local) == 0 || int(local[0]) >= len(mineSizes) || len(local) < mineSizes[local[0]] {
 		return nil
@@ -122,8 +124,8 @@ func Canonical(local []byte) []byte {
 	return local[mineSizes[local[0]]:]
 }
 
-// MineOf decodes only the [Mine] prefix of local, an output of [AppendLocal]. If the prefix is corrupt, it
-// returns the fields that it could read.
+// MineOf decodes only the replica-local prefix ([Mine]) of a record that [AppendLocal] encoded. If the prefix
+// is corrupt, it returns the fields that it could read.
 func MineOf(local []byte) Mine {
 	return readMine(wire.NewReader(local))
 }
@@ -157,8 +159,8 @@ func DecodeLocal(b []byte) (Record, error) {
 	return r, nil
 }
 
-// DecodeOutline decodes only NMax and Clock from the output of [AppendRecord]. That is enough to compare
-// replicas, and costs a third of a full decode.
+// DecodeOutline decodes only the replication factor (NMax) and the version vector from the output of
+// [AppendRecord]. That is enough to compare replicas, and costs a third of a full decode.
 func DecodeOutline(canonical []byte) (Record, error) {
 	rd := wire.NewReader(canonical)
 	_, r := readOutline(rd)
@@ -223,7 +225,7 @@ func readIDs(rd *wire.Reader, clock vclock.Clock) []IssuedID {
 		return nil
 	}
 	ids := make([]IssuedID, 0, n)
-	dots := make([]vclock.Dot, 0, n) // one backing array for all ids, most of which have a single dot
+	dots := make([]vclock.Dot, 0, n) // one backing array for the dots of all write ids, most of which have only one
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		id, first := readWriteID(rd), len(dots)
 		for range rd.Count(9, maxAttempts) {
@@ -251,8 +253,8 @@ func readWriteID(rd *wire.Reader) WriteID {
 	return id
 }
 
-// appendSibling appends the encoding of s: kind, flags, n, timestamp, the optional fields named by the flags,
-// metadata, checksum, length, and the value unless it is external.
+// appendSibling appends the encoding of s: kind, flags, replication factor, timestamp, the optional fields
+// named by the flags, metadata, checksum, length, and the value unless it is stored outside the record.
 func appendSibling(dst []byte, s Sibling) []byte {
 	dst = append(dst, byte(s.Kind), siblingFlags(s), s.N)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Stamp))
@@ -336,16 +338,17 @@ func readMeta(rd *wire.Reader) []Meta {
 	return meta
 }
 
-// recordVersionNotes is the first byte of an encoded record that holds more than values and tombstones. The
-// notes follow the fields of [recordVersion], and the siblings may be of any kind.
+// recordVersionNotes is the first byte of an encoded record that holds more than values and tombstones, such
+// as a counter or an expiry. The format is that of [recordVersion], followed by the record's [Notes]. The
+// siblings may be of any kind.
 const recordVersionNotes = 2
 
-// recordVersionHome is the first byte of an encoded record that a home has written. The format is that of
-// [recordVersionNotes], followed by the [Home].
+// recordVersionHome is the first byte of an encoded record from a linearizable bucket. The format is that of
+// [recordVersionNotes], followed by the record's [Home] metadata.
 const recordVersionHome = 3
 
-// maxVoid limits the number of void increments in a decoded record. It is far above anything that a node
-// writes.
+// maxVoid limits the number of duplicate counter increments ([Notes.Void]) in a decoded record. It is far
+// above anything that a node writes.
 const maxVoid = 1 << 16
 
 func versionOf(r *Record) byte {
@@ -358,7 +361,8 @@ func versionOf(r *Record) byte {
 	return recordVersionNotes
 }
 
-// appendNotes appends the encoding of n: the removed totals, the void increments and the expiry cutoff.
+// appendNotes appends the encoding of n: the counter totals that were deleted or overwritten, the duplicate
+// increments, and the time at which the key last expired.
 func appendNotes(dst []byte, n *Notes) []byte {
 	if n == nil {
 		return append(dst, 0, 0, 0)
@@ -452,11 +456,13 @@ func hasValidPayload(v *Version) bool {
 	return !s.External && rd.Close() == nil
 }
 
-// Parcel is an encoded record in transit between nodes. It does not include external values.
+// Parcel is an encoded record in transit between nodes. It does not include large values, which are stored
+// outside the record.
 type Parcel struct {
 	Key Key
-	// Reap is the reap number (tombstone garbage collection round) of the key's partition, read before the
-	// record. A receiver with a higher number must reject the record.
+	// Reap is the number of the latest tombstone garbage collection round in the key's partition, as the
+	// sender saw it before reading the record. A receiver that is in a later round must reject the record,
+	// which could bring back deleted data.
 	Reap   uint64
 	Record []byte // canonical encoding; empty if the sender has no record
 }
@@ -468,19 +474,19 @@ type Schema uint64
 // The schema versions. Each includes the features of the previous one.
 const (
 	SchemaPlain Schema = 2
-	SchemaItems Schema = 3 // adds items, and records with notes
-	SchemaHomes Schema = 4 // adds records written by homes
+	SchemaItems Schema = 3 // adds collection items, counters and expiry of whole keys
+	SchemaHomes Schema = 4 // adds the records of linearizable buckets
 	SchemaLists Schema = 5 // adds lists and streams
-	SchemaTimes Schema = 6 // adds sequence numbers to records, for watches
-	// SchemaLarge adds long item names, log records with more than [MaxPendingWritesOld] writes, and
-	// acknowledged writes that are stored only in a log record.
+	SchemaTimes Schema = 6 // adds the sequence numbers by which clients watch for changes
+	// SchemaLarge adds long names of collection items, transaction log records with more than
+	// [MaxPendingWritesOld] writes, and acknowledged writes that are stored only in such a log record.
 	SchemaLarge Schema = 7
 
 	// SchemaLatest is the newest schema that this release supports.
 	SchemaLatest = SchemaLarge
 )
 
-// Schema returns the oldest schema that can store r under key.
+// Schema returns the oldest disk format version that can store r as the record of key.
 func (r Record) Schema(key Key) Schema {
 	switch {
 	case key.HasLongName() || len(r.Pending()) > MaxPendingWritesOld:

@@ -250,7 +250,7 @@ func TestDecodeRefuses(t *testing.T) {
 			}
 		},
 		"id without dots": func(r *Record) {
-			// the second id makes the input long enough to pass the length check
+			// the second write id only pads the input, so that it passes the decoder's length check
 			r.IDs = []IssuedID{{idOf(1), nil}, {idOf(2), []vclock.Dot{dot(1, 1), dot(2, 1)}}}
 		},
 		"id with dots not in order": func(r *Record) { r.IDs[0].Dots = []vclock.Dot{dot(2, 1), dot(1, 1)} },
@@ -281,7 +281,8 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 }
 
-// TestDecodeLimits checks that the decoder accepts each field at its limit and rejects it just above.
+// TestDecodeLimits checks that the decoder accepts each field at its maximum size, and rejects anything
+// larger.
 func TestDecodeLimits(t *testing.T) {
 	one := func(s Sibling) Record {
 		return put(Record{}, s, nil, 1)
@@ -354,7 +355,7 @@ func TestDecodeAcceptsMinimalElements(t *testing.T) {
 // TestDecodeRefusesBytes checks that the decoder rejects the typical record with single bytes corrupted.
 func TestDecodeRefusesBytes(t *testing.T) {
 	typical := AppendLocal(nil, goldenRecords()["typical"])
-	const local = 1 + 8 + 8 // size of the encoded Mine prefix
+	const local = 1 + 8 + 8 // size in bytes of the replica-local prefix of a stored record
 	for _, tt := range []struct {
 		name string
 		at   int

@@ -12,17 +12,18 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// putSibling adds s to r without replacing any sibling.
+// putSibling adds s to r with the author's timestamp and a new dot. The existing siblings all remain.
 func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 	s.N, s.Stamp = by.N, by.Stamp
 	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
 
-// total is the sum of one actor's increments to a record since the actor last started from zero. It is stored
-// in a sibling in place of a value, and the actor's next total replaces that sibling.
+// total is the sum of the increments that one actor has made to a counter since the actor last started from
+// zero. It is stored as a sibling in the counter's record, and the actor's next increment replaces that
+// sibling.
 type total struct {
-	// from is the actor's clock counter before the first increment. Writes up to that counter are not part of
-	// the total.
+	// from is the actor's entry in the version vector just before the total's first increment. The actor's
+	// writes up to that entry are not part of the total.
 	from  uint64
 	count uint64 // number of increments
 	sum   Number
@@ -43,8 +44,9 @@ func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals orders two totals that have the same dot. A total into which garbage collection has combined
-// others comes last. See [Reaping].
+// compareTotals decides which of two counter totals with the same dot wins a merge. They can differ if
+// garbage collection ([Reaping]) has combined other actors' totals into one of them, which then compares as
+// greater.
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -53,9 +55,11 @@ func compareTotals(s, o *Sibling) int {
 	return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.count, b.count), a.sum.compare(b.sum))
 }
 
-// Add increments the counter in r by amount, and returns the new record and the dot of the author's new
-// total. If r is an item, the caller must first remove expired data with [Record.Before]. Add returns an
-// error and adds nothing if the value is not a number or the sum is out of range.
+// Add increments the counter in r by amount. It returns the new record, and the dot of the sibling that holds
+// the sum of this replica's increments. If r belongs to a collection item, the caller must first remove
+// expired data with [Record.Before].
+//
+// Add returns an error and adds nothing if the value is not a number or the sum is out of range.
 func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	r = r.Conclude(by.Stamp)
 	now, counts := Number{}, false
@@ -81,7 +85,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 			next = totalOf(&v.Value)
 			return true
 		}
-		return isDelete(&v.Value) // the version vector records what the delete removed
+		return isDelete(&v.Value) // drop tombstones too: the version vector still records what they removed
 	})
 	next.count++
 	next.sum = next.sum.Plus(amount)
@@ -94,7 +98,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 }
 
 // Added returns the sum of the increments in r. It excludes increments that were removed, that are
-// duplicates, or that were written before since. The result ok is false if none are left.
+// duplicates, or whose timestamp is before the argument since. The result ok is false if none are left.
 func (r Record) Added(since HLC) (sum Number, ok bool) {
 	for i := range r.Live {
 		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) {
@@ -105,7 +109,8 @@ func (r Record) Added(since HLC) (sum Number, ok bool) {
 	return sum, ok
 }
 
-// netTotal returns the live total v minus its removed and duplicate increments.
+// netTotal returns the sum of one actor's increments, stored in the sibling v, minus the increments that were
+// removed or are duplicates.
 func (r Record) netTotal(v *Version) total {
 	t := totalOf(&v.Value)
 	if r.Notes == nil {
@@ -126,8 +131,9 @@ func (r Record) netTotal(v *Version) total {
 	return t
 }
 
-// foldTotals combines the totals of the given actors into one. The result takes the last of their dots, so
-// that a writer that has seen all the totals has also seen the combined one.
+// foldTotals combines the given actors' counter totals (the sums of their increments) into one sibling. That
+// sibling takes the last of their dots, so that a writer that has seen all the totals has also seen the
+// combined one.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
 		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v.Value, 0)
@@ -158,7 +164,8 @@ func (r Record) foldTotals(actors []vclock.Actor) Record {
 	return out.noteRemoved(r.Live)
 }
 
-// rootField is the metadata field in which a counter total names its root.
+// rootField is the metadata field that links one actor's sum of increments (a total) to the counter that it
+// belongs to.
 //
 // In a bucket that keeps siblings, a counter is one of the siblings. Its increments add to the value that the
 // counter started from, and every other value is a separate sibling. Version vectors cannot tell these apart,
@@ -171,8 +178,9 @@ func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
 }
 
-// RootOf returns the root that the counter total s names: the dot of the value or increment that its counter
-// started from. Totals have no root in items, in last-write-wins buckets, or if an older release wrote them.
+// RootOf returns the root of the counter whose increments the sibling s sums up: the dot of the value or
+// increment that the counter started from. There is no root in collection items, in last-write-wins buckets,
+// or if an older release wrote s.
 func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	if s.Kind != KindTotal || len(s.Meta) != 1 || s.Meta[0].Name != rootField {
 		return root, false
@@ -185,8 +193,9 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 // findBaseValue returns the index in r.Live of the value that the counter's increments add to, or -1 if there
 // is none. The result counts is false if there are no increments.
 //
-// If a root was overwritten, concurrent increments add to its replacement, which is the latest numeric value.
-// A total without a root can only add to a value with an earlier timestamp.
+// Increments normally name the value that they add to (their root). If that value was overwritten
+// concurrently, they add to its replacement, the latest numeric value. Increments that name no root can only
+// add to a value with an earlier timestamp.
 func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
 		for i := range r.Live {
@@ -225,15 +234,15 @@ func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	return r.latestNumber(since, last), true
 }
 
-// isLiveTotal reports whether the i-th sibling is a counter total that has not expired and still has
-// increments that count.
+// isLiveTotal reports whether the i-th sibling is an unexpired sum of counter increments, of which at least
+// one is neither removed nor a duplicate.
 func (r Record) isLiveTotal(i int, since HLC) bool {
 	v := &r.Live[i]
 	return v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) && r.netTotal(v).count > 0
 }
 
-// latestNumber returns the index in r.Live of the latest numeric value with a timestamp below before, or -1
-// if there is none.
+// latestNumber returns the index in r.Live of the latest numeric value whose timestamp lies between the
+// arguments since and before, or -1 if there is none.
 func (r Record) latestNumber(since, before HLC) int {
 	at := -1
 	for i := range r.Live {
@@ -262,7 +271,8 @@ func (r Record) laterOf(i, k int) int {
 	return i
 }
 
-// countsIncrement reports whether the increment with dot d is part of a live total and has not been removed.
+// countsIncrement reports whether the increment with the dot d still contributes to r's counter: a sibling
+// includes it, and it has not been removed.
 func (r Record) countsIncrement(d vclock.Dot) bool {
 	if r.Notes != nil {
 		if i, ok := r.Notes.findBase(d.Actor); ok && r.Notes.Base[i].Dot.Counter >= d.Counter {
@@ -278,8 +288,8 @@ func (r Record) countsIncrement(d vclock.Dot) bool {
 	return false
 }
 
-// chooseRoot returns the root that a new increment of r must name for its counter. The argument next is the
-// dot of that increment.
+// chooseRoot returns the root for a new increment of r: the dot of the value or first increment that the
+// counter started from. The argument next is the dot of the new increment.
 func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	at, counts := r.findBaseValue(0)
 	if !counts {
@@ -303,7 +313,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// hasRoot reports whether a counter total of r names a root, which implies that the bucket keeps siblings.
+// hasRoot reports whether any increments in r name the write that their counter started from (see [RootOf]).
+// They do so only in a bucket that keeps siblings.
 func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
@@ -313,7 +324,7 @@ func (r Record) hasRoot() bool {
 	return false
 }
 
-// Counter returns the value of r's counter in a bucket that keeps siblings. The result on is the dot of the
+// Counter returns the value of r's counter in a bucket that keeps siblings. It also returns the dot of the
 // value that the increments add to, or zero if there is none. The result ok is false if there are no
 // increments.
 func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
@@ -329,8 +340,8 @@ func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 	return base.plusIncrements(n), r.Live[at].Dot, true
 }
 
-// primaryValue returns the value whose TTL applies to the whole key. That is the base value if r has a
-// counter with a root, and otherwise the latest value.
+// primaryValue returns the value whose TTL applies to the whole key. For a counter in a bucket that keeps
+// siblings, that is the value to which the increments add. Otherwise it is the latest value.
 func (r Record) primaryValue() (v Version, ok bool) {
 	if r.hasRoot() {
 		if at, counts := r.findBaseValue(0); at >= 0 {
@@ -342,8 +353,9 @@ func (r Record) primaryValue() (v Version, ok bool) {
 	return r.Latest(0)
 }
 
-// Crowded reports whether r has values that are siblings of its counter. The totals of such a counter must
-// not be combined, because the combined total would have no root and would add to those values.
+// Crowded reports whether r holds both a counter and conflicting values that are not part of it. Garbage
+// collection must not combine the per-actor sums of such a counter: the combined sum would not name its
+// starting value, and would be added to one of the conflicting values.
 func (r Record) Crowded() bool {
 	if !r.hasRoot() {
 		return false
@@ -352,8 +364,8 @@ func (r Record) Crowded() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
-// Beside filters values, the visible values of r, down to the siblings of its counter. It removes the
-// counter's base value, whose dot is on, and other attempts at the same write.
+// Beside returns those of r's visible values that conflict with its counter. It omits the value that the
+// increments add to, whose dot is the second argument, and any retries of the write of that value.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
 	return filterOut(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })

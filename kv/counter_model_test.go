@@ -42,8 +42,8 @@ type intent struct {
 
 type modelReplica struct {
 	session  uint64
-	recs     [3]Record // the key's own record, and the records of two items
-	known    [3]uint64 // for each record, the events that this replica has seen
+	recs     [3]Record // one record for the key itself, and one for each of its two collection items
+	known    [3]uint64 // for each record, a bit mask of the operations that this replica has seen
 	receipts map[int]Record
 	clock    HLC
 	reap     int
@@ -58,20 +58,23 @@ type modelMessage struct {
 }
 
 type counterModel struct {
-	flaw            flaw
-	rnd             *rand.Rand
-	replicas        []*modelReplica
-	checker         historyChecker
-	inFlight        []modelMessage
-	intents         []intent
-	ids             int
-	now             int
-	minted          uint64
-	adding          bool // whether the run consists mostly of increments and restarts
-	receiptsBlocked bool // whether the exchange of receipts is suspended
-	healing         bool // whether every exchange includes the receipts
-	finished        bool
-	stats           map[string]int
+	flaw     flaw
+	rnd      *rand.Rand
+	replicas []*modelReplica
+	checker  historyChecker
+	inFlight []modelMessage
+	intents  []intent
+	ids      int
+	now      int
+	minted   uint64
+	adding   bool // whether the test run consists mostly of increments and restarts
+	// receiptsBlocked keeps replicas from exchanging receipts, the records that deduplicate retried
+	// increments.
+	receiptsBlocked bool
+	// healing makes every exchange between replicas include the receipts.
+	healing  bool
+	finished bool
+	stats    map[string]int
 }
 
 func (p *counterModel) mint() vclock.Actor {
@@ -126,7 +129,8 @@ func (p *counterModel) apply(i, rec int, in intent, again bool) {
 	p.broadcast(i, rec, in.id)
 }
 
-// broadcast sends a record from replica i to most other replicas, along with the receipt of the write id.
+// broadcast sends a record from replica i to most other replicas, along with the receipt that deduplicates
+// retries of the given write id.
 func (p *counterModel) broadcast(i, rec, id int) {
 	r := p.replicas[i]
 	receipts := map[int]Record{}
@@ -146,7 +150,9 @@ func (p *counterModel) receive(l modelMessage) {
 		p.stats["messages refused"]++
 		return
 	}
-	r.reap = max(r.reap, l.reap) // adopt the sender's reap number; in a real cluster the sender would read again
+	// Adopt the sender's round of tombstone garbage collection. In a real cluster the sender would read
+	// again.
+	r.reap = max(r.reap, l.reap)
 	r.recs[l.rec] = r.recs[l.rec].Merge(l.record)
 	if p.flaw == flawPrune {
 		last, _ := r.recs[l.rec].Latest(0)
@@ -181,8 +187,11 @@ func (p *counterModel) pull(i, j int) {
 	if i == j {
 		return
 	}
-	from, first := p.replicas[j], p.rnd.IntN(4)    // receipts are separate records, and may arrive before, between or after the others
-	from.reap = max(from.reap, p.replicas[i].reap) // the sender learns the receiver's reap number and reads its records again
+	// The receipts that deduplicate increments are separate records, so they may arrive before, between or
+	// after the data records.
+	from, first := p.replicas[j], p.rnd.IntN(4)
+	// The sender learns the receiver's round of tombstone garbage collection, and reads its records again.
+	from.reap = max(from.reap, p.replicas[i].reap)
 	for n := range 4 {
 		if n == first && (p.healing || !p.receiptsBlocked && p.rnd.IntN(4) > 0) {
 			p.receive(modelMessage{i, 0, from.reap, Record{}, 0, maps.Clone(from.receipts), from.clock})
@@ -251,7 +260,7 @@ func (p *counterModel) step() {
 		p.pull(i, p.rnd.IntN(len(p.replicas)))
 	case n < 78:
 		p.reapRound(i, rec)
-	case n < 81: // a quiet period: all retry windows close, and all replicas exchange their records
+	case n < 81: // a quiet period: all operations become too old to retry, and all replicas sync
 		p.now += retryWindow
 		p.receiptsBlocked = p.rnd.IntN(2) == 0
 		p.exchangeAll()
@@ -310,11 +319,11 @@ func (p *counterModel) raiseReapNumber() {
 	}
 }
 
-// isTooOld reports whether the retry window of the operation has closed.
+// isTooOld reports whether the operation is too old to be retried.
 func (p *counterModel) isTooOld(in intent) bool { return p.now-in.step > retryWindow }
 
-// reapReceipts removes the receipts of operations that cannot be retried any more, provided that each replica
-// has the same receipt or none.
+// reapReceipts garbage-collects the receipts (records that deduplicate retries) of operations that are too
+// old to be retried. It does so only if each replica has the same receipt or none.
 func (p *counterModel) reapReceipts(i int) {
 	for _, id := range slices.Sorted(maps.Keys(p.replicas[i].receipts)) { // sorted, so that a seed replays the same run
 		mine := p.replicas[i].receipts[id]
@@ -337,8 +346,9 @@ func (p *counterModel) reapReceipts(i int) {
 	}
 }
 
-// reapRound garbage-collects a record that is equal on all replicas. A record with only tombstones is
-// removed, and the totals of unused actors are combined. Some replicas miss the round.
+// reapRound garbage-collects a record that is equal on all replicas. It removes a record that has only
+// tombstones, and combines the counter sums of actors that are no longer in use. Some replicas miss the
+// round.
 func (p *counterModel) reapRound(i, rec int) {
 	p.reapReceipts(i)
 	x := p.replicas[i].recs[rec]
@@ -376,8 +386,8 @@ func (p *counterModel) reapRound(i, rec int) {
 	p.check(i, rec)
 }
 
-// unusedActors returns the actors of totals that no replica still increments. It returns nil while a receipt
-// could still reveal a duplicate increment in the record.
+// unusedActors returns the actors that have incremented the record's counter but that no replica uses any
+// more. It returns nil as long as one of the increments could still turn out to be a duplicate.
 func (p *counterModel) unusedActors(rec int) []vclock.Actor {
 	for _, r := range p.replicas {
 		for id := range r.receipts {
@@ -403,15 +413,16 @@ type opAttempt struct {
 	val     int64
 	at      HLC
 	dot     vclock.Dot
-	seen    uint64 // events of the key's own record that the replica had seen
-	removed uint64 // events that this attempt removed
+	seen    uint64 // operations on the key itself (not its items) that the replica had seen
+	removed uint64 // earlier operations whose effect this attempt removed
 }
 
 // historyChecker is the reference model for counters. It keeps the complete history of each record, and
 // represents sets of events as bit masks.
 type historyChecker struct {
-	events    [3][]opAttempt
-	into      map[vclock.Actor]vclock.Actor // maps an actor to the actor whose total absorbed its total
+	events [3][]opAttempt
+	// into maps an actor to the actor into whose counter sum garbage collection has combined its own.
+	into      map[vclock.Actor]vclock.Actor
 	violation string
 }
 
@@ -436,8 +447,8 @@ func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	return 1 << (len(j.events[rec]) - 1)
 }
 
-// removedEvents returns the events in known that are removed along with the siblings for which gone returns
-// true. Removing a total removes all its increments.
+// removedEvents returns the events in the set known that disappear with the siblings for which gone returns
+// true. Removing a sibling that sums up increments removes all those increments.
 func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone func(Version) bool) (set uint64) {
 	for _, v := range old.Live {
 		if !gone(v) {
@@ -452,7 +463,7 @@ func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone f
 	return set
 }
 
-// isPartOf reports whether the increment d is part of the total with the dot t.
+// isPartOf reports whether the increment with the dot d is included in the counter sum with the dot t.
 func (j *historyChecker) isPartOf(r Record, d, t vclock.Dot) bool {
 	for d.Actor != t.Actor {
 		live := func(v Version) bool { return v.Value.Kind == KindTotal && v.Dot.Actor == d.Actor }
@@ -465,7 +476,8 @@ func (j *historyChecker) isPartOf(r Record, d, t vclock.Dot) bool {
 	return d.Counter <= t.Counter
 }
 
-// noteFolded records which total absorbed the others in a round of garbage collection.
+// noteFolded records which actors' counter sums a round of garbage collection has combined, and into which
+// actor's sum.
 func (j *historyChecker) noteFolded(before, after Record) {
 	var last vclock.Actor
 	for _, v := range after.Live {
@@ -533,8 +545,8 @@ func isSum(n int64, parts []int64) bool {
 	return slices.Contains(sums, n)
 }
 
-// awaitsReceipt reports whether known contains two attempts at one increment, so that their receipt may still
-// be in transit.
+// awaitsReceipt reports whether the set known contains two attempts at one increment. The receipt that marks
+// one of them as a duplicate may then still be in transit.
 func (j *historyChecker) awaitsReceipt(rec int, known uint64) bool {
 	seen := map[int]bool{}
 	for i, e := range j.events[rec] {
@@ -602,7 +614,7 @@ var (
 	countFlawRates = flag.Bool("play.rates", false, "count the runs that detect each planted bug")
 )
 
-// flaw is a bug that a test plants in a model by leaving out one rule.
+// flaw names a bug that a test deliberately adds to a model, to check that the model's assertions detect it.
 type flaw string
 
 const (
@@ -634,8 +646,8 @@ func TestCounterModelFindsFlaws(t *testing.T) {
 	})
 }
 
-// runSeeds runs a model with many seeds. It fails the test if a run fails, or if one of the named situations
-// occurs too rarely.
+// runSeeds runs a randomized model with many seeds. It fails the test if a run fails, or if one of the
+// situations named in happens occurs too rarely in the runs.
 func runSeeds(t *testing.T, run func(uint64, flaw, map[string]int) string, happens ...string) {
 	t.Helper()
 	stats := map[string]int{}

@@ -188,8 +188,8 @@ func TestConcurrentExpiries(t *testing.T) {
 	}
 }
 
-// A write after a key's expiry makes the expiry final. Older writes that arrive late stay expired, and so do
-// the key's items.
+// Once a key has expired and is written again, nothing can undo the expiry. Older writes that arrive late
+// stay expired, and so do the key's collection items.
 func TestExpiryIsFinal(t *testing.T) {
 	a, b := twoReplicas(t)
 	item := &testReplica{t: t, actor: 1}
@@ -226,8 +226,8 @@ func TestEmptiedClearsExpiry(t *testing.T) {
 	}
 }
 
-// Two attempts at one increment get different dots at different replicas. A replica with the merged receipt
-// counts only the first.
+// Two attempts at one increment get different dots at different replicas. Once a replica has the receipt, a
+// record that lists both attempts, it must count only the first.
 func TestReceiptsMakeOneIncrement(t *testing.T) {
 	a, b := twoReplicas(t)
 	a.add("1", 1)
@@ -245,7 +245,7 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	if all := both.Increments(); len(all) != 2 || all[0].Dot.Actor != 1 || all[0].Amount != five {
 		t.Fatalf("the receipt lists %v", all)
 	}
-	early := Record{}.Honour(both) // the receipt arrives before either increment
+	early := Record{}.Honour(both) // the receipt, which lists both attempts, arrives before either increment
 	if early.Absent() {
 		t.Error("a record that knows of a void increment is absent")
 	}
@@ -261,7 +261,8 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	}
 }
 
-// Garbage collection combines the totals of actors that no replica still uses.
+// Garbage collection combines the counter sums of actors that no replica uses any more, without changing the
+// counter's value.
 func TestFoldedTotals(t *testing.T) {
 	a, b := twoReplicas(t)
 	c := &testReplica{t: t, actor: 3}
@@ -294,7 +295,7 @@ func TestFoldedTotals(t *testing.T) {
 	}
 }
 
-// Visible returns neither counter totals nor expiry siblings as values.
+// Visible must not return the internal siblings that hold counter sums or the key's expiry.
 func TestVisibleReturnsOnlyValues(t *testing.T) {
 	a, b := twoReplicas(t)
 	a.add("1", 1)
@@ -308,7 +309,8 @@ func TestVisibleReturnsOnlyValues(t *testing.T) {
 	}
 }
 
-// Timestamps can run ahead of a slow clock, so a value may have a timestamp later than its own expiry.
+// Timestamps can run ahead of a slow clock, so a value may have a timestamp later than its own expiry. Such a
+// value must still expire.
 func TestValueStampedAfterItsExpiry(t *testing.T) {
 	v := value("v", WriteID{})
 	v.Stamp, v.Expires = Instant(1000), 990
@@ -355,7 +357,7 @@ func amounts() *rapid.Generator[Number] {
 }
 
 // reapRound imitates a round of garbage collection. It makes all replicas equal, discards the messages in
-// transit, and combines totals at some of the replicas.
+// transit, and combines the actors' counter sums at some of the replicas.
 func (f *mergeModel) reapRound(t *rapid.T) {
 	all := f.replicas[0]
 	for _, r := range f.replicas[1:] {
@@ -446,8 +448,8 @@ func (f *mergeModel) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
 	}
 }
 
-// Records with counter totals, notes and expiries obey the same merge laws as plain records, and their
-// encoding is equally strict.
+// Merging records with counters and expiries is commutative, associative and idempotent, as for plain
+// records, and their encoding is equally strict.
 func TestCounterMergeLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := &mergeModel{replicas: make([]Record, 3), sessions: make([]uint64, 3), sent: make([]Record, 1)}
@@ -496,7 +498,9 @@ type siblingsReplica struct {
 	known   uint64
 	session uint64
 	clock   HLC
-	old     bool // whether the replica runs an older release, which writes no counter roots
+	// old is true if the replica runs an older release, whose increments do not name the value that they add
+	// to.
+	old bool
 }
 
 type siblingsWorld struct {
@@ -673,7 +677,8 @@ func TestSiblingsOfACounter(t *testing.T) {
 	}
 }
 
-// Combined totals have no root, so Crowded must prevent combining them while the counter has a sibling.
+// Crowded must be true while a counter has a conflicting value. This keeps garbage collection from combining
+// the counter's sums, which would lose track of the value that they add to.
 func TestCrowded(t *testing.T) {
 	by := Author{N: 3, Stamp: 5, Session: 1, Siblings: true, Mint: func() vclock.Actor { return 7 }}
 	began, _ := by.putSibling(Record{}, value("7", WriteID{}))

@@ -13,7 +13,7 @@ var ErrDamaged = errors.New("records or Merkle trees on this disk are damaged")
 // Outcome tells whether a write that returned an error may nevertheless have been applied.
 type Outcome string
 
-// The outcomes of a failed write. A successful write has no outcome.
+// The possible values of [Outcome] for a failed write. A successful write has none.
 const (
 	// NotApplied means that the write is not visible and never will be. The coordinating replica neither
 	// committed it nor sent it to another node.
@@ -33,16 +33,16 @@ const (
 	CodeContextExpired  Code = "context_expired"   // the context token is too old; read the key again
 	CodeNotFound        Code = "not_found"         // the key has no value
 	CodePrecondition    Code = "precondition"      // a condition such as If-Match or If-None-Match failed
-	CodeContextRequired Code = "context_required"  // a delete was sent without a context
+	CodeContextRequired Code = "context_required"  // a delete was sent without a causal context
 	CodeTooLarge        Code = "too_large"         // a size limit was exceeded
 	CodeTooManySiblings Code = "too_many_siblings" // the key's siblings must be merged before another is added
 	CodeWriteIDExpired  Code = "write_id_expired"  // the write id is too old to tell a retry from a new write
 	CodeWriteIDReused   Code = "write_id_reused"   // the write id was already used for a different value
 	CodeNotNumber       Code = "not_number"        // an increment found a non-numeric value, or is out of range
-	CodeWrongKind       Code = "wrong_kind"        // the key holds only data of other types
+	CodeWrongKind       Code = "wrong_kind"        // the key holds a different data type than the request expects
 	CodeQuorumUnreached Code = "quorum_unreached"  // too few replicas replied successfully
 	CodeTimeout         Code = "timeout"           // the request's timeout expired
-	CodeStale           Code = "stale"             // too few replicas are as up to date as the request's context
+	CodeStale           Code = "stale"             // too few replicas have all the writes that the request's causal context covers
 	CodeOverloaded      Code = "overloaded"        // a queue is full; try again later
 	CodeDiskFull        Code = "disk_full"         // there is not enough disk space
 	CodeNotReady        Code = "not_ready"         // the node is not serving requests, for example before it has joined a cluster

@@ -7,25 +7,31 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Several attempts at one exclusive write may run at the same time, and removing the value of
-// one attempt removes the values of all (see [Record.dropRetries]). An attempt that loses to a
-// rival must therefore not withdraw the value while another attempt may have been granted the
-// lock. To tell, the attempts leave claims and marks in the record:
+// An exclusive write succeeds only if the key has no value, so it can serve as a lock. Several attempts at
+// one such write may run at the same time, and removing the value of one attempt removes the values of all
+// (see [Record.dropRetries]). An attempt that loses to a rival must therefore not withdraw the value while
+// another attempt may have been granted the lock. To tell, the attempts leave claims and markers in the
+// record:
 //
-//   - Each attempt has a claim. It is the value that the attempt wrote or, if the attempt found
-//     the value of an earlier one, a retry marker.
-//   - An attempt that loses adds an abandon marker, which names its claim. Once a replica holds
-//     an abandon marker, it reports no attempt at that write as alone.
+//   - Each attempt has a claim. It is the value that the attempt wrote or, if the attempt found the value of
+//     an earlier one, a retry marker.
+//   - An attempt that loses adds an abandon marker, which names its claim. Once a replica holds an abandon
+//     marker, it reports no attempt at that write as the winner.
 //   - The value may be withdrawn once every claim is abandoned. A winner never abandons its claim.
 //
 // Markers are tombstones with one metadata field, so they need no new record format.
 
 const (
-	retryField   = "retry"   // metadata field of a retry marker; its value is the write id
-	abandonField = "abandon" // metadata field of an abandon marker; its value is the write id and the dot of the claim
+	// retryField is the metadata field of a marker that records a retry of an exclusive (set-if-absent)
+	// write. Its value is the write id.
+	retryField = "retry"
+	// abandonField is the metadata field of a marker that records that one attempt has lost. Its value is the
+	// write id and the attempt's dot.
+	abandonField = "abandon"
 )
 
-// markerOf returns the metadata field of a retry or abandon marker, and the write that it belongs to.
+// markerOf reports whether s is a marker: a tombstone that records that an exclusive (set-if-absent) write
+// was retried or abandoned. If so, it returns the marker's metadata field and the id of the write.
 func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	if s.Kind != KindTombstone || len(s.Meta) != 1 || len(s.Meta[0].Value) < len(id) {
 		return m, id, false
@@ -35,7 +41,8 @@ func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	return m, id, m.Name == retryField || m.Name == abandonField
 }
 
-// isDelete reports whether s is the tombstone of a delete, as opposed to a marker or an attachment.
+// isDelete reports whether s is the tombstone of a real delete. Tombstones also serve as internal markers of
+// exclusive writes, and to hold the values of pending writes.
 func isDelete(s *Sibling) bool {
 	_, _, marker := markerOf(s)
 	return s.Kind == KindTombstone && !marker && !s.External
@@ -49,19 +56,21 @@ func (by Author) putMarker(r Record, m Meta) (Record, vclock.Dot) {
 	return by.putSibling(r, Sibling{Kind: KindTombstone, Checksum: Checksum(nil), Meta: []Meta{m}})
 }
 
-// Claim adds the claim of an attempt that found the value of an earlier attempt at the same
-// exclusive write. It returns the dot of the claim.
+// Claim records in r that a retry of an exclusive (set-if-absent) write has found the value of an earlier
+// attempt and relies on it. It returns a dot that identifies the retry, for [Author.Abandon].
 func (by Author) Claim(r Record, id WriteID) (Record, vclock.Dot) {
 	return by.putMarker(r, Meta{Name: retryField, Value: string(id[:])})
 }
 
-// Abandon records that the attempt with the given claim has lost.
+// Abandon records in r that one attempt at an exclusive (set-if-absent) write has lost to a concurrent write.
+// The dot claim identifies the attempt.
 func (by Author) Abandon(r Record, id WriteID, claim vclock.Dot) Record {
 	r, _ = by.putMarker(r, abandonMarker(id, claim))
 	return r
 }
 
-// Abandoned reports whether r holds the abandon marker of a claim.
+// Abandoned reports whether r records that an attempt at an exclusive (set-if-absent) write has lost. The dot
+// claim identifies the attempt.
 func (r Record) Abandoned(id WriteID, claim vclock.Dot) bool {
 	want := abandonMarker(id, claim)
 	return slices.ContainsFunc(r.Live, func(v Version) bool {
@@ -70,9 +79,9 @@ func (r Record) Abandoned(id WriteID, claim vclock.Dot) bool {
 	})
 }
 
-// Withdraw removes the values and markers of an exclusive write. It changes nothing and returns
-// false if an attempt may have been granted the lock: its claim is not abandoned, or the value is
-// gone, as it is after a release.
+// Withdraw rolls back an exclusive (set-if-absent) write that has lost, by removing its values and markers.
+// It changes nothing and returns false if one of the write's attempts may have won. That is the case if an
+// attempt has not called [Author.Abandon], or if the value is already gone, as after the release of a lock.
 func (r Record) Withdraw(id WriteID) (Record, bool) {
 	if !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.WriteID == id }) {
 		return r, false
@@ -90,10 +99,12 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone checks whether the exclusive write with dot d has won. The result alone is true if its value is live
-// and has no rival, that is, no other write stamped at or after since. Other attempts at the same write are
-// not rivals. If there are rivals, first reports whether the write is older than all of them, in which case
-// it waits for them to withdraw. Both results are false once an attempt has abandoned the write.
+// Alone checks whether the exclusive (set-if-absent) write with the dot d has won.
+//
+// The result alone is true if the write's value is live and has no rival. A rival is any other write with a
+// timestamp at or after since, except retries of the same write. If there are rivals, the result first
+// reports whether the write is older than all of them, in which case it waits for them to withdraw. Both
+// results are false once an attempt has abandoned the write.
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {

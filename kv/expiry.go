@@ -9,14 +9,16 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// When a key expires, its value and all its items expire with it. Nothing is written at that time. Readers
-// detect the expiry from the key's own record (see [Record.Over]), and the next write of that record makes
-// the expiry final (see [Record.Conclude]).
+// When a key expires, its value and all its collection items expire with it. Nothing is written at that time.
+// Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
+// removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether s has expired with its key, because it was written before since or before the last
-// final expiry. A value is also gone if its own TTL had run out by that time or, if the key has an explicit
-// expiry, by the time that expiry was set. The TTL needs its own check because timestamps can run ahead of
-// clocks, so a value may be stamped after its own expiry.
+// isGone reports whether the sibling s has expired along with its key. That is the case if s was written
+// before the cutoff, which is the later of the argument since and the last expiry stored in r.
+//
+// A value is also gone if its own TTL had run out by the cutoff or, if an expiry was set for the whole key,
+// by the time it was set. The TTL needs its own check because timestamps can run ahead of clocks, so a value
+// may have a timestamp later than its own expiry.
 func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
@@ -30,9 +32,9 @@ func (r Record) isGone(s *Sibling, since HLC) bool {
 	return since >= Instant(s.Expires)
 }
 
-// Told returns the time at which the key was first given an explicit expiry, or 0 if it has none. The
-// receiver must be the key's own record. The explicit expiry overrides the TTLs of values that had not
-// expired by that time.
+// Told returns the time at which an expiry was first set for the whole key, or 0 if the key has none. Such an
+// expiry overrides the TTLs of the values that had not expired by that time. r must be the key's own record,
+// not that of a collection item.
 func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
@@ -47,8 +49,8 @@ func (r Record) Told() HLC {
 	return first
 }
 
-// newExpirySibling returns the sibling that records the expiry of a key. The setAt argument is the timestamp
-// of the first in a series of expiries that replaced one another.
+// newExpirySibling returns the sibling that records that a key expires at the time end. setAt is when the key
+// was first given an expiry, which stays the same when the expiry is changed.
 func newExpirySibling(end int64, setAt HLC) Sibling {
 	s := inlineSibling(KindEnd, binary.AppendUvarint(nil, uint64(setAt)))
 	s.Expires = end
@@ -57,9 +59,12 @@ func newExpirySibling(end int64, setAt HLC) Sibling {
 
 func expirySetAt(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()) }
 
-// Expire returns r, a key's own record, with its expiry set to end, in Unix milliseconds. An end of 0 means
-// never. The new expiry replaces earlier ones. An expiry removes only data that was written before the expiry
-// time, so use a delete to remove a key immediately.
+// Expire sets the time at which a key expires, replacing any earlier expiry, and returns the new record. The
+// argument end is in Unix milliseconds, and 0 means never. r must be the key's own record, not that of a
+// collection item.
+//
+// An expiry removes only data that was written before the expiry time, so use a delete to remove a key
+// immediately.
 func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
@@ -69,8 +74,8 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Replace(isExpiryOrDelete), newExpirySibling(end, setAt))
 }
 
-// Emptied returns r, a key's own record, with its expiry cleared. Call it after the key's last item is
-// removed, so that a new collection does not inherit the old expiry.
+// Emptied clears the expiry in r, the record of a key that held a collection. Call it after the collection's
+// last item is removed, so that a new collection does not inherit the old expiry.
 func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
@@ -86,7 +91,7 @@ func (r Record) Removes() bool {
 			kept, hasData = max(kept, s.Stamp), true
 		case KindTombstone, KindEnd:
 			gone = max(gone, s.Stamp)
-		default: // other kinds, such as the small receipts, do not count
+		default: // other kinds of siblings, such as the small receipts of increments, do not count as data
 		}
 	}
 	return gone > kept || !hasData
@@ -119,9 +124,10 @@ func (r Record) End() int64 {
 	return 0
 }
 
-// extendedEnd lengthens an expiry that was set at the given time by the TTLs of values that were
-// written later, but before the key expired. Their writers had not seen the expiry, or they would
-// have replaced it, and each was promised that its value lasts as long as its TTL.
+// extendedEnd returns a key's expiry time end, extended to cover the TTLs of concurrently written values.
+// These are the values written after the expiry was set (the argument set) but before it passed. Their
+// writers had not seen the expiry, or they would have replaced it, and each was promised that its value lasts
+// as long as its TTL.
 func (r Record) extendedEnd(end int64, set HLC) int64 {
 	for extended := true; extended; {
 		extended = false
@@ -135,8 +141,9 @@ func (r Record) extendedEnd(end int64, set HLC) int64 {
 	return end
 }
 
-// Overridden reports whether an expiry of the whole key overrides the TTLs of its values at now. Once
-// that expiry has passed, only values that were written afterwards are left, and their own TTLs apply.
+// Overridden reports whether the key has an unexpired expiry of its own, which takes precedence over the TTLs
+// of its values. Once that expiry has passed, only values that were written afterwards are left, and their
+// own TTLs apply.
 func (r Record) Overridden(now time.Time) bool {
 	if r.Told() == 0 {
 		return false
@@ -145,8 +152,9 @@ func (r Record) Overridden(now time.Time) bool {
 	return end == 0 || end > now.UnixMilli()
 }
 
-// Over returns the key's expiry cutoff at the time now: the values and items written before the cutoff have
-// expired. It returns 0 if the key has never expired. The receiver must be the key's own record.
+// Over returns the time at which the key last expired, as of now, or 0 if it never has. The values and
+// collection items written before that time have expired. r must be the key's own record, not that of an
+// item.
 func (r Record) Over(now HLC) HLC {
 	var since HLC
 	if r.Notes != nil {
@@ -158,8 +166,9 @@ func (r Record) Over(now HLC) HLC {
 	return since
 }
 
-// cutoffAt is like [Record.Over], for records whose values may have their own TTLs. The second result is that
-// of [Record.Overridden].
+// cutoffAt returns the time at which the whole key last expired, like [Record.Over], but leaves the TTLs of
+// individual values for the caller to check. The second result reports whether the key's expiry overrides
+// those TTLs.
 func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	if isPlain(&r) {
 		return 0, false
@@ -173,8 +182,9 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	return since, false
 }
 
-// Conclude makes an expiry final if it has passed by now: it removes the expired siblings from r, a key's own
-// record, and stores the cutoff. Call it before every write of such a record.
+// Conclude makes a key's expiry irreversible if it has passed at now: it removes the expired siblings from r
+// and stores the time of the expiry. Call it before every write of a key's own record, as opposed to that of
+// a collection item.
 func (r Record) Conclude(now HLC) Record {
 	since := r.Over(now)
 	if since == 0 {
@@ -183,8 +193,8 @@ func (r Record) Conclude(now HLC) Record {
 	return r.Before(since).addNotes(&Notes{Cut: since})
 }
 
-// Before returns r without the siblings that were written before since. For an item, since is the result of
-// [Record.Over] for the key's own record. Call it before every write of an item.
+// Before returns r without the siblings whose timestamp is earlier than since. Call it before every write of
+// a collection item, with the time at which the item's key last expired (see [Record.Over]).
 func (r Record) Before(since HLC) Record {
 	old := func(v Version) bool { return v.Value.Stamp < since }
 	if !slices.ContainsFunc(r.Live, old) {

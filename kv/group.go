@@ -6,33 +6,38 @@ import "strings"
 // the same partition, so that one replica (their home) can change several of them atomically. Because the
 // rule is part of the name, a node places keys correctly even if it has not received the bucket's settings.
 const (
-	GroupTag = "~tag" // keys whose names contain the same {tag} form a group
-	GroupAll = "~one" // all keys of the bucket form one group
-	// GroupSlot is like GroupTag, but the group also includes the key whose whole name is the tag, as in a
-	// hash slot of Redis Cluster. Release 0.3 rejects bucket names with this suffix.
+	GroupTag = "~tag" // keys with the same {tag} in their names form a group, which can change atomically
+	GroupAll = "~one" // all keys of the bucket form one group, which can change atomically
+	// GroupSlot groups keys by the {tag} in their names, like GroupTag. In addition, the key "x" is in the
+	// same group as the keys that contain "{x}", as in a hash slot of Redis Cluster. Release 0.3 rejects
+	// bucket names with this suffix.
 	GroupSlot = "~slot"
 )
 
-// groupBits is the number of high bits of [Key.Hash] that come from the key's group. No layout uses more bits
-// to select a partition.
+// groupBits is the number of high bits of [Key.Hash] that are equal for all keys in a group (keys that can
+// change together atomically). No ring uses more bits than this to select a partition, so a group is never
+// split.
 const groupBits = 16
 
-// groupOfAll is the name of the key that represents the group in a [GroupAll] bucket.
+// groupOfAll is the name of the key whose record logs the transactions of a [GroupAll] bucket, in which all
+// keys can change together atomically.
 const groupOfAll = "~"
 
-// Grouped reports whether the bucket's name has a suffix that groups its keys, such as [GroupTag].
+// Grouped reports whether the bucket's name has a suffix, such as [GroupTag], that divides its keys into
+// groups that can change together atomically.
 func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 
-// IsOneGroup reports whether all keys of the bucket are one group.
+// IsOneGroup reports whether the bucket's name ends in [GroupAll], so that any of its keys can change
+// together atomically.
 func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
 
 // HasSlots reports whether the bucket's name ends in [GroupSlot].
 func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
 
-// groupSuffix returns the suffix of the bucket name that selects how keys are grouped, or "" if there is
-// none.
+// groupSuffix returns the suffix of the bucket name that selects which keys can change together atomically,
+// such as [GroupTag], or "" if there is none.
 func groupSuffix(bucket string) string {
-	switch n := len(bucket); { // this runs for every key hash, and comparisons with constants need no function call
+	switch n := len(bucket); { // compare with each constant directly, to avoid function calls on every key hash
 	case n > len(GroupSlot) && bucket[n-len(GroupSlot):] == GroupSlot:
 		return GroupSlot
 	case n > len(GroupTag) && bucket[n-len(GroupTag):] == GroupTag:
@@ -43,8 +48,9 @@ func groupSuffix(bucket string) string {
 	return ""
 }
 
-// Group returns the key that represents the group of k. The record of that key logs the pending writes to the
-// group's keys. The result ok is false if k belongs to no group.
+// Group returns the key that represents k's group, the set of keys that can change atomically together with
+// k. The record of that key logs the pending writes to the group's keys. The result ok is false if k belongs
+// to no group.
 func (k Key) Group() (group Key, ok bool) {
 	switch groupSuffix(k.Bucket) {
 	case GroupAll:
@@ -52,7 +58,9 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	case GroupSlot: // the untagged key represents the group, so a key without a tag needs no second record
+	// The key "x" represents the group of the keys tagged "{x}", so a key without a tag needs no second
+	// record.
+	case GroupSlot:
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true
 		}

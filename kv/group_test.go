@@ -2,7 +2,8 @@ package kv
 
 import "testing"
 
-// Keys of one group have different hashes, but fall into the same partition in every layout.
+// Keys that can change together atomically (a group) have different hashes, but must fall into the same
+// partition, whatever the number of partitions.
 func TestGroupsArePlacedTogether(t *testing.T) {
 	for _, c := range []struct {
 		a, b     Key

@@ -13,29 +13,33 @@ import (
 // orders all writes. It describes the home's last write of the record. A Home is immutable: each write
 // creates a new one.
 type Home struct {
-	// Number and Step are the record's version. Number is the home's epoch, and Step comes from one
-	// counter per partition and epoch, so it does not restart when a record is garbage-collected.
-	// If two copies differ, the one with the higher version wins as a whole.
+	// Number and Step are the record's version. Number is the epoch of the home (the replica that orders the
+	// key's writes), and rises with each new home. Step counts the writes per partition and epoch, so it does
+	// not restart when a record is garbage-collected. If two copies differ, the one with the higher version
+	// wins as a whole.
 	Number, Step uint64
 	// Answers holds the replies to requests that may be retried, sorted by write id.
 	Answers []Answer
-	// Dropped holds, for each id generator ([WriteID.Maker]), the latest write id whose reply has been
-	// discarded. It is sorted. Without it, a late retry of that request, or of an earlier request from the
-	// same generator, would be applied twice.
+	// Dropped is a sorted list of write ids whose replies have been discarded from Answers. It keeps only the
+	// latest id of each id generator ([WriteID.Maker]). Without it, a late retry of that request, or of an
+	// earlier request from the same generator, would be applied twice.
 	Dropped []WriteID
-	// Due lists the pending writes if this is a log record. See [Key.Log].
+	// Due lists the writes that are committed but may not be applied to their keys yet. Only a log record has
+	// any: see [Key.Log].
 	Due []Due
 }
 
-// Due is a pending write as listed in a log record: a new version of the record of a key or of an item.
+// Due is a write that is committed in a log record (see [Key.Log]) but may not be applied yet. It holds the
+// new record of a key or of a collection item.
 type Due struct {
-	Name   string // name of the target key within the group; empty for the log record's own key
+	Name   string // name of the key to write; empty if it is the key of the log record itself
 	Item   Item
 	Record []byte // canonical encoding of the new record
-	Value  []byte // the record's new value, if that value is stored externally
+	Value  []byte // the new value, if it is too large to be stored inside Record
 }
 
-// Of returns the key that d writes, given the key of the log record that lists d.
+// Of returns the key that the pending write d changes. The argument is the key of the log record in which d
+// is listed.
 func (d Due) Of(key Key) Key {
 	if d.Name != "" {
 		key.Name = d.Name
@@ -43,22 +47,26 @@ func (d Due) Of(key Key) Key {
 	return d.Item.Of(key)
 }
 
-// Answer is the stored reply to the request with the given write id.
+// Answer is the reply to a request, stored under its write id so that a retry gets the same reply.
 type Answer struct {
 	ID   WriteID
 	Data []byte
 }
 
-// MaxAnswers is the maximum number of replies that a record stores. The oldest replies are discarded first.
+// MaxAnswers is the maximum number of replies that a record stores for requests that may be retried. The
+// oldest replies are discarded first.
 const MaxAnswers = MaxIDs
 
-// maxDropped limits the length of [Home.Dropped]. Older ids are covered by raising [Record.IDFloor].
+// maxDropped limits the length of [Home.Dropped], the list of write ids whose replies were discarded. When an
+// id is removed from the list, [Record.IDFloor] is raised to cover it.
 const maxDropped = MaxAnswers / 4
 
-// MaxAnswerBytes is the maximum size of a stored reply. A longer reply is stored as an empty one.
+// MaxAnswerBytes is the maximum size of a reply that a record stores for retries. A longer reply is stored as
+// an empty one.
 const MaxAnswerBytes = maxFieldBytes
 
-// compare orders two versions of a record by epoch, then by step. A nil Home comes first.
+// compare orders two versions of a record in a linearizable bucket, by epoch (Number) and then by the counter
+// within the epoch (Step). A nil Home comes first.
 func (h *Home) compare(o *Home) int {
 	switch {
 	case h == nil && o == nil:
@@ -71,7 +79,8 @@ func (h *Home) compare(o *Home) int {
 	return cmp.Or(cmp.Compare(h.Number, o.Number), cmp.Compare(h.Step, o.Step))
 }
 
-// HomeNumber returns the epoch of the home that last wrote r, or 0 if no home has written it.
+// HomeNumber returns the epoch in which the key's home (the replica that orders its writes in a linearizable
+// bucket) last wrote r, or 0 if no home has written it.
 func (r Record) HomeNumber() uint64 {
 	if r.Home == nil {
 		return 0
@@ -97,9 +106,9 @@ func (r Record) DroppedAnswer(id WriteID) bool {
 	return r.Home != nil && slices.ContainsFunc(r.Home.Dropped, func(d WriteID) bool { return d.SameMaker(id) && id.Compare(d) <= 0 })
 }
 
-// By returns r with the version (number, step) that a home gives it, and without pending writes. The result
-// stores the given replies, along with the replies of was, the record that r replaces. Old replies for which
-// over returns true are discarded.
+// By returns r as written by the key's home, the replica that orders its writes. The result has the version
+// (number, step) and no pending writes. It stores the given replies for retries, along with those of the
+// previous record, was. Old replies for which the function over returns true are discarded.
 func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
 	next := Home{Number: number, Step: step}
 	if h := was.Home; h != nil {
@@ -132,8 +141,8 @@ func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answ
 	return r
 }
 
-// noteDropped records that the reply for id has been discarded. It copies the list, which other records may
-// share.
+// noteDropped records that the stored reply to the write id has been discarded. It copies h.Dropped, which
+// other records may share.
 func (h *Home) noteDropped(id WriteID) {
 	at := slices.IndexFunc(h.Dropped, id.SameMaker)
 	switch {
@@ -164,8 +173,9 @@ func (r Record) LastAnswered() time.Time {
 	return last
 }
 
-// mergeOlder merges r with o, which has an older home version or none. The data of r wins, but the clock also
-// covers o, because a client's context may refer to writes in o.
+// mergeOlder merges two records of a linearizable bucket, where o has an older version ([Home]) than r, or
+// none. The data of r wins. The version vector also covers o, because a client's causal context may refer to
+// writes in o.
 func (r Record) mergeOlder(o Record) Record {
 	r.Clock, r.NMax = r.Clock.Merge(o.Clock), max(r.NMax, o.NMax)
 	return r.addNotes(nil)

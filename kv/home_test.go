@@ -12,14 +12,15 @@ import (
 
 func keepAnswer(Answer) bool { return false }
 
-// putAtHome returns r after the home with the given epoch has replaced all siblings with a new value.
+// putAtHome simulates a write in a linearizable bucket: it replaces all siblings of r with a new value, in
+// the epoch given by number.
 func putAtHome(r Record, number uint64, text string, answers ...Answer) Record {
 	next := put(r.Replace(func(Version) bool { return true }), value(text, WriteID{}), nil, vclock.Actor(number))
 	return next.By(number, nextStep(r, number), r, keepAnswer, answers...)
 }
 
-// A value that an earlier home wrote without reaching a quorum never reappears next to a later home's value,
-// in any order of merges.
+// In a linearizable bucket, a value from an earlier epoch that never reached a quorum must not reappear next
+// to the value of a later epoch, in any order of merges.
 func TestLaterHomeWins(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		shared := putAtHome(Record{}, 1, "first")
@@ -85,7 +86,7 @@ func TestHomeStoresReplies(t *testing.T) {
 	}
 }
 
-// nextStep returns the step of a home's next write of r.
+// nextStep returns the version counter ([Home.Step]) for the next write of r in the given epoch.
 func nextStep(r Record, number uint64) uint64 {
 	if r.HomeNumber() != number {
 		return 1

@@ -13,7 +13,7 @@ import (
 
 // NodeID identifies a node. It consists of 64 random bits that are drawn when the node's data directory is
 // created. Once another node has replaced this one, the cluster rejects the id permanently. The name that
-// operators use is separate: a layout maps names to ids.
+// operators use is separate: the ring layout maps names to ids.
 type NodeID uint64
 
 // String returns the id as sixteen hexadecimal digits.
@@ -65,7 +65,7 @@ func NewWriteID(now time.Time, random func() uint64) WriteID {
 // its own requests between two restarts have the same Maker.
 func (id WriteID) Maker() uint64 { return binary.BigEndian.Uint64(id[8:]) }
 
-// SameMaker reports whether both ids have the same [WriteID.Maker].
+// SameMaker reports whether both ids come from the same generator. See [WriteID.Maker].
 func (id WriteID) SameMaker(o WriteID) bool { return id.Maker() == o.Maker() }
 
 // ParseWriteID parses a version 7 UUID in the standard text form.

@@ -32,14 +32,14 @@ func (k ItemKind) String() string {
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// The kinds of items. The zero ItemKind denotes the key's own record, which is not an item.
+// The kinds of collection items. The zero ItemKind denotes the record of the key itself.
 const (
 	ItemSet     ItemKind = 1 // a member of a set
 	ItemHash    ItemKind = 2 // a field of a hash
 	ItemZSet    ItemKind = 3 // a member of a sorted set, whose value is its score
-	ItemReceipt ItemKind = 4 // the receipt of an increment: see [Record.Receive]
-	ItemList    ItemKind = 5 // the head or a chunk of a list
-	ItemStream  ItemKind = 6 // the head or a chunk of a stream
+	ItemReceipt ItemKind = 4 // a record that deduplicates the retries of an increment: see [Record.Receive]
+	ItemList    ItemKind = 5 // a list's header record, or a chunk of its elements
+	ItemStream  ItemKind = 6 // a stream's header record, or a chunk of its entries
 
 	lastItemKind = ItemStream
 )
@@ -64,7 +64,8 @@ func ParseItemKind(s string) (ItemKind, error) {
 // Stored names sort like full names, except among long names that begin with the same MaxItemBytes. Readers that
 // need the exact order sort these by their tails.
 
-// LongNameBytes is the length of the stored form of every name that is longer than [MaxItemBytes].
+// LongNameBytes is the length to which [StoredName] converts every member or field name that is longer than
+// [MaxItemBytes].
 const LongNameBytes = MaxItemBytes + sha256.Size
 
 // StoredName returns the name under which a member or a field is stored. A name longer than [MaxItemBytes] is
@@ -77,7 +78,8 @@ func StoredName(name string) string {
 	return name[:MaxItemBytes] + string(hash[:])
 }
 
-// FullName is the inverse of [StoredName]. The tail is empty unless the name is long.
+// FullName is the inverse of [StoredName]. The argument tail is the part that StoredName cut off, and is
+// empty if the name was not shortened.
 func FullName(stored, tail string) string {
 	if tail == "" {
 		return stored
@@ -85,12 +87,13 @@ func FullName(stored, tail string) string {
 	return stored[:MaxItemBytes] + tail
 }
 
-// HasLongName reports whether the item's name is the stored form of a long name.
+// HasLongName reports whether the item's name was too long to store, and has been shortened by [StoredName].
 func (i Item) HasLongName() bool {
 	return len(i.Name) == LongNameBytes && i.Kind >= ItemSet && i.Kind <= ItemZSet
 }
 
-// Named returns op as an operation on the member or field with the given full name.
+// Named returns op with its target set to the given set member or hash field. A long name is shortened by
+// [StoredName], and the rest goes into op.NameTail.
 func (op Op) Named(kind ItemKind, name string) Op {
 	op.Item = Item{Kind: kind, Name: StoredName(name)}
 	if len(name) > MaxItemBytes && op.Verb != VerbRemove {
@@ -99,7 +102,8 @@ func (op Op) Named(kind ItemKind, name string) Op {
 	return op
 }
 
-// NameTail returns the sibling that holds the tail of the item's name. Concurrent writes leave several, which are equal.
+// NameTail returns the sibling that holds the part of a long item name that [StoredName] cut off. Concurrent
+// writes leave several such siblings, which are equal.
 func (r Record) NameTail() (Version, bool) {
 	if i := slices.IndexFunc(r.Live, IsNameTail); i >= 0 {
 		return r.Live[i], true
@@ -107,11 +111,12 @@ func (r Record) NameTail() (Version, bool) {
 	return Version{}, false
 }
 
-// IsNameTail reports whether a sibling holds the tail of a long name.
+// IsNameTail reports whether a sibling holds the part of a long item name that [StoredName] cut off.
 func IsNameTail(v Version) bool { return v.Value.Kind == KindNameTail }
 
-// putNameTail writes op.NameTail to r, replacing earlier copies. Every write of the item does so, with the
-// same timestamp as its value. A removal or an expiry that spares the value therefore spares the tail too.
+// putNameTail stores op.NameTail, the cut-off part of a long item name, as a sibling of r, and replaces
+// earlier copies. Every write of the item does so, with the same timestamp as its value. A removal or an
+// expiry that spares the value therefore spares this sibling too.
 func (by Author) putNameTail(op *Op, r Record) Record {
 	if op.NameTail == "" {
 		return r
@@ -133,7 +138,8 @@ type Items struct {
 	First, Last HLC
 }
 
-// ItemsOf returns the summary of a single item, given its record and the record's digest.
+// ItemsOf returns the summary of a collection that has only one item, given that item's record and the
+// record's digest.
 func ItemsOf(r Record, digest uint64) Items {
 	if r.Absent() {
 		return Items{}
@@ -160,8 +166,8 @@ func (i Items) Count(since HLC) (n uint64, known bool) {
 // Alike reports whether the summaries i and o describe the same items.
 func (i Items) Alike(o Items) bool { return i.Records == o.Records && i.Sum == o.Sum }
 
-// Plus returns i with the change by applied. See [Replaced]. The counts are unsigned, and may wrap around
-// temporarily while changes are summed.
+// Plus returns the summary i after adding a difference that [Replaced] has computed. The counts are unsigned,
+// and may wrap around temporarily while differences are summed.
 func (i Items) Plus(by Items) Items {
 	switch {
 	case i.Last == 0:
@@ -173,8 +179,8 @@ func (i Items) Plus(by Items) Items {
 	return i
 }
 
-// Replaced returns the change to a collection's summary when an item's summary goes from old to next. Apply
-// it with [Items.Plus].
+// Replaced returns the difference that a write of one item makes to its collection's summary, given the
+// item's summary before and after the write. Apply it with [Items.Plus].
 func Replaced(old, next Items) Items {
 	next.Records, next.Sum, next.Shown = next.Records-old.Records, next.Sum^old.Sum, next.Shown-old.Shown
 	return next
@@ -203,7 +209,7 @@ type Place struct {
 	Name  string
 }
 
-// Compare orders places by score, then by name.
+// Compare orders two members of a sorted set by score, then by name.
 func (p Place) Compare(o Place) int {
 	return cmp.Or(cmp.Compare(p.Score, o.Score), cmp.Compare(p.Name, o.Name))
 }
@@ -217,7 +223,7 @@ type Scores struct {
 	Limit    int
 }
 
-// Order compares two places in the direction that the query requests.
+// Order compares two members of a sorted set in the direction that the query requests.
 func (q *Scores) Order(a, b Place) int {
 	if q.Reverse {
 		return b.Compare(a)

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// After any sequence of additions and removals, a count that the summary reports as known is correct.
+// After any sequence of additions and removals, [Items.Count] must return the right number of items whenever
+// it claims to know the number.
 func TestItemsCount(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		held := map[int]Items{}

@@ -19,8 +19,8 @@ import (
 const (
 	MaxKeyBytes    = 2 << 10
 	MaxBucketBytes = 128
-	// MaxItemBytes is the maximum length of an item name that is stored unchanged. For longer names, see
-	// [StoredName].
+	// MaxItemBytes is the maximum length of a set member or hash field name that is stored unchanged. For
+	// longer names, see [StoredName].
 	MaxItemBytes = 2 << 10
 	// MaxN is the largest replication factor that a request may use.
 	MaxN = 16
@@ -38,12 +38,13 @@ type Key struct {
 	Item   string
 }
 
-// Of returns the key of the given item of k.
+// Of returns the key of the record that stores one item of k's collection, such as a set member.
 func (k Key) Of(kind ItemKind, item string) Key {
 	return Key{Bucket: k.Bucket, Name: k.Name, Kind: kind, Item: item}
 }
 
-// Own returns the key of k's own record, that is, k with Kind and Item cleared.
+// Own returns k with Kind and Item cleared, so that it identifies the record of the key itself and not that
+// of a collection item.
 func (k Key) Own() Key { return Key{Bucket: k.Bucket, Name: k.Name} }
 
 // Size returns the total length in bytes of the bucket, the name and the item name.
@@ -70,8 +71,8 @@ func quoteIfNeeded(s string) string {
 	return s
 }
 
-// Hash returns the key's position in the 64-bit hash space. Keys of the same group share the high bits, which
-// select the partition, and differ in the remaining bits.
+// Hash returns the key's position in the 64-bit hash space. Keys that can change together atomically (see
+// [Key.Group]) share the high bits, which select the partition, and differ in the remaining bits.
 func (k Key) Hash() uint64 {
 	hash := k.hashName()
 	if group, ok := k.Group(); ok && group.Name != k.Name {
@@ -91,8 +92,8 @@ func (k Key) hashName() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Spread returns a hash that, unlike [Key.Hash], differs between the items of one key. It distinguishes the
-// records within a Merkle tree leaf. For a key's own record it equals [Key.Hash].
+// Spread returns a hash that, unlike [Key.Hash], differs between the collection items of one key. It
+// distinguishes the records within a Merkle tree leaf. If k is not an item, it equals [Key.Hash].
 func (k Key) Spread() uint64 {
 	if k.Kind == 0 {
 		return k.Hash()
@@ -139,11 +140,11 @@ func (k Key) CheckItem() error {
 	return nil
 }
 
-// HasLongName reports whether k names an item with a long name: see [StoredName].
+// HasLongName reports whether k identifies a collection item whose name was shortened by [StoredName].
 func (k Key) HasLongName() bool { return Item{Kind: k.Kind, Name: k.Item}.HasLongName() }
 
-// itemMark is appended to the bucket name in the encoded key of an item, followed by the item's kind. No
-// valid bucket name contains this byte, so a release without items rejects the key.
+// itemMark is the byte that follows the bucket name in the encoded key of a collection item. The item's kind
+// comes next. No valid bucket name contains this byte, so a release without collections rejects the key.
 const itemMark = 0
 
 // AppendKey appends the encoding of k: the bucket, then the name. For an item, the bucket is extended by a
@@ -187,8 +188,8 @@ type Slot struct {
 	Key       Key
 }
 
-// Quarantine is the [Slot] target under which a node keeps the records of a rolled-back disk. The node
-// neither serves nor discards these records. No real node has this id.
+// Quarantine is a special [Slot.Target] for records that a node has set aside because its disk was rolled
+// back. The node neither serves nor discards these records. No real node has this id.
 const Quarantine NodeID = math.MaxUint64
 
 // EscapeName percent-encodes a key name, which may contain any bytes, for use in a URL path. The unreserved

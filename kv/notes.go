@@ -10,22 +10,26 @@ import (
 // Notes holds the state of counters and expiry that a record needs in addition to its siblings. Notes are
 // immutable: operations create new ones. A nil *Notes is empty.
 type Notes struct {
-	// Base holds, for each actor, the last counter total that a delete or overwrite removed, sorted by actor.
-	// A later total of that actor may still include the removed amount, which is then subtracted. Only totals
-	// that the record holds can be noted here, so a write that replaces totals must use the record's own
-	// clock, not one sent by a client.
+	// Base holds, for each actor, the sum of its increments when a delete or overwrite last removed them. It
+	// is sorted by actor. A later sum of that actor may still include the removed amount, which is then
+	// subtracted.
+	//
+	// Only sums that the record holds can be noted here. A write that replaces a counter must therefore use
+	// the record's own version vector, not one sent by a client.
 	Base []Removed
 	// Void lists the duplicate increments, sorted by dot. They do not count, because another increment was
 	// made under the same write id.
 	Void []Repeated
-	// Cut is the key's last final expiry time. Everything written before it is gone.
+	// Cut is the time at which the key last expired, stored by the first write after that. Everything written
+	// before this time is gone.
 	Cut HLC
 }
 
-// Removed is the counter total that an actor had reached when a delete or overwrite removed it.
+// Removed is the sum that one actor's increments had reached when a delete or overwrite removed them from a
+// counter.
 type Removed struct {
 	Dot   vclock.Dot
-	Count uint64 // number of increments in the total
+	Count uint64 // number of increments in Sum
 	Sum   Number
 }
 
@@ -42,9 +46,9 @@ type Increment struct {
 // Repeated is an increment that shares its write id with other increments, because a write was retried.
 type Repeated struct {
 	Increment
-	// Twins are the dots of the increments with the same write id and a smaller dot. This increment counts
-	// until the record has seen one of them, because it may be the only attempt that survives. After that,
-	// Twins is empty.
+	// Twins are the smaller dots of other attempts at this increment. The increment still counts until the
+	// record has seen one of those attempts, because it may be the only one that survives. After that, Twins
+	// is empty.
 	Twins []vclock.Dot
 }
 
@@ -64,7 +68,8 @@ func (n *Notes) findBase(a vclock.Actor) (int, bool) {
 // can read it.
 func (r Record) Plain() bool { return isPlain(&r) }
 
-// isPlain reports whether r holds only values and tombstones, and has neither notes nor home metadata.
+// isPlain reports whether r holds only values and tombstones, and no state for counters, key expiry or
+// linearizable writes.
 func isPlain(r *Record) bool {
 	for i := range r.Live { // this runs on every merge, so avoid copying the large records and siblings
 		if r.Live[i].Value.Kind > KindTombstone {
@@ -74,7 +79,8 @@ func isPlain(r *Record) bool {
 	return r.Notes == nil && r.Home == nil
 }
 
-// noteRemoved adds to r's notes the counter totals that are in previous and that r has since replaced.
+// noteRemoved records in r.Notes which of the counter sums in previous, r's former siblings, have since been
+// deleted or overwritten.
 func (r Record) noteRemoved(previous []Version) Record {
 	var gone []Removed
 	for i := range previous {
@@ -86,16 +92,18 @@ func (r Record) noteRemoved(previous []Version) Record {
 	return r.addNotes(&Notes{Base: gone})
 }
 
-// addNotes returns r with n merged into its notes.
+// addNotes returns r with n merged into r.Notes, its state for counters and expiry.
 func (r Record) addNotes(n *Notes) Record {
 	r.Notes = pruneNotes(mergeNotes(r.Notes, n), r.Set)
 	return r
 }
 
-// mergeCounters merges the counter totals and notes of r and o into out, which already holds their merged
-// siblings.
+// mergeCounters completes the merge of r and o. Given out, which already holds their merged siblings, it
+// merges their counter sums and their Notes.
 func (r Record) mergeCounters(o, out Record) Record {
-	for i, v := range out.Live { // for a dot that both records hold, out has the sibling of r
+	// If both records hold a dot, out has r's sibling for it. Use o's instead if that is the greater counter
+	// sum.
+	for i, v := range out.Live {
 		if at, ok := findDot(o.Live, v.Dot); ok && v.Value.Kind == KindTotal && compareTotals(&o.Live[at].Value, &v.Value) > 0 {
 			out.Live = slices.Clone(out.Live)
 			out.Live[i] = o.Live[at]
@@ -109,8 +117,8 @@ func findDot(live []Version, d vclock.Dot) (int, bool) {
 	return slices.BinarySearchFunc(live, d, func(v Version, d vclock.Dot) int { return v.Dot.Compare(d) })
 }
 
-// coversCounters reports whether merging the counter totals and notes of o would leave r unchanged. It
-// assumes that r already covers the siblings of o.
+// coversCounters reports whether merging o's counter sums and Notes into r would leave r unchanged. It
+// assumes that r has already seen all siblings of o.
 func (r Record) coversCounters(o Record) bool {
 	for i := range o.Live {
 		v := &o.Live[i]
@@ -149,7 +157,7 @@ func mergeNotes(a, b *Notes) *Notes {
 		case last < 0 || out.Void[last].Dot != i.Dot:
 			out.Void = append(out.Void, i)
 		case len(out.Void[last].Twins) == 0 || len(i.Twins) == 0:
-			out.Void[last].Twins = nil // one of the records has seen an earlier attempt, so the increment is void
+			out.Void[last].Twins = nil // one of the records has seen an earlier attempt, so this one is a duplicate
 		default:
 			out.Void[last].Twins = unionDots(out.Void[last].Twins, i.Twins)
 		}
@@ -157,10 +165,14 @@ func mergeNotes(a, b *Notes) *Notes {
 	return out
 }
 
-// pruneNotes drops the notes that cannot affect set any more, and returns n itself if there are none. It
-// drops notes on increments from before an actor's current total began, void increments that have since been
-// removed, and lists of twins of which one has been seen. Every merge drops the same notes again, because the
-// start of an actor's total only moves forward.
+// pruneNotes drops the entries of n that can no longer affect the counter in set. It returns n itself if
+// there are none. It drops:
+//
+//   - entries about increments from before an actor's current sum began;
+//   - duplicate increments that have since been removed;
+//   - the list of an increment's other attempts (Twins), once one of them has been seen.
+//
+// Every merge drops the same entries again, because the start of an actor's sum only moves forward.
 func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	if n == nil {
 		return nil
@@ -190,7 +202,8 @@ func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	return &Notes{Base: base, Void: void, Cut: n.Cut}
 }
 
-// totalStart returns the counter value at which the live total of actor a began, or 0 if a has no live total.
+// totalStart returns the version vector entry after which actor a's current sum of increments began, or 0 if
+// the siblings include no such sum.
 func totalStart(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {
@@ -210,7 +223,8 @@ func filterOut[T any](s []T, drop func(T) bool) []T {
 	return slices.DeleteFunc(slices.Clone(s), drop)
 }
 
-// foldNotes drops the notes about actors that are in the old clock but not in r's clock.
+// foldNotes drops the entries of r.Notes about actors that garbage collection has removed from the version
+// vector. The argument old is the version vector before that.
 func (r Record) foldNotes(old vclock.Clock) Record {
 	if r.Notes == nil {
 		return r

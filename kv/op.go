@@ -12,20 +12,21 @@ import (
 // Verb is the type of an [Op]. Its values are sent between nodes, so they must never be reused.
 type Verb uint8
 
-// The types of operations. The coordinator defines more, starting at 6.
+// The types of operations. Package coordinator defines more, whose values start at 6.
 const (
 	VerbSet    Verb = 1 // replace the current value with Op.Value
 	VerbAdd    Verb = 2 // add Op.Amount to the current number, or to 0 if there is none
 	VerbRemove Verb = 3 // remove the value or item
 	VerbExpire Verb = 4 // make the key and all its items expire at Op.Ends
-	VerbSettle Verb = 5 // clear the key's expiry, because its last item was removed
+	VerbSettle Verb = 5 // clear the key's expiry, because the last item of its collection was removed
 )
 
 // Op is one operation on a key's value or on one of its items.
 type Op struct {
 	Verb Verb
 	Item Item
-	// NameTail is the rest of the name, if VerbSet or VerbAdd writes an item with a long name: see [Op.Named].
+	// NameTail is the part of a long item name that does not fit into Item.Name. VerbSet and VerbAdd store it
+	// in the item's record. See [Op.Named].
 	NameTail string
 
 	// Value, ContentType and Meta are the data that VerbSet writes.
@@ -36,8 +37,8 @@ type Op struct {
 	// writes, at most one succeeds. It requires r + w > n, and a client must treat an unknown outcome as a
 	// failure.
 	Exclusive bool
-	// Force makes VerbRemove write a tombstone even if there is no value. Only the home of a key sets it, and it
-	// is not sent to other nodes.
+	// Force makes VerbRemove write a tombstone even if there is no value. Only the key's home (the replica
+	// that orders its writes) sets it, and it is not sent to other nodes.
 	Force bool
 
 	// Amount is the number that VerbAdd adds. If Whole is set, the operation fails unless the sum is an
@@ -45,9 +46,9 @@ type Op struct {
 	Amount Number
 	Whole  bool
 
-	// Ends is an expiry time in Unix milliseconds, or 0 for never. With VerbSet it applies to the key's own
-	// value, and with VerbExpire to the whole key. With VerbSettle, a nonzero Ends clears the key's expiry
-	// only if the two are equal.
+	// Ends is an expiry time in Unix milliseconds, or 0 for never. With VerbSet it applies to the written
+	// value, and with VerbExpire to the whole key. With VerbSettle, a nonzero Ends is a condition: the key's
+	// expiry is cleared only if it equals Ends.
 	Ends int64
 }
 
@@ -57,7 +58,7 @@ func (op Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.V
 // OpDone is the result of an [Op].
 type OpDone struct {
 	Was    bool   // whether the value or item existed before the operation
-	Number Number // the number after a VerbAdd
+	Number Number // the counter's new value after a VerbAdd
 }
 
 // Author describes the replica that applies a write: how it assigns dots, the timestamp that it uses, and the
@@ -71,21 +72,21 @@ type Author struct {
 	// to a counter.
 	Siblings bool
 	TTL      time.Duration // the bucket's default TTL, for keys without an explicit expiry; 0 means none
-	// Home reports whether this replica is the record's only writer. If so, the result of an increment can be
-	// stored as an ordinary value.
+	// Home reports whether this replica is the record's only writer, as in a linearizable bucket. If so, the
+	// result of an increment can be stored as an ordinary value.
 	Home bool
 
-	// Over is the result of [Record.Over] for the key's own record. Items written before this time have
-	// expired with the key.
+	// Over is the time at which the key last expired (see [Record.Over]). Collection items written before
+	// this time have expired with the key.
 	Over HLC
 	// WriteID is the id of the write, if it has one. First is the time of the write's first attempt, or zero
-	// if this is the first attempt. Forget has the same meaning as in [Record.Put].
+	// if this is the first attempt. Write ids issued before the time Forget are dropped from the record.
 	WriteID       WriteID
 	First, Forget time.Time
 }
 
-// Apply applies op to r, the record of op.Item under key, and returns the new record. It returns r unchanged
-// if the operation has no effect.
+// Apply applies op to r and returns the new record. r is the record of the key or, if op.Item is set, of that
+// collection item. Apply returns r unchanged if the operation has no effect.
 func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	live := by.Lives(op.Item, r)
 	done := OpDone{Was: live.Shows(0)}
@@ -121,8 +122,9 @@ func (by Author) Lives(at Item, r Record) Record {
 	return r.Before(by.Over)
 }
 
-// Limit applies the bucket's default TTL to own, the key's own record, after ops have been applied. The TTL
-// starts at the first write, and does not apply if the key has an explicit expiry.
+// Limit applies the bucket's default TTL to a key after ops have been applied. The argument own is the record
+// of the key itself, not of a collection item. The TTL starts at the key's first write, and does not apply if
+// the key has an explicit expiry.
 func (by Author) Limit(own Record, ops []Op) Record {
 	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
@@ -142,8 +144,8 @@ func (by Author) Late(v Version) bool {
 	return !by.First.IsZero() && v.Value.Stamp.Time().After(by.First)
 }
 
-// occupiedError returns the error for an exclusive write that finds a value. The outcome of a retry is
-// unknown, because its own first attempt may have written that value.
+// occupiedError returns the error for an exclusive (set-if-absent) write that finds a value. For a retry, the
+// error says that the write may have been applied, because its own first attempt may have written that value.
 func (by Author) occupiedError(at Key) error {
 	e := &Error{
 		Code: CodePrecondition, Outcome: NotApplied,
@@ -178,7 +180,7 @@ func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err 
 	if err != nil {
 		return r, sum, err
 	}
-	if _, added := r.Added(0); added { // increments from before the bucket had homes
+	if _, added := r.Added(0); added { // increments left from before the bucket became linearizable
 		now = now.foldFraction()
 	}
 	sum = now.Plus(op.Amount)
@@ -201,7 +203,8 @@ func (by Author) addByMerging(op *Op, r Record) (next Record, sum Number, err er
 	if err == nil {
 		sum, _, err = next.Number(0)
 	}
-	if _, added := r.Added(0); added { // after an increment, a base value such as 1e3 does not keep the sum from being an integer
+	// Once it has been incremented, a value written as a float, such as 1e3, can count as an integer.
+	if _, added := r.Added(0); added {
 		sum = sum.foldFraction()
 	}
 	return next, sum, err

@@ -2,12 +2,14 @@ package kv
 
 import "slices"
 
-// In a linearizable bucket (one with homes), every change is first committed in one record, the log record of
-// the key's group. Only then is it stored in the data records that it affects. Until a quorum has those, the
-// log record lists them as pending writes in [Home.Due].
+// In a linearizable bucket, every change is first committed in a single log record, which acts as a
+// write-ahead log for a group of keys that can change together atomically. Only then is the change stored in
+// the records of the affected keys. Until a quorum has those records, the log record lists them as pending
+// writes in [Home.Due].
 
-// Log returns the key of the log record that commits changes to k. That is the key which represents k's
-// group, or k's own record if k is in no group.
+// Log returns the key of the log record in which changes to k are committed before they are applied. Keys
+// that can change together atomically share one log record (see [Key.Group]). Any other key uses its own
+// record as the log.
 func (k Key) Log() Key {
 	if group, ok := k.Group(); ok {
 		return group
@@ -15,15 +17,16 @@ func (k Key) Log() Key {
 	return k.Own()
 }
 
-// PendingWrite is a new version of a data record.
+// PendingWrite is a new version of a record, which is first committed in a log record and then stored under
+// Key.
 type PendingWrite struct {
 	Key     Key
 	Record  Record
 	Encoded []byte // the canonical encoding of Record
-	Blobs   []Blob // the external values of Record that the replicas may not have yet
+	Blobs   []Blob // large values, stored outside Record, that the replicas may not have yet
 }
 
-// Pending returns the pending writes that the log record r lists.
+// Pending returns the writes that are committed in the log record r but may not be applied to their keys yet.
 func (r Record) Pending() []Due {
 	if r.Home == nil {
 		return nil
@@ -31,7 +34,8 @@ func (r Record) Pending() []Due {
 	return r.Home.Due
 }
 
-// HasPendingFor reports whether r, the log record of key, lists a write of the key or of one of its items.
+// HasPendingFor reports whether r, the log record of key (see [Key.Log]), lists a committed but unapplied
+// write of the key or of one of its collection items.
 func (r Record) HasPendingFor(key Key) bool {
 	if len(r.Pending()) == 0 {
 		return false
@@ -40,9 +44,11 @@ func (r Record) HasPendingFor(key Key) bool {
 	return slices.ContainsFunc(r.Pending(), func(d Due) bool { return d.Of(log).Name == key.Name })
 }
 
-// WithPending returns r, the log record under key, with the given pending writes. A home must just have
-// written r. Values that do not fit into the list become attachments: external siblings of the log
-// record, which repairs copy with it. WithPending returns their contents.
+// WithPending returns the log record r, stored under key, with its list of committed but unapplied writes set
+// to writes. r.Home must be set, as it is after [Record.By].
+//
+// Values that do not fit into the list are attached to the log record as siblings, so that repairs copy them
+// with it. Their contents are stored outside the record, and WithPending returns them as blobs.
 func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Record, attached []Blob) {
 	home := *r.Home
 	home.Due = make([]Due, len(writes))
@@ -58,7 +64,7 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 				continue
 			}
 			attachment := ValueOf(b.Data)
-			attachment.Kind = KindTombstone // older releases also never return the contents of a tombstone to clients
+			attachment.Kind = KindTombstone // stored as a tombstone, so that even older releases hide it from clients
 			r, b.Dot = by.putSibling(r, attachment)
 			attached = append(attached, b)
 		}
@@ -67,10 +73,12 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 	return r, attached
 }
 
-// IsAttachment reports whether a sibling of a log record holds the value of a pending write.
+// IsAttachment reports whether a sibling of a log record (see [Key.Log]) holds the large value of a committed
+// write that is not applied yet.
 func IsAttachment(v Version) bool { return v.Value.Kind == KindTombstone && v.Value.External }
 
-// WithoutAttachments returns the log record r without the values of its pending writes.
+// WithoutAttachments returns the log record r without the siblings that hold the large values of its
+// committed but unapplied writes.
 func (r Record) WithoutAttachments() Record {
 	if slices.ContainsFunc(r.Live, IsAttachment) {
 		r.Set = r.Without(IsAttachment)
@@ -78,21 +86,24 @@ func (r Record) WithoutAttachments() Record {
 	return r
 }
 
-// FitsLog reports whether the write is small enough to be listed in a log record.
+// FitsLog reports whether the write is small enough to be listed in the log record that commits it (see
+// [Key.Log]).
 func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
 
 const (
-	// MaxPendingWrites is the maximum number of writes that a log record can list. A transaction reaches its
-	// size limit in bytes first.
+	// MaxPendingWrites is the maximum number of writes that one log record can commit. In practice, a
+	// transaction exceeds its size limit in bytes before it reaches this number.
 	MaxPendingWrites = maxDue
-	// MaxPendingWritesOld is the maximum number of pending writes that a node of release 0.3 can decode.
+	// MaxPendingWritesOld is the maximum number of writes in one log record that a node of release 0.3 can
+	// decode.
 	MaxPendingWritesOld = 1 << 14
 )
 
-// LogSummary condenses the log record of key for a reader. A replica reads the log record both before and
-// after the key's data, and passes both copies. The summary has the log record's version. It lists a pending
-// write if the data may be incomplete, because the log record lists a write of the key or has changed between
-// the two reads.
+// LogSummary tells a reader whether a replica's data for key may be incomplete. The replica reads the key's
+// log record (see [Key.Log]) both before and after the data, and passes both copies.
+//
+// The result has the log record's version. It lists one placeholder pending write if the log record lists an
+// unapplied write of the key, or has changed between the two reads.
 func LogSummary(key Key, before, after Record) Record {
 	changed := before.Home.compare(after.Home) != 0
 	if after.Home == nil && !changed {
@@ -108,11 +119,12 @@ func LogSummary(key Key, before, after Record) Record {
 	return Record{Home: summary}
 }
 
-// CompareVersions orders two records by the versions that homes gave them. A record that no home wrote comes first.
+// CompareVersions orders two records of a linearizable bucket by their versions (see [Home]). A record
+// without such a version comes first.
 func CompareVersions(a, b Record) int { return a.Home.compare(b.Home) }
 
-// Reissued returns r with the home version (number, step). It keeps the stored replies and drops the pending
-// writes.
+// Reissued returns r, a record of a linearizable bucket, with a new version: the epoch number and the write
+// counter step. It keeps the replies stored for retries, and drops the list of pending writes.
 func (r Record) Reissued(number, step uint64) Record {
 	next := Home{Number: number, Step: step}
 	if r.Home != nil {
@@ -122,8 +134,8 @@ func (r Record) Reissued(number, step uint64) Record {
 	return r
 }
 
-// SameDataAs reports whether r, which a home has written, differs from old only in its version, stored
-// replies and pending writes.
+// SameDataAs reports whether r, a record of a linearizable bucket, holds the same data as old. It ignores the
+// [Home] metadata: the version, the replies stored for retries, and the pending writes.
 func (r Record) SameDataAs(old Record) bool {
 	return r.Home != nil && old.Clock.Dominates(r.Clock) && equalNotes(r.Notes, old.Notes) &&
 		slices.EqualFunc(r.Live, old.Live, func(a, b Version) bool { return a.Dot == b.Dot })

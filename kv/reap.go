@@ -17,14 +17,15 @@ type Reaping struct {
 	// Forget removes the write ids issued before this time, which is in whole milliseconds. All nodes already
 	// reject such ids as too old. The zero time removes none.
 	Forget time.Time
-	// Totals lists the actors whose counter totals are combined into one. No member may still be using these
-	// actors, and the record must have no receipts left.
+	// Totals lists the actors whose sums of counter increments are combined into one. No node may still be
+	// using these actors, and the record must have no receipts (which deduplicate retried increments) left.
 	Totals []vclock.Actor
-	// Cut, if not zero, is stored as the key's last final expiry. The cutoff and the clock then remain in the
-	// record until a later round. They stop a replica that missed this round from bringing back old expiries,
-	// or values that have no TTL of their own.
+	// Cut, if not zero, is stored in the record as the time at which the key last expired. That time and the
+	// version vector then remain until a later round of garbage collection. They stop a replica that missed
+	// this round from bringing back old expiries, or values that have no TTL of their own.
 	Cut HLC
-	// Fold removes the clock entries of actors that no live sibling and no remembered write id refers to.
+	// Fold removes the version vector entries of actors that no live sibling and no remembered write id
+	// refers to.
 	Fold bool
 }
 
@@ -52,9 +53,10 @@ func (r Record) Reaped(p Reaping) Record {
 	return out
 }
 
-// foldClock returns the entries of r's clock that its siblings and write ids refer to. It keeps the entries
-// of the just-combined totals for one more round, because a replica that misses this round still has those
-// totals, and they would count twice.
+// foldClock returns only those entries of r's version vector that its siblings and write ids refer to. It
+// also keeps the actors in totals, whose counter sums were just combined, for one more round of garbage
+// collection. A replica that misses this round still has the separate sums, and without the entries they
+// would count twice.
 func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {

@@ -67,8 +67,8 @@ func TestReaped(t *testing.T) {
 	}
 }
 
-// Garbage collection raises the id floor, so that a retry under a forgotten write id is rejected and not
-// taken for a new write.
+// Garbage collection raises Record.IDFloor above the write ids that it forgets, so that a retry with such an
+// id is rejected and not taken for a new write.
 func TestReapedRaisesTheFloor(t *testing.T) {
 	r := put(put(Record{}, value("u", idOf(5)), nil, 1), value("v", idOf(6)), vclock.Clock{{Actor: 1, Counter: 1}}, 2)
 	got := r.Reaped(Reaping{Forget: at(6), Fold: true})
@@ -80,8 +80,8 @@ func TestReapedRaisesTheFloor(t *testing.T) {
 	}
 }
 
-// After any garbage collection, the record can be encoded and has no new siblings, and the result does not
-// depend on the replica-local Mine.
+// After any garbage collection, the record can be encoded and has no new siblings. The result must not depend
+// on the replica-local field Mine.
 func TestReapedProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r := records().Draw(t, "record")
@@ -115,9 +115,11 @@ func TestReapedProperties(t *testing.T) {
 // writes but is never garbage-collected.
 type copies struct {
 	real, twin []Record
-	reads      [][2]vclock.Clock // contexts that clients have read, from the real copy and from its twin
-	intended   []retriableWrite  // writes that may still be retried
-	writes     int
+	// reads holds the causal contexts that clients have read: one from the real copy, and one from its twin
+	// that is never garbage-collected.
+	reads    [][2]vclock.Clock
+	intended []retriableWrite // writes that may still be retried
+	writes   int
 }
 
 // retriableWrite is a write together with the contexts that all its attempts carry.
@@ -233,7 +235,7 @@ func TestPartlyReapedCopiesConverge(t *testing.T) {
 	})
 }
 
-// maxReaping returns the Reaping that removes as much from r as is allowed.
+// maxReaping returns the garbage collection plan that removes as much from r as is allowed.
 func maxReaping(r Record, fold bool) Reaping {
 	p := Reaping{Fold: fold, Forget: at(reapedAt)}
 	whole := true

@@ -12,18 +12,20 @@ import (
 // increment. It has one sibling for each attempt under the write id, holding the attempt's dot and amount, so
 // receipts merge like any other records.
 
-// maxReceiptBytes is the maximum length of a receipt's item name.
+// maxReceiptBytes is the maximum length of the item name of a receipt, the record that deduplicates the
+// retries of an increment.
 const maxReceiptBytes = receiptPrefixBytes + LongNameBytes + len(WriteID{})
 
-// receiptPrefixBytes is the size of the header in a receipt's item name: the kind of the incremented item,
-// and the length of that item's name.
+// receiptPrefixBytes is the size of the header in the name of a receipt (the record that deduplicates an
+// increment). The header holds the kind of the incremented item and the length of that item's name.
 const receiptPrefixBytes = 1 + 2
 
-// Receipt returns the key of the receipt for an increment of k under a write id.
+// Receipt returns the key of the record that deduplicates the retries of one increment of k, identified by
+// its write id.
 func (k Key) Receipt(id WriteID) Key { return k.Of(ItemReceipt, k.Receipts()+string(id[:])) }
 
-// Receipts returns the prefix that is shared by the item names of all receipts for k, and by no other
-// receipts.
+// Receipts returns the name prefix of all receipts for k, the records that deduplicate its retried
+// increments. No other receipt has this prefix.
 func (k Key) Receipts() string {
 	name := append(make([]byte, 0, receiptPrefixBytes+len(k.Item)), byte(k.Kind))
 	return string(append(binary.BigEndian.AppendUint16(name, uint16(len(k.Item))), k.Item...))
@@ -41,17 +43,19 @@ func (k Key) Received() (of Key, id WriteID, ok bool) {
 	return of, id, of.Receipts() == k.Item[:end]
 }
 
-// Receive returns the receipt r with the attempt i added. A replica that already knows of an attempt under
-// the write id must not make another.
+// Receive adds the attempt i to r, which is a receipt: a record that lists all attempts at one increment, so
+// that only one of them counts. A replica that already knows of an attempt with the same write id must not
+// make another.
 func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
-	out.Mine = Mine{} // this replica never writes the receipt again, so it needs no actor
+	out.Mine = Mine{} // this replica never writes the record again, so it need not remember its actor
 	return out
 }
 
-// Increments returns the attempts that the receipt r lists, sorted by dot.
+// Increments returns the attempts at one increment that are listed in r, sorted by dot. r must be a receipt:
+// see [Record.Receive].
 func (r Record) Increments() []Increment {
 	var all []Increment
 	for i := range r.Live {
@@ -67,9 +71,9 @@ func readIncrement(rd *wire.Reader) Increment {
 	return Increment{Dot: vclock.ReadDot(rd), Amount: ReadNumber(rd)}
 }
 
-// Honour applies a receipt to r, the record that was incremented. Among the listed attempts that r has seen,
-// only the one with the smallest dot counts. A replica that merges a receipt must call Honour in the same
-// atomic step, even if the increments have not arrived yet.
+// Honour deduplicates a retried increment of r, given the receipt that lists its attempts. Among the listed
+// attempts that r has seen, only the one with the smallest dot counts. A replica that merges a receipt must
+// call Honour in the same atomic step, even if the increments have not arrived yet.
 func (r Record) Honour(receipt Record) Record {
 	all := receipt.Increments()
 	if len(all) < 2 {

@@ -21,7 +21,7 @@ const (
 	KindTotal     Kind = 3 // the sum of one actor's increments: see [Record.Add]
 	KindEnd       Kind = 4 // the expiry of the whole key, held in Sibling.Expires: see [Record.Expire]
 	KindReceipt   Kind = 5 // an attempt at an increment: see [Record.Receive]
-	KindNameTail  Kind = 6 // the tail of the item's long name: see [StoredName]
+	KindNameTail  Kind = 6 // the part of a long item name that [StoredName] cut off
 )
 
 // HasClientData reports whether siblings of this kind hold bytes that a client has sent.
@@ -83,8 +83,8 @@ type IssuedID struct {
 // MaxIDs is the maximum number of write ids that a record remembers. The oldest are dropped first.
 const MaxIDs = 128
 
-// Mine is the replica-local part of a record, and is never sent to other nodes. It holds the actor under
-// which this replica assigns dots to the record's writes.
+// Mine is the replica-local part of a record, and is never sent to other nodes. It holds the actor (the
+// version vector id) with which this replica assigns dots to the record's writes.
 //
 // The actor may be used only during the session in which it was created. A new session begins when the store
 // opens, and whenever a dot was assigned but its write was not stored. So a disk that has lost writes never
@@ -92,8 +92,8 @@ const MaxIDs = 128
 type Mine struct {
 	Actor   vclock.Actor
 	Session uint64
-	// At is the sequence number of this replica's last change to the record, which watches use. It is zero if
-	// the change was made before the replica began to track sequence numbers.
+	// At is the sequence number of this replica's last change to the record, by which watching clients find
+	// changes. It is zero if the change was made before the replica began to track sequence numbers.
 	At Moment
 }
 
@@ -109,9 +109,9 @@ type Record struct {
 	// are greater than IDFloor.
 	IDs     []IssuedID
 	IDFloor WriteID
-	// Mine is local to this replica. A merge keeps the Mine of its receiver.
+	// Mine holds the state that is local to this replica. [Record.Merge] keeps the Mine of its receiver.
 	Mine Mine
-	// Notes is nil unless a counter or an expiry needs it.
+	// Notes holds extra state for counters and key expiry. It is nil if the record needs none.
 	Notes *Notes
 	// Home is nil unless the key is in a linearizable bucket, where a home replica orders its writes.
 	Home *Home
@@ -169,8 +169,9 @@ func (r Record) Covers(o Record) bool {
 
 // Reused reports whether o, a record from another node, contains writes by this replica's current actor that
 // this replica never made. That means the actor was used twice, through a cloned disk or through corruption.
-// Records written by a home are exempt, because the next home may apply a write that this replica has only
-// committed to the log.
+//
+// Records of linearizable buckets are exempt: after a failover, another replica may apply a write that this
+// replica had only committed to the log.
 func (r Record) Reused(o Record, session uint64) bool {
 	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
 		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
@@ -285,7 +286,7 @@ func appendWriteName(dst []byte, v Version) []byte {
 	return append(dst, v.Value.WriteID[:]...)
 }
 
-// Outside reports whether r has external values, which are stored outside the record. See [InlineLimit].
+// Outside reports whether r has large values, which are stored outside the record. See [InlineLimit].
 func (r Record) Outside() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.External })
 }
@@ -329,8 +330,8 @@ func (r Record) dropRetries(previous ...[]Version) Record {
 	return r.trimIDs(MaxIDs)
 }
 
-// findPartlyReplaced looks for a write of which r has replaced one attempt, listed in previous, while it
-// still holds another. It returns the id of that write.
+// findPartlyReplaced looks for a retried write of which one attempt has been overwritten while another is
+// still live in r. The argument previous lists r's former siblings. It returns the id of that write.
 func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
 	for i := range previous { // this runs on every merge, so avoid copying the large siblings
 		v := &previous[i]
@@ -374,7 +375,8 @@ func (r Record) forgetIDsBefore(t time.Time) Record {
 	return r.trimIDs(keep)
 }
 
-// coversIDs reports whether every entry of ids is either fully known to r, or at or below r.IDFloor.
+// coversIDs reports whether merging ids would add nothing to r: for each write id, r either knows all its
+// dots, or has already forgotten it (it is at or below r.IDFloor).
 func (r Record) coversIDs(ids []IssuedID) bool {
 	known := r.IDs
 	for _, i := range ids {
@@ -395,7 +397,8 @@ func containsAll(all, some []vclock.Dot) bool {
 	return !slices.ContainsFunc(some, func(d vclock.Dot) bool { return !slices.Contains(all, d) })
 }
 
-// mergeIDs returns the union of both records' write ids above the higher of their floors, and that floor.
+// mergeIDs returns the union of the write ids that both records remember, and the higher of their IDFloor
+// values. It omits the ids at or below that floor.
 func mergeIDs(r, o Record) ([]IssuedID, WriteID) {
 	floor := r.IDFloor
 	if o.IDFloor.Compare(floor) > 0 {
@@ -445,8 +448,8 @@ func CompareMeta(a, b Meta) int { return cmp.Compare(a.Name, b.Name) }
 // The following methods read a record by last-write-wins rules: the visible data is the latest value plus all
 // increments.
 
-// Latest returns the value with the latest timestamp, ignoring values written before since. The older values
-// stay in the record until a write that has seen them replaces them.
+// Latest returns the value with the latest timestamp. It ignores values with a timestamp earlier than the
+// argument since. The older values stay in the record until a write that has seen them replaces them.
 func (r Record) Latest(since HLC) (last Version, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
@@ -460,7 +463,7 @@ func (r Record) Latest(since HLC) (last Version, ok bool) {
 	return last, ok
 }
 
-// Shows reports whether r has a value or an increment that was written at or after since.
+// Shows reports whether r has a value or an increment whose timestamp is not earlier than the argument since.
 func (r Record) Shows(since HLC) bool {
 	if _, ok := r.Latest(since); ok {
 		return true
@@ -505,8 +508,9 @@ func (n Number) plusIncrements(added Number) Number {
 	return sum.foldFraction()
 }
 
-// LastShown returns the timestamp of the latest visible value or increment in r, the record of an item. The
-// item is gone if its key expires after that time. The result ok is false if nothing is visible.
+// LastShown returns the timestamp of the latest visible value or increment in r, the record of a collection
+// item. If the whole key expires after that time, the item expires with it. The result ok is false if nothing
+// is visible.
 func (r Record) LastShown() (last HLC, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]

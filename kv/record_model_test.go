@@ -45,8 +45,8 @@ type attempt struct {
 // replicaState is the state of a replica, both as a Record and in the reference model.
 type replicaState struct {
 	record Record
-	known  history // events that the clock covers
-	held   history // known events whose sibling this replica has stored at some time
+	known  history // bit mask of the write attempts that the record's version vector covers
+	held   history // the attempts in known whose values this replica has stored at some time
 }
 
 // context is a client's causal context, both as a clock and in the reference model.
@@ -57,9 +57,9 @@ type context struct {
 
 type world struct {
 	writes   []write
-	attempts []attempt // indexed by event
+	attempts []attempt // all write attempts, indexed by their bit in a history
 	replicas []replicaState
-	sessions []uint64 // current session of each replica
+	sessions []uint64 // current session of each replica; a new session requires a new actor
 	minted   uint64
 	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
 	// any order, repeatedly, or never.
@@ -141,7 +141,8 @@ func (k replicaState) merge(o replicaState) replicaState {
 	return replicaState{k.record.Merge(o.record), k.known.with(o.known), k.held.with(o.held)}
 }
 
-// replaced returns the events that were seen, and so replaced, by an event that k has stored.
+// replaced returns the write attempts that were overwritten, because an attempt that replica k has stored had
+// seen them.
 func (w *world) replaced(k replicaState) history {
 	gone := history{}
 	for e := range k.held {

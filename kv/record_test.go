@@ -139,7 +139,8 @@ func TestETag(t *testing.T) {
 	}
 }
 
-// A write reuses the record's actor only in the session that created the actor.
+// A write reuses the record's actor only in the store session (one run of the store) that created the actor.
+// In a later session it must get a new actor.
 func TestMine(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
@@ -190,8 +191,8 @@ func TestReused(t *testing.T) {
 	}
 }
 
-// One replica has forgotten a write id, and so still shows a retry of that write. Another replica remembers
-// that the write was replaced. Their clocks are equal, but neither covers the other.
+// Two replicas have equal version vectors, but one has forgotten a write id and so still shows a retry of
+// that write. The other remembers that the write was replaced. Covers must return false in both directions.
 func TestCoversForgotten(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)

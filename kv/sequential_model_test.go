@@ -87,7 +87,9 @@ func (s *sequentialModel) receive(l sequentialMessage) {
 
 func (s *sequentialModel) newMessage(from, to, rec int) sequentialMessage {
 	n := s.nodes[from]
-	n.reap = max(n.reap, s.nodes[to].reap) // with a lower reap number the message would be rejected, and the sender would read again
+	// Catch up to the receiver's round of tombstone garbage collection. In a real cluster the message would
+	// be rejected, and the sender would read again.
+	n.reap = max(n.reap, s.nodes[to].reap)
 	return sequentialMessage{to, rec, n.reap, n.recs[rec], n.clock}
 }
 
@@ -157,8 +159,8 @@ func (s *sequentialModel) failf(format string, args ...any) {
 	}
 }
 
-// advance moves time forward. It skips the interval around an expiry in which the clocks disagree, except to
-// make one write there.
+// advance moves time forward. It skips the interval in which some nodes consider the key expired and others
+// do not, except to make one write there.
 func (s *sequentialModel) advance(ms int64) {
 	s.now += ms
 	const partial = 2*maxSkew + 10

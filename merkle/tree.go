@@ -122,7 +122,7 @@ func (t *Tree) Diff(o *Tree) []uint8 {
 	return leaves
 }
 
-// Apply applies d to the tree. It ignores d.Tree.
+// Apply updates the leaf d.Leaf with the delta d. It does not check that d.Tree identifies this tree.
 func (t *Tree) Apply(d Delta) { t[d.Leaf] = t[d.Leaf].Apply(d) }
 
 // Apply returns the result of applying d to the leaf.
@@ -142,8 +142,9 @@ func (id ID) Compare(o ID) int {
 	return cmp.Or(cmp.Compare(id.Partition, o.Partition), cmp.Compare(id.NMax, o.NMax))
 }
 
-// Delta is a change to one leaf of one tree. Deltas commute: applying them in any order gives the same trees.
-// A Delta whose Sum and Count are zero changes nothing, and only notes that records in the leaf were touched.
+// Delta is a change to one leaf of one Merkle tree. Deltas commute: applying them in any order gives the same
+// trees. A Delta whose Sum and Count are zero changes nothing, and only notes that records in the leaf were
+// touched.
 type Delta struct {
 	Tree  ID
 	Leaf  uint8
@@ -166,7 +167,7 @@ func Replaced(id ID, leaf uint8, before, after uint64) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before ^ after}
 }
 
-// Between returns the delta that turns the leaf before into the leaf after.
+// Between returns the delta that changes a leaf's contents from the argument before to the argument after.
 func Between(id ID, leaf uint8, before, after Leaf) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before.Sum ^ after.Sum, Count: int32(after.Count - before.Count)}
 }

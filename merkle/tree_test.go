@@ -36,8 +36,8 @@ func TestEmptyNodesAreZero(t *testing.T) {
 	})
 }
 
-// TestDeltasCommute checks that adding, replacing and removing records leaves a tree unchanged, in any order
-// of the deltas.
+// TestDeltasCommute checks that a tree ends up unchanged if records are added, replaced and then removed
+// again, in whatever order the deltas are applied.
 func TestDeltasCommute(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tree := drawTree(t)

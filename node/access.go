@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// initAccessGate creates the gate that authenticates and authorizes requests on all ports of the node, and
-// the audit log.
+// initAccessGate creates the audit log, and the gate that authenticates and authorizes requests on all ports
+// of the node.
 func (n *Node) initAccessGate() {
 	n.gate = access.NewGate(access.Config{
 		Table: n.currentAccess,
@@ -63,26 +63,28 @@ func accessMode(g *access.Gate) string {
 	return "open"
 }
 
-// The access table on a node's disk may be out of date. It may contain a token that was revoked while the
-// node was down, or say that authentication is off when it is now on. So a starting node uses its table only
-// after it has synced with the members, or when no member is available.
+// The access table (the access tokens, and whether authentication is on) on a node's disk may be out of date.
+// It may contain a token that was revoked while the node was down, or say that authentication is off when it
+// is now on. So a starting node uses its table only after it has synced with the members, or when no member
+// is available.
 
-// accessWait describes a starting node that is waiting to sync its access table.
+// accessWait holds the state of a starting node that is waiting to get the current access tokens from the
+// other members.
 type accessWait struct {
 	core.TableStatus
 
 	waited time.Duration
 }
 
-// mayUseStoredTable reports whether a node may use its stored access table although too few members have
-// confirmed its start. If other nodes appear to be alive but none has responded, the node waits three times
-// as long, since they may only be unreachable.
+// mayUseStoredTable reports whether a starting node has waited long enough for the other members, and may use
+// the access tokens on its own disk. If other nodes appear to be alive but none has responded, the node waits
+// three times as long, since they may only be unreachable for now.
 func (w accessWait) mayUseStoredTable(timeout time.Duration) bool {
 	const longest = 3
 	return w.Known && w.waited >= timeout && (w.Synced || !w.OthersAlive || w.waited >= longest*timeout)
 }
 
-// currentAccess returns the access table, and whether the table is recent enough to be used.
+// currentAccess returns the table of access tokens, and whether the table is recent enough to be used.
 func (n *Node) currentAccess() (access.Table, access.SyncState) {
 	state := access.Unsynced
 	switch {
@@ -93,19 +95,21 @@ func (n *Node) currentAccess() (access.Table, access.SyncState) {
 	case n.usesStoredAccess.Load():
 		state = access.Synced
 	}
-	// The table must be read after the state, so that it includes the updates that the state promises.
+	// Read the table after the sync state, so that a table reported as synced really includes the synced
+	// updates.
 	return n.AccessTable(), state
 }
 
-// accessPollInterval is how often a starting node checks whether it has synced its access table.
+// accessPollInterval is how often a starting node checks whether it has received the current access tokens
+// from the other members.
 const accessPollInterval = 50 * time.Millisecond
 
-// awaitAccessSync runs until the node is admitted and so has a current access table. If that takes too long,
-// it lets the node use its stored table in the meantime.
+// awaitAccessSync runs until the other members have confirmed this node's start, at which point its access
+// tokens are up to date. If that takes too long, it lets the node use the tokens on its disk in the meantime.
 func (n *Node) awaitAccessSync() {
 	began := time.Now()
 	for !n.IsAdmitted() {
-		if n.Views().Current().Newest() == nil { // the timeout starts only when the node knows a cluster
+		if n.Views().Current().Newest() == nil { // the timeout does not start until the node has found a cluster
 			began = time.Now()
 		}
 		w := accessWait{waited: time.Since(began), TableStatus: n.TableStatus()}
@@ -124,8 +128,8 @@ func (n *Node) awaitAccessSync() {
 	n.usesStoredAccess.Store(false)
 }
 
-// describeAccess returns the text of the health check "access", and whether the node is using a table that
-// may be stale.
+// describeAccess returns the text of the health check "access", and whether the node is using access tokens
+// that may be out of date.
 func (i inspector) describeAccess() (detail string, stale bool) {
 	switch {
 	case i.accessSynced.Load():

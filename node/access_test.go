@@ -126,7 +126,8 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
 	for last := false; !last; {
-		// Read this before the requests, so that the last round of requests follows the node's admission.
+		// Check this before sending the requests, so that the last round is sent after the members have
+		// confirmed the node's start.
 		last = back.IsAdmitted()
 		for _, token := range []string{"", text} {
 			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {
@@ -138,8 +139,8 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	}
 }
 
-// A node that restarts while all other members are down eventually uses its stored access table, and warns
-// about that in /readyz.
+// A node that restarts while all other members are down eventually uses the access tokens on its disk, and
+// warns about that in /readyz.
 func TestLoneNodeUsesStoredAccessTable(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 )
 
-// adminBacklog limits the admin connections from other nodes that wait to be accepted.
+// adminBacklog limits how many admin API connections from other nodes may be waiting to be accepted.
 const adminBacklog = 16
 
 // streamListener is a [net.Listener] for admin API connections that other nodes tunnel through the peer port.
@@ -61,7 +61,7 @@ func (s *streamListener) Close() error {
 	for {
 		select {
 		case c := <-s.backlog:
-			_ = c.Close() // no request has been read from it yet
+			_ = c.Close() // the error does not matter: no request has been read from the connection
 		default:
 			return nil
 		}
@@ -120,8 +120,8 @@ func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target st
 	req.Host = "localhost"
 	req.Header.Set("Authorization", "Bearer "+secret.AdminToken(n.currentSecrets()[0]))
 	transport := n.adminTransport
-	// Use a new connection. If the other node has just closed an idle one, net/http retries only GET
-	// requests.
+	// Use a new connection for methods other than GET. The other node may just have closed an idle
+	// connection, and net/http would then retry only a GET.
 	if method != http.MethodGet {
 		transport = n.newAdminTransport()
 		transport.DisableKeepAlives = true

@@ -87,7 +87,8 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		// The different reap number means that tombstones were garbage-collected after the backup.
+		// Reap differs from the node's current round of tombstone garbage collection, as if tombstones had
+		// been collected after the backup.
 		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")

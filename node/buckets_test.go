@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// bucketAt returns a node's table entry for a bucket.
+// bucketAt returns a bucket's properties as the given node knows them.
 func bucketAt(n *Node, name string) bucket.Entry {
 	e, _ := n.Buckets().Get(name)
 	return e
@@ -61,7 +61,7 @@ func TestBucketChangesConverge(t *testing.T) {
 	}
 }
 
-// loadTable decodes a table that all nodes share from the node's disk.
+// loadTable reads a cluster-wide table, such as the bucket settings, from the node's disk and decodes it.
 func loadTable[T any](t *testing.T, n *Node, name string, decode func([]byte) (T, error)) T {
 	t.Helper()
 	stored, err := n.Store().GetMeta(name)
@@ -80,8 +80,8 @@ func loadBuckets(t *testing.T, n *Node) bucket.Table {
 	return loadTable(t, n, "buckets", bucket.Decode)
 }
 
-// After a bucket's n is raised, all its values and collection items are copied to that many replicas. Reads
-// then use only the new n.
+// After a bucket's replication factor is raised, all its values and collection items are copied to that many
+// replicas. Reads then use only the new factor.
 func TestMigration(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

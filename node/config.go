@@ -54,8 +54,8 @@ type Config struct {
 	// from the secret.
 	TLSCert, TLSKey string
 
-	// Closed turns authentication on for the whole cluster, unless an operator has ever turned it on or off.
-	// By default the cluster keeps its setting, which is initially off.
+	// Closed turns authentication on for the whole cluster. It has no effect once an operator has explicitly
+	// turned authentication on or off. By default the cluster keeps its setting, which is initially off.
 	Closed bool
 
 	// DevSocket is the control socket of starling dev, through which operators can stop and start the
@@ -182,7 +182,7 @@ func (c Config) withAddresses() (Config, error) {
 		}
 	}
 	if c.AdvertiseHost == "" {
-		c.AdvertiseHost, _, _ = net.SplitHostPort(c.Peer) // Peer was validated above
+		c.AdvertiseHost, _, _ = net.SplitHostPort(c.Peer) // cannot fail: c.Peer was validated above
 	}
 	c.AdvertiseHost = strings.Trim(c.AdvertiseHost, "[]")
 	ip, err := netip.ParseAddr(c.AdvertiseHost)
@@ -208,7 +208,7 @@ func checkAddress(setting, address, example string) error {
 			return nil
 		}
 	}
-	_, examplePort, _ := net.SplitHostPort(example) // example is always well formed
+	_, examplePort, _ := net.SplitHostPort(example) // cannot fail: the example address is always well formed
 	switch _, number := strconv.ParseUint(address, 10, 16); {
 	case err == nil || host != "":
 		example = net.JoinHostPort(host, examplePort)
@@ -225,7 +225,8 @@ func checkAddress(setting, address, example string) error {
 func parsePortMappings(maps []string, addresses ...string) (map[string]string, error) {
 	var listened []string
 	for _, a := range addresses {
-		_, service, _ := net.SplitHostPort(a)                                     // the address was validated, or is empty
+		// no error to handle: the address was validated, or is empty
+		_, service, _ := net.SplitHostPort(a)
 		if port, err := net.LookupPort("tcp", service); err == nil && port != 0 { //nolint:noctx // a port lookup does not use the network
 			listened = append(listened, strconv.Itoa(port))
 		}

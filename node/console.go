@@ -43,7 +43,8 @@ func (o consoleService) QueryNodes(ctx context.Context, target string) map[strin
 		if a.Err != nil {
 			t.Failure = a.Err.Error()
 		}
-		// A lost member and its replacement share a name. Prefer the reply of whichever responded.
+		// A failed member and the node that replaces it have the same name. Prefer the reply of whichever
+		// responded.
 		if _, shared := replies[a.From.Name]; !shared || a.Err == nil {
 			replies[a.From.Name] = t
 		}
@@ -69,7 +70,8 @@ func (o consoleService) ListSiblingKeys() []schema.KeyWithSiblings { return o.Ke
 
 const (
 	sampleInterval = 5 * time.Second
-	// samplesPerHour is the number of samples that the history reports. Together they take less than 256 KiB.
+	// samplesPerHour is the number of activity samples that the console's one-hour history holds. Together
+	// they take less than 256 KiB.
 	samplesPerHour = int(time.Hour / sampleInterval)
 )
 
@@ -110,7 +112,8 @@ func (h *history) add(s sample) {
 	h.next = (h.next + 1) % len(h.ring)
 }
 
-// History returns the activity in each interval after the given Unix time, oldest first.
+// History returns the request and repair activity in each sampling interval after the given Unix time, oldest
+// first.
 func (h *history) History(after int64) schema.History {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -133,7 +136,8 @@ func (h *history) History(after int64) schema.History {
 	return out
 }
 
-// recordHistory adds a sample to the history every sampleInterval, until ctx is done.
+// recordHistory adds a reading of the node's request and repair counters to the console's history every
+// sampleInterval, until ctx is done.
 func (n *Node) recordHistory(ctx context.Context, into *history) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()

@@ -42,16 +42,17 @@ const copyRecordVersion = 1
 // copyRecord lists the partitions in which a node's copy descends from the cluster's original data, and those
 // that were lost on all replicas.
 type copyRecord struct {
-	Version int `json:"version"` // format version; 0 until the node knows a layout
-	// Falls is the number of data losses that the node had detected on its own disk when Intact was last
-	// updated.
+	Version int `json:"version"` // format version; 0 until the node has learned the ring layout
+	// Falls is how many times the node had detected data loss on its own disk, such as a rollback, when
+	// Intact was last updated.
 	Falls     uint64              `json:"falls"`
 	Intact    schema.PartitionSet `json:"intact"`
 	Lost      schema.PartitionSet `json:"lost"`
 	LostSince time.Time           `json:"lost_since,omitzero"`
 }
 
-// copyState says whether another node's copy of one partition is intact, according to that node's report.
+// copyState says whether another node's copy of one partition is intact, that is, descends from the cluster's
+// original data and not from an empty disk.
 type copyState uint8
 
 const (
@@ -60,11 +61,11 @@ const (
 	copyNotIntact
 )
 
-// classifyCopy returns the state of a node's copy of a partition, given the node's report. The report is nil
-// if the node did not respond.
+// classifyCopy returns whether another node's copy of a partition descends from the cluster's original data
+// (is intact), given that node's report. The report is nil if the node did not respond.
 //
-// Nodes of release 0.3 do not track their copies. Such a copy counts as intact if the node is an established
-// replica and in sync, and otherwise as unknown, so that it never causes a false alarm.
+// Nodes of release 0.3 do not track this. Their copy counts as intact if the node was a replica before any
+// current rebalancing and is in sync. Otherwise it counts as unknown, so that it never causes a false alarm.
 func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
 	case report == nil || !report.Sync.Registered:
@@ -81,37 +82,42 @@ func classifyCopy(report *schema.RepairState, partition int, established bool) c
 }
 
 const (
-	// lossCheckInterval is how often a node asks the other replicas about partitions in which its own copy is
-	// not intact.
+	// lossCheckInterval is how often a node that lacks the original data of a partition asks the other
+	// replicas whether they still have it.
 	lossCheckInterval = time.Second
-	// reportLifetime is how long a node's report about its copies is cached for further merges from that
-	// node.
+	// reportLifetime is how long this node caches another node's report of the partitions that it holds
+	// intact, so that consecutive merges from that node need only one request.
 	reportLifetime = time.Second
 )
 
-// lossDetector maintains the node's copyRecord, and so detects partitions that were lost on all replicas. It
-// is safe for concurrent use.
+// lossDetector detects partitions whose data was lost on all replicas. For that it tracks, in a copyRecord,
+// which of this node's partitions still descend from the cluster's original data. It is safe for concurrent
+// use.
 type lossDetector struct {
 	node *Node
 
-	mu      sync.Mutex
-	record  copyRecord
-	view    uint64 // digest of the view to whose partitions record.Intact was last trimmed
-	unsaved bool   // whether record has changes that are not on disk
-	stored  bool   // whether any version of the record is on disk
+	mu     sync.Mutex
+	record copyRecord
+	// view is the digest of the ring layouts at the time when partitions that this node no longer owns were
+	// last removed from record.Intact.
+	view    uint64
+	unsaved bool // whether d.record has changes that are not on disk
+	stored  bool // whether d.record has ever been saved to disk
 
-	reportsMu sync.Mutex // held during a request for a report, so that concurrent merges share it
+	// reportsMu is held while another node's report is fetched, so that concurrent merges share one request.
+	reportsMu sync.Mutex
 	reports   map[kv.NodeID]sourceReport
 }
 
-// sourceReport is the cached report of a node from which partitions were merged. Its state is nil if that
-// node did not respond.
+// sourceReport caches what another node, from which this node has merged data, reported about its intact
+// partitions. Its state is nil if that node did not respond.
 type sourceReport struct {
 	state *schema.RepairState
 	at    time.Time
 }
 
-// openLossDetector loads the stored copyRecord, and registers the detector for completed merges.
+// openLossDetector loads the list of this node's intact partitions from disk, and arranges for it to be
+// updated whenever partitions have been merged from another node.
 func (n *Node) openLossDetector() error {
 	d := &n.loss
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
@@ -131,8 +137,9 @@ func (n *Node) openLossDetector() error {
 	return nil
 }
 
-// updateRecord first adjusts the record to the node's latest data loss and to the current layouts. It then
-// calls edit, which reports whether it changed the record. It does nothing before the node knows a layout.
+// updateRecord edits the list of this node's intact and lost partitions. It first adjusts the list to any
+// data loss on this node's disk and to the current ring layouts. It then calls edit, which reports whether it
+// changed anything. It does nothing before the node knows a layout.
 func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -156,7 +163,8 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 			r.Intact = nil
 		}
 	}
-	// The node deletes the data of partitions that have moved away, so those copies stop being intact.
+	// The node deletes the data of partitions that have moved to other nodes, so remove those from its intact
+	// partitions.
 	if d.view != ahead.Digest() {
 		d.view = ahead.Digest()
 		for _, p := range r.Intact.List() {
@@ -183,7 +191,7 @@ func (d *lossDetector) hasMergedAll(partition int) bool {
 	return n.Tracker().InSync(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
 }
 
-// saveRecord writes the record to disk if it has changed.
+// saveRecord writes the list of intact and lost partitions to disk if it has changed.
 func (d *lossDetector) saveRecord() error {
 	d.mu.Lock()
 	unsaved := d.unsaved
@@ -205,7 +213,8 @@ func (d *lossDetector) saveRecord() error {
 	return err
 }
 
-// reportCopies returns the intact and the lost partitions, for operators and for other nodes.
+// reportCopies returns the partitions in which this node still has the cluster's original data (intact), and
+// those that were lost on all replicas. Operators and other nodes read the result.
 func (d *lossDetector) reportCopies() *schema.CopyState {
 	out := new(schema.CopyState)
 	d.updateRecord(func(r *copyRecord) bool {
@@ -215,9 +224,9 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged marks partitions as intact after they were merged from a source whose copies are intact. It runs
-// before the merge counts toward catching up or rebalancing, so the source cannot have deleted its copies
-// yet.
+// noteMerged is called after partitions were merged from another node. It marks them as intact (descended
+// from the cluster's original data) if they are intact on that node. It runs before the merge counts toward
+// catching up or rebalancing, so the source cannot have deleted its copies yet.
 func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
@@ -232,8 +241,8 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 		first = !d.stored
 		return false
 	})
-	// The record must be on disk before the first merge counts. Otherwise a node that restarts after catching
-	// up would assume that its copies are intact.
+	// Save the list of intact partitions before the first merge counts toward catching up. A node that
+	// restarted after catching up and found no saved list would assume that all its partitions are intact.
 	if first {
 		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
@@ -256,7 +265,8 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	return nil
 }
 
-// fetchSourceReport returns a recent report of a node about its copies, or nil if the node does not respond.
+// fetchSourceReport returns a node's recent report of which partitions it holds intact, or nil if the node
+// does not respond.
 func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *schema.RepairState {
 	d.reportsMu.Lock()
 	defer d.reportsMu.Unlock()
@@ -265,7 +275,8 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	// An error must not block catching up. checkCopies will classify the copy later.
+	// Ignore the error, which must not block catching up. checkCopies will find out later whether the merged
+	// partitions are intact.
 	state, _ := d.fetchReport(ctx, source)
 	d.reports[source] = sourceReport{state, time.Now()}
 	return state
@@ -279,7 +290,8 @@ func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.R
 	return state, nil
 }
 
-// run periodically checks the node's copies and saves the record, until the node closes.
+// run periodically checks for partitions that were lost on all replicas, and saves the result, until the node
+// closes.
 func (d *lossDetector) run() {
 	for deadline.Sleep(d.node.running, lossCheckInterval) == nil {
 		d.checkCopies(d.node.running)
@@ -287,15 +299,17 @@ func (d *lossDetector) run() {
 	}
 }
 
-// trySave saves the record and only logs a failure, because the next round tries again.
+// trySave saves the list of intact and lost partitions. It only logs a failure, because the next periodic
+// check saves again.
 func (d *lossDetector) trySave() {
 	if err := d.saveRecord(); err != nil {
 		d.node.log.Debug("could not store the record of intact copies", zap.Error(err))
 	}
 }
 
-// checkCopies asks the other replicas about the partitions in which this node's copy is neither intact nor
-// known to be lost, and classifies them.
+// checkCopies examines the partitions in which this node lacks the cluster's original data and that are not
+// yet known to be lost. It asks the other replicas whether they have that data, and marks the partitions as
+// intact or lost accordingly.
 func (d *lossDetector) checkCopies(ctx context.Context) {
 	n := d.node
 	ahead := n.PendingLayouts().PendingView()
@@ -320,8 +334,9 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 	})
 }
 
-// classifyPartitions marks a partition as lost if no replica has an intact copy. It marks it as intact if
-// some replica has one and this node has finished catching up. It reports whether it changed the record.
+// classifyPartitions marks a partition as lost if no replica has an intact copy, one that descends from the
+// cluster's original data. It marks the partition as intact if some replica has such a copy and this node has
+// finished catching up. It reports whether it changed anything.
 func (d *lossDetector) classifyPartitions(
 	r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState,
 ) (changed bool) {
@@ -334,7 +349,7 @@ func (d *lossDetector) classifyPartitions(
 			}
 		}
 		switch {
-		case r.Intact.Has(p): // a merge has made the copy intact in the meantime
+		case r.Intact.Has(p): // a merge from another replica has restored the partition in the meantime
 		case slices.Contains(states, copyIntact):
 			if d.isEstablished(n.ID(), p) && d.hasMergedAll(p) {
 				r.Intact = r.Intact.Add(p)
@@ -366,7 +381,8 @@ func (d *lossDetector) acknowledgeLoss() error {
 			r.Intact = r.Intact.Add(p)
 		}
 		r.Lost, r.LostSince = nil, time.Time{}
-		// Force the next update to trim the partitions that have moved away since they were lost.
+		// Make the next updateRecord call drop the partitions that have moved to other nodes since they were
+		// lost.
 		d.view = 0
 		return len(lost) > 0
 	})

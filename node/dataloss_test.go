@@ -34,7 +34,8 @@ func listOwned(n *Node) (partitions []int) {
 	return partitions
 }
 
-// awaitSettled waits until each of the node's partitions is either intact or lost, and returns the lost ones.
+// awaitSettled waits until the node has classified each of its partitions as either intact or lost on all
+// replicas, and returns the lost ones.
 func awaitSettled(t *testing.T, n *Node) []int {
 	t.Helper()
 	waitFor(t, n.cfg.Name+" knows the state of its copies", func() bool {
@@ -80,7 +81,7 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
-	acknowledge(nodes[2]) // after this, n2 can know of the loss only from its own stored record
+	acknowledge(nodes[2]) // after this, n2 can know of the data loss only from its own disk
 	restart()
 	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
 	acknowledge(nodes[1])

@@ -22,7 +22,8 @@ func (i inspector) Checks() []schema.Check {
 	unreached := i.inbound.currentProblem()
 	stats := i.Store().Stats()
 	members := i.countMembers()
-	// Read the ledger after the admission state: a rolled-back disk is detected before the node is admitted.
+	// Call IsAdmitted before reading the recovery state. A rolled-back disk is detected before the node is
+	// admitted, so the check can never report an admitted node and miss the rollback.
 	admitted, ledger := i.IsAdmitted(), i.Tracker().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
@@ -88,11 +89,11 @@ func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 }
 
 // explainUnsynced returns why this node lacks data that the cluster expects it to hold, or "" if it has that
-// data. A node that kept its disk stays in sync when other nodes go down, so an outage never takes the
-// survivors out of a load balancer.
+// data. The result stays "" for a node that kept its disk when other nodes go down, so an outage never takes
+// the survivors out of a load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
-	// The cases are checked in the order in which a replacement node passes through them, so that a
-	// concurrent transition is not missed.
+	// A replacement node first waits, then copies its data, then catches up. The states are checked in that
+	// order, so that a concurrent change from one to the next is not missed.
 	if m, shared := n.findNamesake(); shared && !n.isMemberOrJoining() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}
@@ -100,9 +101,9 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), lacksNode) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
-	// After a power failure every node may lack its last unsynced writes, and none can finish catching up
-	// while a member is down. Such nodes have nearly all their data, so they count as synced while a member
-	// is down.
+	// After a power failure, every node may lack the last writes that it had not flushed to disk, and none
+	// can finish catching up while a member is down. Such nodes have nearly all their data, so they count as
+	// up to date while a member is down.
 	if ledger.OutOfSync > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.OutOfSync, ledger.Partitions)
 	}

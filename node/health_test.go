@@ -82,8 +82,8 @@ func restartConfig(old *Node, running ...*Node) Config {
 	return cfg
 }
 
-// takeOverEmpty starts a node with an empty disk under the id of a stopped member, as
-// --rejoin-empty does when the members cannot replace that member.
+// takeOverEmpty starts a node with an empty disk and the id of a stopped member. That is what --rejoin-empty
+// does when the cluster cannot replace the member with a node that has a new id.
 func takeOverEmpty(t *testing.T, lost *Node, running ...*Node) *Node {
 	t.Helper()
 	cfg := restartConfig(lost, running...)
@@ -120,8 +120,8 @@ func TestNextNodeWaitsForTheReplacement(t *testing.T) {
 	})
 }
 
-// A node that has adopted a lost member's id serves requests, but is not in sync until it has merged from
-// every other replica. The surviving node stays ready meanwhile.
+// An empty node that has taken over the id of a lost member serves requests, but does not report that it is
+// in sync until it has merged the data of every other replica. The surviving node stays ready meanwhile.
 func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)

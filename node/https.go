@@ -70,7 +70,7 @@ func (n *Node) watchCertificate() {
 func (n *Node) certificateNames() certificate.Names {
 	hosts := []string{n.cfg.AdvertiseHost}
 	for _, address := range []string{n.cfg.Listen, n.cfg.Admin} {
-		host, _, _ := net.SplitHostPort(address) // the address was validated with the configuration
+		host, _, _ := net.SplitHostPort(address) // cannot fail: the address was validated with the configuration
 		hosts = append(hosts, host)
 	}
 	for _, name := range n.cfg.Web.AllowedHosts {

@@ -21,8 +21,8 @@ import (
 // implements [admin.Inspector].
 type inspector struct{ *Node }
 
-// Cluster describes the cluster as this node sees it: the nodes, the newest layout and any rebalancing in
-// progress.
+// Cluster describes the cluster as this node sees it: the nodes, the newest ring layout and any rebalancing
+// in progress.
 func (i inspector) Cluster() schema.Cluster {
 	view := i.Views().Current()
 	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessMode(i.gate)}
@@ -58,8 +58,8 @@ func (i inspector) Cluster() schema.Cluster {
 	return out
 }
 
-// describeLayout converts a layout for the admin API. It also adds the layout's members and their partition
-// counts to nodes.
+// describeLayout converts a ring layout to its form in the admin API. It also adds the layout's members and
+// their partition counts to the map nodes.
 func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *schema.Layout {
 	names := make(map[kv.NodeID]string)
 	for _, m := range l.Members() {
@@ -107,8 +107,8 @@ func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 	return out
 }
 
-// Replica returns all local records of a key: the node's own, those held as a fallback for other nodes, and
-// the one in quarantine.
+// Replica returns all records that this node stores for a key: its own copy, those held for unreachable
+// replicas (hinted handoff), and the one in quarantine.
 func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.StoredRecord, error) {
 	own, hints, err := i.Core.Replica().Inspect(key)
 	if err != nil {
@@ -150,8 +150,8 @@ func (i inspector) readValues(key kv.Key, target kv.NodeID, r kv.Record) ([][]by
 	return values, nil
 }
 
-// Partitions calls fn with each local record in a range of partitions. If hints is true, it lists the records
-// held as a fallback for other nodes instead.
+// Partitions calls fn with each local record in a range of partitions. If the argument hints is true, it
+// lists the records held for unreachable replicas (hinted handoff) instead.
 func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(admin.StoredRecord) error) error {
 	emit := func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {
@@ -173,8 +173,8 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 	return nil
 }
 
-// scanHints calls fn with each record in a range of partitions that this node holds as a fallback for another
-// node.
+// scanHints calls fn with each record in a range of partitions that this node holds for another node, for
+// hinted handoff.
 func (i inspector) scanHints(first, last uint16, fn func(kv.Slot, kv.Record) error) error {
 	targets, err := i.Store().HintTargets()
 	if err != nil {
@@ -225,7 +225,8 @@ func (n *Node) describeMachine() *schema.Machine {
 	store := n.Store().Stats()
 	m := &schema.Machine{
 		Uptime: time.Since(n.started).Seconds(),
-		// The store's table files may use half of the limit. The rest is for clients and compactions.
+		// The storage engine's SSTable files may use half of the open file limit. The rest is for clients and
+		// compactions.
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
@@ -233,9 +234,9 @@ func (n *Node) describeMachine() *schema.Machine {
 	}
 	files, err := fdlimit.Get()
 	if err != nil {
-		files = math.MaxInt32 // the failure was already logged at startup
+		files = math.MaxInt32 // treat the limit as unlimited; the error was already logged at startup
 	}
-	m.OpenFiles = min(files, math.MaxInt32) // JavaScript clients would misread a very large number
+	m.OpenFiles = min(files, math.MaxInt32) // cap the limit, because JavaScript clients would misread a very large number
 	if cert, err := n.certificate.Get(nil); err == nil {
 		m.CertificateExpiry = cert.Leaf.NotAfter
 	}

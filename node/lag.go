@@ -15,21 +15,22 @@ import (
 // The meter runs only while its value is being queried, because waking up a hundred times a second would cost
 // more than everything else that an idle node does.
 type lagMeter struct {
-	lag     atomic.Int64  // moving average of the lag, in nanoseconds
-	queried atomic.Bool   // whether the lag was queried since the last sample
+	lag     atomic.Int64  // moving average of how late timers fire, in nanoseconds
+	queried atomic.Bool   // whether averageLag was called since the last sample
 	once    sync.Once     // creates the wakeup channel
-	wakeup  chan struct{} // signaled when the lag is queried, to wake a sleeping meter
+	wakeup  chan struct{} // signaled by averageLag, so that a paused meter resumes sampling
 }
 
 const (
 	lagSampleInterval = 10 * time.Millisecond
-	// highLagThreshold is the lag, averaged over a few tenths of a second, above which the machine counts as
-	// overloaded. An idle machine has a tenth of that.
+	// highLagThreshold is the scheduler lag (how late timers fire), averaged over a few tenths of a second,
+	// above which the machine counts as overloaded. An idle machine has a tenth of that.
 	highLagThreshold = 2 * time.Millisecond
-	// lagSmoothing sets the moving average: each new sample has a weight of 1/lagSmoothing.
+	// lagSmoothing controls the moving average of the scheduler lag: each new sample has a weight of
+	// 1/lagSmoothing.
 	lagSmoothing = 16
-	// lagIdleSamples is the number of samples without a query after which the meter sleeps. By then a past
-	// overload has faded from the average.
+	// lagIdleSamples is how many samples of the scheduler lag are taken without anyone reading the average
+	// before sampling pauses. By then a past overload has faded from the average.
 	lagIdleSamples = 4 * lagSmoothing
 )
 
@@ -38,7 +39,7 @@ func (s *lagMeter) wakeupChan() chan struct{} {
 	return s.wakeup
 }
 
-// run samples the scheduler lag until ctx is done.
+// run measures how late timers fire, until ctx is done.
 func (s *lagMeter) run(ctx context.Context) {
 	timer := time.NewTimer(lagSampleInterval)
 	defer timer.Stop()
@@ -69,7 +70,7 @@ func (s *lagMeter) run(ctx context.Context) {
 // isHigh reports whether the scheduler lag shows that the machine is overloaded.
 func (s *lagMeter) isHigh() bool { return s.averageLag() > highLagThreshold }
 
-// averageLag returns the moving average of the scheduler lag, and wakes the meter if it is sleeping.
+// averageLag returns the moving average of how late timers fire, and resumes sampling if it has paused.
 func (s *lagMeter) averageLag() time.Duration {
 	if !s.queried.Load() && !s.queried.Swap(true) {
 		notify.Set(s.wakeupChan())

@@ -23,7 +23,7 @@ func TestLagOfIdleMachine(t *testing.T) {
 	})
 }
 
-// The lag meter sleeps while it is not queried, and resumes sampling at the next query.
+// The meter of scheduler lag stops sampling while nobody reads it, and resumes at the next read.
 func TestLagMeterSleepsWhenUnused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var s lagMeter

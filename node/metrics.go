@@ -131,7 +131,8 @@ func (n *Node) collectWhatIf(emit emitter) {
 	}
 }
 
-// addWhatIfOption exports the estimates that read and write quorums have in common, and returns their labels.
+// addWhatIfOption exports the estimated failure ratio and latencies for one read or write quorum size, and
+// returns the labels of those metrics.
 func (s emitter) addWhatIfOption(prefix, count string, o whatif.Option) (labels []string) {
 	labels = []string{"n", strconv.Itoa(o.N), count, strconv.Itoa(o.Count)}
 	s.addGauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
@@ -232,7 +233,7 @@ type repairSample struct {
 	at         time.Time
 	ledger     recovery.Stats
 	registered bool
-	lag        time.Duration // average scheduler lag
+	lag        time.Duration // average scheduler lag: how late timers fire
 	yielding   bool          // whether repairs are slowed down in favor of client requests
 }
 
@@ -350,8 +351,8 @@ type namedMember struct {
 	name string
 }
 
-// otherMembers returns the members of all active layouts except this node. Each name occurs once, and the
-// newest layout takes precedence.
+// otherMembers returns the cluster members other than this node, from both the old and the new ring layout
+// during a rebalancing. Each name occurs once, and the newest layout takes precedence.
 func (n *Node) otherMembers() []namedMember {
 	var all []namedMember
 	for _, l := range n.Views().Current().Active() {
@@ -373,8 +374,8 @@ type hintBacklog struct {
 	dropped      uint64
 }
 
-// formerMembers is the label for the hints of all nodes that have left the cluster. They share one label, so
-// that the number of labels stays bounded.
+// formerMembers is the metric label for the hints addressed to nodes that have left the cluster. All such
+// nodes share one label, so that the number of labels stays bounded.
 const formerMembers = "(former members)"
 
 // groupHintsByMember returns the hint backlog of every member, even if it is empty, followed by one entry for

@@ -148,8 +148,8 @@ func TestGroupHintsByMember(t *testing.T) {
 	}
 }
 
-// The age of an anti-entropy exchange that never happened is unknown. The age of the oldest waiting tombstone
-// is 0 if there is none.
+// The metric for the age of the last anti-entropy exchange has no value if there never was one. The metric
+// for the age of the oldest tombstone that awaits garbage collection is 0 if there is none.
 func TestAgeMetrics(t *testing.T) {
 	at := time.Unix(50, 0)
 	for _, c := range []struct {

@@ -58,27 +58,31 @@ type Node struct {
 	log     *zap.Logger
 	started time.Time // when the node started gossip
 
-	dir              *datadir.Dir
-	gossip           *membership.Gossip
-	tcp              *transport.TCP
-	peerAddr         string // the advertised address of the peer transport
-	api              *api.Server
-	redis            *resp.Server // nil if the node has no Redis port
-	hub              *resp.Hub    // pub/sub subscriptions of Redis clients
-	waits            *resp.Waits  // Redis clients that are blocked in commands such as BLPOP
-	runner           *resp.Runner
-	registry         *prometheus.Registry
-	certificate      certificateSource
-	tlsPort          *tlsport.Port // TLS for the client, admin and Redis ports
-	secrets          secretState
-	lag              lagMeter
-	inbound          *inboundProber
-	outbound         *outboundProber
-	loss             lossDetector
-	gate             *access.Gate
-	admins           atomic.Pointer[adminTokens]
-	accessSynced     atomic.Bool // whether the access table was synced with enough members since the start
-	usesStoredAccess atomic.Bool // whether the node gave up waiting and uses its stored access table
+	dir         *datadir.Dir
+	gossip      *membership.Gossip
+	tcp         *transport.TCP
+	peerAddr    string // the advertised address of the peer transport
+	api         *api.Server
+	redis       *resp.Server // nil if the node has no Redis port
+	hub         *resp.Hub    // pub/sub subscriptions of Redis clients
+	waits       *resp.Waits  // Redis clients that are blocked in commands such as BLPOP
+	runner      *resp.Runner
+	registry    *prometheus.Registry
+	certificate certificateSource
+	tlsPort     *tlsport.Port // TLS for the client, admin and Redis ports
+	secrets     secretState
+	lag         lagMeter
+	inbound     *inboundProber
+	outbound    *outboundProber
+	loss        lossDetector
+	gate        *access.Gate
+	admins      atomic.Pointer[adminTokens]
+	// accessSynced is true once enough members have synced their access tokens with this node since it
+	// started.
+	accessSynced atomic.Bool
+	// usesStoredAccess is true if the node gave up waiting for the members, and uses the access tokens on its
+	// disk.
+	usesStoredAccess atomic.Bool
 	audit            *audit.Log
 	adminStreams     *streamListener
 	adminTransport   *http.Transport // carries requests to the admin APIs of other nodes
@@ -201,7 +205,7 @@ func (n *Node) openListeners() error {
 	return nil
 }
 
-// startGossip starts the gossip protocol, which distributes the layouts and detects failed nodes.
+// startGossip starts the gossip protocol, which distributes the ring layouts and detects failed nodes.
 func (n *Node) startGossip() error {
 	n.started = time.Now()
 	shared, err := n.shouldShareName()
@@ -239,8 +243,8 @@ func (n *Node) peerAddress() string {
 	return n.cfg.advertisedAddress(n.cfg.advertiseIP.String(), n.listeners.peer.Addr().String())
 }
 
-// connectPeers creates the TCP transport, connects the core to it, and starts the background checks of the
-// other nodes.
+// connectPeers creates the TCP transport between nodes, attaches it to the node's data path (n.Core), and
+// starts the background checks of the other nodes.
 func (n *Node) connectPeers() error {
 	n.peerAddr = n.peerAddress()
 	n.inbound, n.outbound = newInboundProber(n), &outboundProber{Node: n}
@@ -333,8 +337,8 @@ func randomUint64() uint64 {
 // gossipDiscovery reports the nodes that gossip has found. It implements [core.Discovery].
 type gossipDiscovery struct{ *membership.Gossip }
 
-// KnownNodes returns the members of the view that gossip has seen, and the other live nodes of the same
-// cluster.
+// KnownNodes returns the members of v's ring layouts that gossip has seen, plus the other live nodes of the
+// same cluster.
 func (n gossipDiscovery) KnownNodes(v ring.View) (met []ring.Member) {
 	for _, p := range n.Peers() {
 		if _, member := v.Member(p.ID); member || p.State == membership.Alive && p.Cluster == v.Cluster() {
@@ -344,9 +348,9 @@ func (n gossipDiscovery) KnownNodes(v ring.View) (met []ring.Member) {
 	return met
 }
 
-// resolvePeer returns the peer address of a node. It returns false for a node that has left the cluster,
-// because another node may now use the address. The exception is a node that a minority removed, which must
-// be contacted to settle which side remains.
+// resolvePeer returns the address of a node's peer port. It returns false for a node that has left the
+// cluster, because another node may now use the address. The exception is a node that was removed by only a
+// minority of the members. It must still be contacted, to settle which side remains in the cluster.
 func (n *Node) resolvePeer(id kv.NodeID) (address string, ok bool) {
 	if n.PendingLayouts().IsGone(id) && len(n.PendingLayouts().RemovedBy(id)) == 0 {
 		return "", false
@@ -379,8 +383,8 @@ func (n *Node) disconnectDeparted() {
 	}
 }
 
-// watchService serves the change watchers of a node's clients. It ends them as soon as the node begins to
-// stop.
+// watchService serves the clients that watch keys for changes. It ends their watches as soon as the node
+// begins to stop.
 type watchService struct{ *Node }
 
 // Watch is like [core.Core.Watch], but also returns when the node begins to stop.

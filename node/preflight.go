@@ -19,7 +19,8 @@ import (
 )
 
 // Preflight checks whether a node could start with the given configuration. It tests the certificate, the
-// ports, the disk and the seeds. It creates no files, and other nodes do not register it.
+// ports, the disk and the seeds. It creates no files, and does not appear in the other nodes' membership
+// lists.
 func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding {
 	cfg, err := cfg.withDefaults()
 	if err != nil {

@@ -30,20 +30,21 @@ import (
 // method numbers belong to package peer.
 const methodCallBack transport.Method = 128
 
-// Limits and timing of the rounds in which a node asks others to call it back.
+// Limits and timing of the reachability check, in which a node periodically asks others to connect back to
+// it.
 const (
 	maxCallersPerRound     = 5
 	maxConcurrentCallBacks = 16
-	// The time between rounds is callRetryDelay while this node is alone or unreachable, and callInterval
-	// otherwise.
+	// The time between two reachability checks is callRetryDelay while this node is alone or unreachable, and
+	// callInterval otherwise.
 	callRetryDelay = 2 * time.Second
 	callInterval   = 30 * time.Second
-	// callTimeout limits one call back. callGrace is the extra time that this node may take to process the
-	// call, so that a busy node does not consider itself unreachable.
+	// callTimeout limits one attempt of another node to connect back to this one. callGrace is the extra time
+	// allowed for this node's own processing, so that a busy node does not consider itself unreachable.
 	callTimeout = 3 * time.Second
 	callGrace   = 5 * time.Second
-	// maxFailedRounds is the number of consecutive failed rounds after which the node considers itself
-	// unreachable.
+	// maxFailedRounds is the number of consecutive failed reachability checks after which the node considers
+	// itself unreachable.
 	maxFailedRounds = 2
 )
 
@@ -51,8 +52,8 @@ const (
 // addresses. An empty string means success.
 type callBackResult struct{ peer, gossip string }
 
-// majorityFailure returns the number of replies that report a problem, and one of the problems, if they come
-// from a majority of the nodes that were asked. Otherwise it returns 0. A missing reply does not count as a
+// majorityFailure checks whether a majority of the nodes that were asked to connect back report a problem. If
+// so, it returns their number and one of the problems, and otherwise 0. A missing reply does not count as a
 // failure, because the other node may be slow or unreachable itself.
 func majorityFailure(requested int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
 	for _, a := range replies {
@@ -67,12 +68,12 @@ func majorityFailure(requested int, replies []callBackResult, problem func(callB
 }
 
 // inboundProber checks whether other nodes can reach this node at its advertised addresses, by asking some of
-// them to call back. It also serves the same request for other nodes.
+// them to connect back to it. It also serves the same request for other nodes.
 type inboundProber struct {
 	*Node
 
 	started   atomic.Bool   // whether the transport has been created
-	semaphore chan struct{} // limits the calls back that this node makes concurrently
+	semaphore chan struct{} // limits how many nodes this node connects back to concurrently
 	// diagnosis says why the node is unreachable, with a remedy. It is nil if the node is reachable, or if
 	// that is unknown.
 	diagnosis atomic.Pointer[string]
@@ -114,8 +115,8 @@ func (c *inboundProber) run() {
 	}
 }
 
-// recordRound updates the diagnosis after a round, and logs when the node becomes unreachable or reachable.
-// failed is the number of consecutive failed rounds.
+// recordRound stores the result of one reachability check, and logs when the node becomes unreachable or
+// reachable. The argument failed is the number of consecutive failed checks.
 func (c *inboundProber) recordRound(why string, failed int) {
 	before := c.currentProblem()
 	switch {
@@ -130,8 +131,8 @@ func (c *inboundProber) recordRound(why string, failed int) {
 	}
 }
 
-// runRound asks a few random live nodes to call back, and returns the diagnosis. It picks only nodes of the
-// same cluster, because others would reject the connection.
+// runRound asks a few random live nodes to connect back to this node. The result why says why this node is
+// unreachable, or is "". It picks only nodes of the same cluster, because others would reject the connection.
 func (c *inboundProber) runRound() (requested, replied int, why string) {
 	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer
@@ -158,8 +159,8 @@ func (c *inboundProber) runRound() (requested, replied int, why string) {
 	return len(others), len(replies), c.diagnoseResults(len(others), replies)
 }
 
-// diagnoseResults returns a message for the operator if a majority of the nodes could not call back, and ""
-// otherwise.
+// diagnoseResults returns a message for the operator if a majority of the nodes could not connect back to
+// this node, and "" otherwise.
 func (c *inboundProber) diagnoseResults(requested int, replies []callBackResult) string {
 	const text = "%d of %d other nodes cannot reach this node at %s, the address that it advertises for %s (%s): " +
 		"after a crash and a restart at a new address, this resolves itself within about ten seconds; otherwise " +
@@ -200,8 +201,8 @@ func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
 	return a, nil
 }
 
-// wrapHandler returns a transport handler that serves requests for a call back, and passes all other requests
-// to next.
+// wrapHandler returns a transport handler that serves other nodes' requests to connect back to them, and
+// passes all other requests to next.
 func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		if req.Method != methodCallBack {
@@ -241,7 +242,8 @@ func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Reques
 	}.encode())
 }
 
-// maxReasonBytes limits the length of each error text in the reply to a call back request.
+// maxReasonBytes limits the length of each error text that a node returns when it fails to connect back to
+// the requester.
 const maxReasonBytes = 200
 
 // failureReason returns the truncated text of a connection error, or "" if err is nil.
@@ -343,8 +345,8 @@ func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 	return conn.Close()
 }
 
-// dialTargets returns the other members of all active layouts. It omits removed and replaced members, which
-// need not be reachable and may share their name with a new node.
+// dialTargets returns the other members of the current ring layouts, whose reachability is to be checked. It
+// omits removed and replaced members, which need not be reachable and may share their name with a new node.
 func (l *outboundProber) dialTargets() []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().ActiveView().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
 }
@@ -364,7 +366,7 @@ func (l *outboundProber) lastError(id kv.NodeID) error {
 func (l *outboundProber) listUnreachable() (all []schema.UnreachablePeer) {
 	for _, m := range l.dialTargets() {
 		if err := l.lastError(m.ID); err != nil {
-			address, _ := l.gossip.Resolve(m.ID) // every member has an address
+			address, _ := l.gossip.Resolve(m.ID) // cannot fail: gossip has an address for every member
 			all = append(all, schema.UnreachablePeer{
 				Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID),
 			})

@@ -23,8 +23,8 @@ const (
 	maxConcurrentProbes = 16
 	probeTimeout        = 3 * time.Second
 	probeRetryDelay     = 200 * time.Millisecond
-	// A change request waits up to discoveryTimeout for a new node that has only just started, and looks for
-	// it every discoveryRetryDelay.
+	// A request to add a node waits up to discoveryTimeout for that node to appear, since it may only just
+	// have started. It looks for the node every discoveryRetryDelay.
 	discoveryTimeout    = 3 * time.Second
 	discoveryRetryDelay = 100 * time.Millisecond
 )
@@ -33,8 +33,8 @@ const (
 // implements [admin.Rebalancer].
 type changeService struct{ *Node }
 
-// Plan computes the rebalancing that a change request would cause, without starting it. For new nodes it also
-// tests connectivity with the members.
+// Plan computes the rebalancing that a requested topology change would cause, without starting it. For new
+// nodes it also tests connectivity with the members.
 func (o changeService) Plan(ctx context.Context, request rebalance.ChangeRequest) (rebalance.Plan, error) {
 	known := o.Survey(ctx)
 	if joining := joiningNames(request); len(joining) > 0 {
@@ -48,7 +48,7 @@ func (o changeService) Plan(ctx context.Context, request rebalance.ChangeRequest
 	return request.Plan(known)
 }
 
-// joiningNames returns the names of the nodes that a change request would add to the cluster.
+// joiningNames returns the names of the nodes that a requested topology change would add to the cluster.
 func joiningNames(o rebalance.ChangeRequest) []string {
 	switch {
 	case o.Kind == rebalance.KindJoin:
@@ -59,15 +59,16 @@ func joiningNames(o rebalance.ChangeRequest) []string {
 	return nil
 }
 
-// allRespond reports whether, for each name, some node with that name has replied to the survey.
+// allRespond reports whether, for each name, some node with that name has replied to the request for its
+// status.
 func allRespond(names []string, all []rebalance.Node) bool {
 	return !slices.ContainsFunc(names, func(name string) bool {
 		return !slices.ContainsFunc(all, func(n rebalance.Node) bool { return n.Name == name && n.Status != nil })
 	})
 }
 
-// Apply plans a change request and starts the rebalancing. If basis is not empty, the plan must still be the
-// one that the operator has reviewed.
+// Apply plans a requested topology change and starts the rebalancing. If the argument basis is not empty, it
+// is the fingerprint of the plan that the operator has reviewed, and the new plan must match it.
 func (o changeService) Apply(ctx context.Context, request rebalance.ChangeRequest, basis string) (rebalance.Plan, error) {
 	plan, err := o.Plan(ctx, request)
 	switch {
@@ -83,7 +84,7 @@ func (o changeService) Apply(ctx context.Context, request rebalance.ChangeReques
 }
 
 // probeConnectivity tests whether each joining node and each member can reach one another, and records the
-// failures in known.
+// failures in the given cluster state.
 func (o changeService) probeConnectivity(ctx context.Context, request rebalance.ChangeRequest, known rebalance.ClusterState) {
 	var mu sync.Mutex
 	var group errgroup.Group

@@ -48,8 +48,9 @@ func TestNewcomer(t *testing.T) {
 	}
 }
 
-// If a join is cancelled after the node has copied its share, the copies go to quarantine. Otherwise a later
-// join could bring back keys that were deleted in the meantime.
+// If a join is cancelled after the new node has copied its share of the data, the node moves those records to
+// quarantine, where they are not served. Otherwise a later join could bring back keys that were deleted in
+// the meantime.
 func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -95,7 +96,7 @@ func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	}
 }
 
-// After a layout change, each record is stored on its new replicas and nowhere else. It can be read through
+// After a rebalancing, each record is stored on its new replicas and nowhere else. It can be read through
 // every node, and its tombstone is garbage-collected after a delete.
 func TestCleanupAfterRebalancing(t *testing.T) {
 	t.Parallel()
@@ -139,7 +140,7 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 		held, unowned := uint64(0), uint64(0)
 		for _, n := range nodes {
 			if len(n.Views().Durable().Retired()) == 0 {
-				return false // this node has not received the new layout yet
+				return false // this node has not received the new ring layout yet
 			}
 			unowned += n.RepairStats().Cleanup.Unowned
 			for p := range uint16(partitions) {
@@ -218,8 +219,8 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	}
 }
 
-// A node that a minority has removed can restart immediately as a new node, even before the others have
-// noticed that the old process has exited.
+// A node that was removed by only a minority of the members can restart immediately as a new node, even
+// before the others have noticed that the old process has exited.
 func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -282,8 +283,9 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	n := startNode(t, former)
 	waitFor(t, "the node is ready under another name", func() bool {
 		got := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
-		// A node that exits because of a name conflict does not announce that. The others may list it as
-		// alive under the old name for a while, which makes it exit again.
+		// A node that exits because of a name conflict does not announce its exit. The other nodes may
+		// therefore still list it under the old name, which causes another conflict. Restart it if that
+		// happens.
 		if strings.Contains(got.body, "belongs to node n3") {
 			if err := n.Close(); err != nil {
 				t.Error(err)

@@ -201,8 +201,8 @@ func TestExpiredNotifications(t *testing.T) {
 	}
 }
 
-// A home node writes internal records for collections and for groups of keys. Those writes must not produce
-// "del" events.
+// In a linearizable bucket, nodes write internal bookkeeping records for collections and transactions. Those
+// writes must not produce "del" events.
 func TestNoSpuriousDeleteEvents(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -215,7 +215,8 @@ func TestNoSpuriousDeleteEvents(t *testing.T) {
 		run(fmt.Sprintf("RPUSH list%d a", i), fmt.Sprintf("HSET hash%d a 1 b 2", i), fmt.Sprintf("MSET a%d 1 b%d 2", i, i))
 		want = append(want, fmt.Sprintf("rpush list%d", i), fmt.Sprintf("hset hash%d", i), fmt.Sprintf("set b%d", i))
 	}
-	run("DEL list0 hash0", "SET ~ v") // "~" is also the name of the group's internal record, and clients may use it
+	// The key "~" also holds the bucket's internal transaction log, but clients may still use it.
+	run("DEL list0 hash0", "SET ~ v")
 	events.awaitEvents(append(want[3:], "del list0", "del hash0", "set ~")...)
 	if got := slices.Compact(events.sortedRemovals()); !slices.Equal(got, []string{"del hash0", "del list0"}) {
 		t.Errorf("got %q", got)

@@ -63,8 +63,9 @@ func TestScriptsAreSerialized(t *testing.T) {
 	}
 }
 
-// A new cluster serves its first Redis commands while a member is down, and creates a linearizable bucket
-// with key groups for them. A node that has never learned which release the member runs creates no bucket.
+// A new cluster serves its first Redis commands even while a member is down, by creating a linearizable
+// bucket that supports multi-key transactions. However, a node creates no bucket if it has never learned
+// which release the missing member runs.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -74,7 +75,7 @@ func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	// A restart makes n2 forget the release of n3.
+	// Restart n2, so that it forgets which software release n3 runs.
 	stopNodes(t, nodes[1])
 	nodes[1].cfg.Repairs.Patience = 1
 	nodes[1] = startNode(t, restartConfig(nodes[1], nodes[0]))
@@ -126,8 +127,8 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// duplicatingPrograms sends each procedure twice and returns the second reply. It simulates a retry after a
-// lost reply.
+// duplicatingPrograms sends each Redis command, script or transaction twice to the node that runs it, and
+// returns the second reply. It simulates a retry after a lost reply.
 type duplicatingPrograms struct{ resp.Procedures }
 
 func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Procedure) ([]byte, error) {
@@ -138,13 +139,14 @@ func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Procedure) (
 	return r.Procedures.Run(ctx, p)
 }
 
-// lostBatches simulates a home node that dies before it has sent the messages that its scripts published.
+// lostBatches simulates a node that runs a script and then dies before it has sent the pub/sub messages that
+// the script published.
 type lostBatches struct{ resp.Messages }
 
 func (lostBatches) PublishBatches(context.Context, []resp.Batch) {}
 
-// The messages of a retried script arrive exactly once, whether or not the node that ran the script has sent
-// them.
+// The pub/sub messages of a retried script arrive exactly once, whether or not the node that ran the first
+// attempt has sent them.
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -211,8 +213,8 @@ func lastReplyLine(t *testing.T, n *Node, commands string, lines int) (last stri
 	return strings.TrimSpace(last)
 }
 
-// A node sends only a script's SHA to the key's home node. If the home lacks the script, it runs nothing
-// until it has received the source, and the client does not notice.
+// A node forwards only a script's SHA to the node that runs it. If that node lacks the script, it runs
+// nothing until it has received the source, and the client does not notice.
 func TestScriptsTravelBySHA(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

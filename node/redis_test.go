@@ -68,7 +68,7 @@ func TestRedisMetrics(t *testing.T) {
 	nodes := startRedis(t, 3)
 	runRedis(t, nodes[0], "SET k word")
 	runRedis(t, nodes[0], "GET k")
-	runRedis(t, nodes[0], "INCR k") // fails through the client's own mistake
+	runRedis(t, nodes[0], "INCR k") // a client error, which must not count as a failure
 	for _, n := range nodes[1:] {
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
@@ -127,13 +127,13 @@ func incrementWatched(ctx context.Context, tx *client.Tx) error {
 	return err
 }
 
-// The reply of a procedure is stored with its key so that retries can be detected. Commands with large values
-// and large collections must work despite that.
+// The reply to a Redis command is stored in the key's record, so that retries can be detected. Commands with
+// large values and large collections must work despite that.
 func TestLargeValuesOfHomes(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	large := strings.Repeat("x", 100_000)
-	for _, n := range nodes { // one of the nodes is the key's home, and the others forward to it
+	for _, n := range nodes { // one of the nodes runs the key's commands, and the others forward to it
 		c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
 		defer c.Close()
 		if err := c.Set(t.Context(), "large", large, 0).Err(); err != nil {
@@ -145,8 +145,8 @@ func TestLargeValuesOfHomes(t *testing.T) {
 		if got, err := c.Get(t.Context(), "large").Result(); got != "small" || err != nil {
 			t.Errorf("GET: %q, %v", got, err)
 		}
-		// Under the race detector, a write of 1000 items takes longer than the timeout for a call to the home
-		// node.
+		// Under the race detector, a write of 1000 items takes longer than the timeout for forwarding a
+		// command to the node that runs it.
 		if testing.Short() {
 			continue
 		}
@@ -222,7 +222,7 @@ func (c *blockedClient) readElement(t *testing.T) string {
 	return strings.TrimSpace(lines[4])
 }
 
-// listHomedAt returns a list name whose home, the node that orders its writes, is n.
+// listHomedAt returns the name of a list whose writes are ordered by the node n (the list's home).
 func listHomedAt(t *testing.T, n *Node) string {
 	t.Helper()
 	for i := range 1000 {
@@ -294,8 +294,8 @@ func popAvailable(t *testing.T, n *Node, list string) string {
 	return (&blockedClient{conn, bufio.NewReader(conn)}).readElement(t)
 }
 
-// Blocked clients keep their order when the key's home node stops and another takes over, and again when the
-// first node returns.
+// Clients blocked on a list keep their order when the node that runs the list's commands stops and another
+// takes over, and again when the first node returns.
 func TestBlockedClientsSurviveFailover(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -330,14 +330,14 @@ func TestBlockedClientsSurviveFailover(t *testing.T) {
 	}
 }
 
-// unansweredCalls simulates a home node whose wake-up calls never reach the blocked clients, as when their
-// nodes are paused.
+// unansweredCalls simulates lost wake-up calls: clients blocked on a list are never notified of a new
+// element, as when their nodes are paused.
 type unansweredCalls struct{ resp.Homes }
 
 func (unansweredCalls) Wake(kv.NodeID, uint64, func(error)) {}
 
-// A blocking pop returns an element that exists during its whole wait, even if no wake-up call from the home
-// node reaches any client.
+// A blocking pop returns an element that is in the list during its whole wait, even if all notifications that
+// should wake the blocked clients are lost.
 func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

@@ -25,8 +25,8 @@ import (
 // to be alive. That node may have been stopped only a moment ago.
 var ErrHolderAlive = errors.New("another node with this name still appears to be alive: the name becomes free once that node is down")
 
-// quitWithRemedy makes Wait return because the other nodes reject this process. It adds the remedy to the
-// error.
+// quitWithRemedy makes [Node.Wait] return the given error, which says why the other nodes reject this
+// process. It adds advice for the operator to the error.
 func (n *Node) quitWithRemedy(why error) {
 	remedy := "stop the other process first; if %s is a copy of its data directory, start this node with an empty directory and another name"
 	if errors.Is(why, recovery.ErrReplaced) {
@@ -39,8 +39,8 @@ func (n *Node) quitWithRemedy(why error) {
 	n.gossip.Yield(fmt.Errorf("node %s is exiting: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
 }
 
-// takeOverError stops a node that cannot replace the member of the same name by a layout change.
-// [Node.Rejoin] then gives the node that member's id.
+// takeOverError stops an empty node that cannot join the ring with its own id in place of the lost member of
+// the same name. [Node.Rejoin] then gives the node that member's id for its next start.
 type takeOverError struct {
 	id  kv.NodeID
 	why string
@@ -101,7 +101,8 @@ func (n *Node) findNamesake() (ring.Member, bool) {
 	return ring.Member{}, false
 }
 
-// isMemberOrJoining reports whether this node is a member, or is part of the proposed layout.
+// isMemberOrJoining reports whether this node is a cluster member, or is in a proposed ring layout that would
+// make it one.
 func (n *Node) isMemberOrJoining() bool {
 	_, is := n.PendingLayouts().PendingView().Member(n.ID())
 	return is
@@ -127,28 +128,31 @@ func (n *Node) shouldShareName() (bool, error) {
 type replaceMode uint8
 
 const (
-	// replaceLater means to wait, because some members may still be starting, or another replacement goes
-	// first.
+	// replaceLater means to wait before replacing the lost member, because some members may still be
+	// starting, or because another replacement goes first.
 	replaceLater replaceMode = iota
-	// replaceWithNewID means that the members change the layout, and the node joins under its own id.
+	// replaceWithNewID means that the node joins with its own id, and the ring layout changes to put it in
+	// the lost member's place.
 	replaceWithNewID
-	// takeOverID means that the node adopts the lost member's id, and the layout does not change.
+	// takeOverID means that the node restarts with the lost member's id, so the ring layout does not change.
 	takeOverID
 )
 
 const (
 	replacePollInterval = time.Second
-	// replaceTimeout is how long the node waits for other members to start, or for the members to accept the
-	// replacement, before it adopts the lost member's id.
+	// replaceTimeout is how long an empty node tries to replace a lost member by joining with its own id.
+	// During that time it waits for other members to start, or to accept the replacement. Afterwards it takes
+	// over the lost member's id instead.
 	replaceTimeout = 10 * time.Second
 )
 
-// chooseReplaceMode decides how the node self replaces a member that has been down for the given time. For
-// takeOverID it also returns why a layout change is not possible.
+// chooseReplaceMode decides how this node, whose id is self, replaces a member that has been down for the
+// given time. It can join with its own id, which changes the ring layout, or take over the member's id. In
+// the second case the function also returns why the layout cannot change.
 //
 // A layout change needs a majority of the members, and completes only when all other members are up. So if
-// another member is down, or a rebalancing is waiting for the lost member, adopting the lost member's id
-// serves clients sooner.
+// another member is down, or a rebalancing is waiting for the lost member, taking over the id serves clients
+// sooner.
 func chooseReplaceMode(k rebalance.ClusterState, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
 	if n := surveyedNode(k, lost.ID); n.Status != nil {
 		return replaceLater, "" // the member has replied, so it is not down despite what gossip says
@@ -179,7 +183,7 @@ func chooseReplaceMode(k rebalance.ClusterState, self kv.NodeID, lost ring.Membe
 	return replaceWithNewID, ""
 }
 
-// surveyedNode returns the survey's entry for a node, or a zero entry if the node was not surveyed.
+// surveyedNode returns a node's entry in the collected cluster state k, or a zero entry if it has none.
 func surveyedNode(k rebalance.ClusterState, id kv.NodeID) (n rebalance.Node) {
 	if at := slices.IndexFunc(k.All, func(n rebalance.Node) bool { return n.ID == id }); at >= 0 {
 		n = k.All[at]
@@ -205,7 +209,7 @@ type replacer struct {
 
 	downSince    time.Time // when the member was first seen down; zero if it is not down
 	refusedSince time.Time // when the members first rejected the replacement; zero if they have not
-	lastLogged   string    // the last message of logOnce
+	lastLogged   string    // the last message that logOnce has logged
 }
 
 func (s *replacer) run() {
@@ -220,13 +224,14 @@ func (s *replacer) run() {
 	}
 }
 
-// tryReplace makes one attempt to replace the lost member. It returns a [takeOverError] if the node must
-// restart under that member's id.
+// tryReplace makes one attempt to replace the lost member with this node. It returns a [takeOverError] if the
+// node must restart with that member's id.
 func (s *replacer) tryReplace(ctx context.Context) error {
 	if _, down := s.findLostMember(); !down {
 		return nil
 	}
-	// The survey also syncs the layouts, so check the lost member again afterward.
+	// Querying the other nodes also updates this node's ring layouts, so look up the lost member again
+	// afterward.
 	known := s.Survey(ctx)
 	lost, down := s.findLostMember()
 	if !down {
@@ -271,15 +276,15 @@ func (s *replacer) findLostMember() (ring.Member, bool) {
 	return m, true
 }
 
-// requestReplacement asks a member to replace the lost member with this node. It does nothing if that member
-// can still reach the lost one.
+// requestReplacement asks a live member to replace the lost member with this node. It does nothing if the
+// live member can still reach the lost one.
 func (s *replacer) requestReplacement(ctx context.Context, known rebalance.ClusterState, lost ring.Member) error {
 	at := slices.IndexFunc(known.All, func(n rebalance.Node) bool {
 		_, member := known.View.Member(n.ID)
 		return member && n.Status != nil
 	})
 	if at < 0 {
-		return nil // no member replied to the survey, so try again later
+		return nil // no member replied to the status request, so try again later
 	}
 	target := "/change?" + url.Values{"order": {string(rebalance.KindReplace)}, "nodes": {lost.Name}}.Encode()
 	var plan rebalance.Plan

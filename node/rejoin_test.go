@@ -198,9 +198,9 @@ func TestRejoinRefuses(t *testing.T) {
 	}
 }
 
-// surveyWithLosses returns a survey of a cluster with the members n1, n2 and so on, whose ids are 1, 2 and so
-// on. The members named in lost do not reply. For each name in replacements there is a new node, whose id is
-// the member's plus 10.
+// surveyWithLosses returns the state of a cluster with the members n1, n2 and so on, whose ids are 1, 2 and
+// so on. The members named in the argument lost do not reply. For each name in replacements there is a new
+// node, whose id is the member's plus 10.
 func surveyWithLosses(t *testing.T, members int, lost, replacements string) rebalance.ClusterState {
 	t.Helper()
 	var k rebalance.ClusterState
@@ -229,7 +229,8 @@ func surveyWithLosses(t *testing.T, members int, lost, replacements string) reba
 	return k
 }
 
-// In each case a new node n3 with the id 13 is to replace the lost member n3.
+// A new node must wait, join with its own id, or take over the lost member's id, depending on the state of
+// the other members. In each case the new node has the id 13, and replaces the lost member n3.
 func TestChooseReplaceMode(t *testing.T) {
 	for _, c := range []struct {
 		name               string
@@ -271,7 +272,8 @@ func TestChooseReplaceMode(t *testing.T) {
 	}
 }
 
-// In a cluster of two, the survivor is not a majority, so the new node adopts the lost member's id.
+// In a cluster of two, the survivor is not a majority and cannot change the ring layout, so the new node must
+// take over the lost member's id.
 func TestChooseReplaceModeWithTwoMembers(t *testing.T) {
 	t.Parallel()
 	k := surveyWithLosses(t, 2, "n2", "n2")

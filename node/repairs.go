@@ -66,8 +66,8 @@ func (m *repairService) Repairs() schema.RepairState {
 // alarm.
 func (m *repairService) AcknowledgeLoss() error { return m.loss.acknowledgeLoss() }
 
-// ConfirmStart lets the node serve without waiting for the members to confirm its start, on an operator's
-// request.
+// ConfirmStart lets the node serve requests without waiting for the members to confirm that its disk was not
+// rolled back. An operator requests this.
 func (m *repairService) ConfirmStart() error {
 	if _, member := m.Views().Current().Member(m.ID()); !member {
 		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
@@ -76,7 +76,8 @@ func (m *repairService) ConfirmStart() error {
 	return nil
 }
 
-// Quarantine returns a page of the records in quarantine.
+// Quarantine returns a page of the records that the node has set aside for an operator's review, for example
+// after its disk was rolled back.
 func (m *repairService) Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error) {
 	return m.Core.Quarantine().List(ctx, after, limit)
 }

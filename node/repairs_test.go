@@ -191,7 +191,7 @@ func listQuarantine(t *testing.T, n *Node) map[string]quarantineEntry {
 	return out
 }
 
-// resolveQuarantined restores or discards a quarantined record. It returns the outcome for the record's
+// resolveQuarantined restores or discards a quarantined record. It returns what became of the record's
 // siblings, and whether the record has left quarantine.
 func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (became quarantine.SiblingResult, removed bool) {
 	t.Helper()
@@ -257,7 +257,8 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	}
 	remove("tombstone", "2")
 	backup := copyDataDir(t, nodes[held])
-	// Start both nodes before waiting for either, because each needs the other to confirm its start.
+	// Start both nodes before waiting for either, because each becomes ready only after the other has
+	// confirmed that its disk was not rolled back.
 	for _, i := range []int{held, stopped} {
 		nodes[i] = startNode(t, cfgs[i])
 	}
@@ -327,8 +328,8 @@ func TestRestoreFromQuarantine(t *testing.T) {
 // configurations restart the nodes on the same addresses.
 func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
 	t.Helper()
-	// IDMemory must be short too. A forwarded delete has a write id, and its tombstone is kept for as long as
-	// the write can be retried.
+	// IDMemory, the time for which write ids are remembered, must be short too. A forwarded delete has a
+	// write id, and its tombstone is kept for as long as the write can be retried.
 	return startReapingWith(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
 }
 
@@ -418,7 +419,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	refused("a record that awaits review", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
 }
 
-// failingRequests makes the quarantine's reads fail while failing is set.
+// failingRequests makes the cluster reads that check quarantined records fail while its field failing is set.
 type failingRequests struct {
 	quarantine.Requests
 
@@ -432,8 +433,8 @@ func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordina
 	return d.Requests.Get(ctx, req)
 }
 
-// A restore from quarantine can be retried after an unknown outcome. A record that two nodes hold in
-// quarantine is restored only once.
+// A restore from quarantine can be retried after an error that leaves open whether it was applied. A record
+// that two nodes hold in quarantine is restored only once.
 func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	t.Parallel()
 	first := testConfig(t, 0, 2, nil)
@@ -446,8 +447,8 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
-	// Block the quarantine's reads until both nodes have quarantined the record. Otherwise the first node
-	// would still find the record on the second.
+	// Make the reads that check quarantined records fail until both nodes have quarantined the record.
+	// Otherwise the first node would still find the record on the second.
 	var failing atomic.Bool
 	failing.Store(true)
 	for _, n := range []*Node{n1, n2} {

@@ -39,7 +39,7 @@ type secretState struct {
 	ordered atomic.Pointer[secret.Set] // the secrets with the active one first; see [secret.Use.Order]
 
 	mu      sync.Mutex // guards the fields below; never held during I/O
-	listed  secret.Set // the same secrets, in the order of the file
+	listed  secret.Set // the secrets in the order in which the secret file lists them
 	use     secret.Use
 	problem string // why the secret file is being ignored; empty if it is not
 }
@@ -48,8 +48,8 @@ type secretState struct {
 // of them.
 func (n *Node) currentSecrets() secret.Set { return *n.secrets.ordered.Load() }
 
-// loadSecretUse loads from disk which secret the node used before the restart, and makes that one active
-// again.
+// loadSecretUse reads from disk which cluster secret the node signed and encrypted with before its restart,
+// and makes that one active again.
 func (n *Node) loadSecretUse() error {
 	stored, err := n.Store().GetMeta(core.MetadataSecrets)
 	if err != nil {
@@ -143,8 +143,8 @@ func (n *Node) rotateSecrets(listed secret.Set) error {
 }
 
 // applySecrets installs the listed secrets in all components. allKnowFirst says whether every node accepts
-// the first one, so that it may become active. The new state is published last, so that the node reports a
-// secret to others only when it really accepts it.
+// the first secret, so that this node may start to sign and encrypt with it. The new state is published last,
+// so that the node tells others that it accepts a secret only when it really does.
 func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	n.secrets.mu.Lock()
 	use := n.secrets.use

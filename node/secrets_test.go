@@ -22,7 +22,7 @@ func TestSecretsFollowTheFile(t *testing.T) {
 		if err := os.WriteFile(cfg.SecretFile, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		listed, _ := secret.Parse(text) // nil for an invalid file
+		listed, _ := secret.Parse(text) // ignore the error: listed is nil for an invalid file
 		return listed
 	}
 	write(old)

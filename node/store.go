@@ -23,8 +23,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// openStore opens the data directory and the core on top of it. If the directory's node has left the cluster,
-// the directory gets a new id.
+// openStore opens the data directory, and creates the node's data path (n.Core) on top of it. If the
+// directory belongs to a node that has left the cluster, it is given a new node id.
 func (n *Node) openStore() (err error) {
 	if n.dir, err = datadir.Open(n.cfg.Dir, n.cfg.Name, randomUint64); err != nil {
 		return err
@@ -53,7 +53,8 @@ func (n *Node) openStore() (err error) {
 	return n.dir.ClearPending()
 }
 
-// openCore opens the storage engine in the data directory, and creates the core.
+// openCore opens the storage engine in the data directory, and creates the node's data path (n.Core) on top
+// of it.
 func (n *Node) openCore(options badgerengine.Options, store storage.Options) error {
 	engine, err := badgerengine.Open(n.dir, options)
 	if err != nil {
@@ -104,9 +105,10 @@ func readBootID() string {
 	return strings.TrimSpace(string(id))
 }
 
-// setWatermarks sets the free-space thresholds in o. The engine may need reserve bytes at any moment, and a
-// full disk would crash the process, so a smaller MinFree is raised. Metadata writes still use a threshold
-// below the configured value, so that the node can start with as little free space as the operator allowed.
+// setWatermarks sets in o the free disk space below which writes are rejected. A configured MinFree is raised
+// if it does not cover reserve, the number of bytes that the storage engine may need at any moment, because a
+// full disk would crash the process. Metadata writes then get a threshold below the configured value, so that
+// the node can still start with as little free space as the operator allowed.
 func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
 	requested, minimum := n.cfg.MinFree, watermark.MinLow(reserve)
 	switch {

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// A MinFree below the engine's needs is raised with a warning. The threshold for metadata stays low, so that
-// the node can still start.
+// A MinFree below the disk space that the storage engine needs is raised, with a warning. The free-space
+// threshold for metadata writes stays low, so that the node can still start.
 func TestSmallMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
 	least := watermark.MinLow(reserve)
@@ -41,8 +41,8 @@ func TestSmallMinFreeIsRaised(t *testing.T) {
 	}
 }
 
-// If the log of a killed node is damaged, reads do not count the node until it has recovered its acknowledged
-// writes from the others. With an undamaged log, the node counts immediately.
+// If the write-ahead log of a killed node is damaged, the node does not count toward read quorums until it
+// has recovered its acknowledged writes from the others. With an undamaged log, it counts immediately.
 func TestDamagedLog(t *testing.T) {
 	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)

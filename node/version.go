@@ -23,7 +23,7 @@ func Version() string {
 const revisionDigits = 12
 
 func versionOf(info *debug.BuildInfo) string {
-	// the last two forms mean that the module has no tag
+	// "(devel)" and "v0.0.0-..." mean that the module has no version tag
 	if v := info.Main.Version; v != "" && v != "(devel)" && !strings.HasPrefix(v, "v0.0.0-") {
 		return strings.TrimPrefix(v, "v")
 	}

@@ -33,7 +33,7 @@ const (
 // Message describes the sender's table. It serves as both request and reply.
 type Message[T Table[T]] struct {
 	Digest uint64 // digest of the sender's table
-	Table  T      // the sender's table, or empty if the digest may be enough
+	Table  T      // the sender's table; empty if only the digest is sent
 }
 
 // Reply returns the reply to the message m, which includes the local table only if the digests differ. The

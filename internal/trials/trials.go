@@ -13,10 +13,10 @@ import (
 	"strconv"
 	"strings"
 
-	_ "pgregory.net/rapid" // whose flag is set below
+	_ "pgregory.net/rapid" // registers the flag rapid.checks, which is set below
 )
 
-// divisor is the factor by which the number of runs is reduced if tests do not run at full size.
+// divisor divides the number of random runs in tests, unless TRIALS is "all" or a number.
 var divisor = divisorFor(os.Getenv("TRIALS"))
 
 func divisorFor(setting string) uint64 {
@@ -26,7 +26,8 @@ func divisorFor(setting string) uint64 {
 	return 5
 }
 
-// multiplier scales the full number of runs. It is 0 if tests run at a reduced size.
+// multiplier multiplies the number of random runs in tests if TRIALS is a number. It is 1 for TRIALS=all, and
+// otherwise 0.
 var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // package rapid takes its number of checks from a flag
@@ -36,10 +37,12 @@ func init() { //nolint:gochecknoinits // package rapid takes its number of check
 	}
 }
 
-// All reports whether tests run at their full size.
+// All reports whether the environment variable TRIALS asks tests to make all of their random runs, and not
+// just a fraction.
 func All() bool { return multiplier > 0 }
 
-// Of returns the number of runs to make for a test whose full size is runs. The result is at least 1.
+// Of scales runs, a test's full number of random runs, by the environment variable TRIALS. The result is at
+// least 1.
 func Of(runs uint64) uint64 {
 	if All() {
 		return runs * multiplier

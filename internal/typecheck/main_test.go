@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The check must fail where a cross build fails, and only there.
+// checkPlatform must report errors for exactly the packages that would fail to cross-compile.
 func TestCheckPlatform(t *testing.T) {
 	for platform, want := range map[string]string{
 		"linux/amd64":   "",

@@ -11,28 +11,30 @@ import (
 // Cursor marks how far a client has received the changes of a bucket. The zero Cursor means that it has
 // received nothing.
 type Cursor struct {
-	// Delivered has, for each node, the sequence number up to which the client has received all changes.
+	// Delivered holds, for each node, the sequence number up to which the client has received that node's
+	// changes.
 	Delivered Positions
-	// Until and Next are set while some nodes scan their records. Until has those nodes' sequence numbers
-	// from the start of the scan, which move to Delivered when it finishes. Next is the first Merkle leaf
-	// that has not been scanned.
+	// Until and Next are set while some nodes are scanning their records for changes that the client has
+	// missed. Until holds those nodes' sequence numbers at the start of the scan. They are merged into
+	// Delivered when the scan finishes. Next is the first Merkle leaf that has not been scanned.
 	Until Positions
 	Next  Leaf
-	// Partial is set if the cursor does not yet cover the events that were delivered with it, and more is about to follow.
-	// A client that resumed here would receive the same events again. Partial is not part of the token.
+	// Partial is set on a cursor in the middle of a batch of events. Such a cursor does not yet cover the
+	// events that were delivered with it, so a client that resumed from it would receive them again.
+	// [Cursor.Token] does not encode Partial.
 	Partial bool
 }
 
-// IsZero reports whether the cursor has no position on any node.
+// IsZero reports whether the cursor is empty, as for a client that has not received any node's changes yet.
 func (c Cursor) IsZero() bool { return len(c.Delivered)+len(c.Until) == 0 }
 
-// Equal reports whether both cursors resume at the same place.
+// Equal reports whether a watch would resume at the same point from both cursors. It ignores Partial.
 func (c Cursor) Equal(o Cursor) bool {
 	return c.Next == o.Next && c.Delivered.Equal(o.Delivered) && c.Until.Equal(o.Until)
 }
 
-// Positions maps node IDs (as actors) to sequence numbers (as counters), sorted by node. A Positions value is
-// immutable.
+// Positions maps each node to a sequence number in that node's series of changes. It reuses the version
+// vector type, with node IDs as actors and sequence numbers as counters. It is sorted by node, and immutable.
 type Positions = vclock.Clock
 
 // Leaf is the index of a Merkle leaf across all partitions, numbered partition by partition.
@@ -61,7 +63,8 @@ func withoutNode(p Positions, node kv.NodeID) Positions {
 	return slices.DeleteFunc(slices.Clone(p), func(d vclock.Dot) bool { return d.Actor == vclock.Actor(node) })
 }
 
-// Token packs the cursor into a causal context token, so that it can be sealed and given to a client.
+// Token stores the cursor in the fields of a causal context token, so that it can be signed and given to a
+// client like one.
 func (c Cursor) Token() vclock.Token {
 	return vclock.Token{Floor: c.Delivered, Seen: c.Until, Reap: uint64(c.Next)}
 }
@@ -69,19 +72,22 @@ func (c Cursor) Token() vclock.Token {
 // CursorFromToken is the inverse of [Cursor.Token].
 func CursorFromToken(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
-		// Release 0.3 issued cursors that kept the leaf of a failed scan. The next scan must not start there.
+		// No scan is in progress, so ignore the token's Merkle leaf. Release 0.3 left it set after a failed
+		// scan, and the next scan must not start there.
 		return Cursor{Delivered: t.Floor}
 	}
 	return Cursor{Delivered: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
 }
 
-// advanceNode returns c with the position of one node advanced to until.
+// advanceNode returns c, updated to say that the client has received the node's changes up to the sequence
+// number until.
 func (c Cursor) advanceNode(node kv.NodeID, until kv.Moment) Cursor {
 	c.Delivered = c.Delivered.Merge(singlePosition(node, until))
 	return c
 }
 
-// scanningNodes returns the nodes that take part in the cursor's scan.
+// scanningNodes returns the nodes that are scanning their records for changes that the cursor's client has
+// missed.
 func (c Cursor) scanningNodes() []kv.NodeID {
 	nodes := make([]kv.NodeID, len(c.Until))
 	for i, d := range c.Until {
@@ -90,21 +96,24 @@ func (c Cursor) scanningNodes() []kv.NodeID {
 	return nodes
 }
 
-// abandonScan gives up a scan whose nodes are all unreachable, so that the client is not cut off from the other nodes. The
-// unreachable nodes keep their old positions, and their next scan starts at the first leaf. lacking are the reachable nodes
-// that need a scan. The error is never nil.
+// abandonScan gives up a scan for missed changes when all the scanning nodes are unreachable, so that the
+// client can still receive changes from the other nodes. The cursor keeps its old sequence numbers for the
+// unreachable nodes, and their next scan starts over at the first Merkle leaf. The argument lacking lists the
+// reachable nodes that need a scan. The error is never nil.
 func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
 	case len(c.Delivered) > 0 || c.Next == 0:
 		return Cursor{Delivered: c.Delivered}, errNoReply
 	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return positionOf(c.Until, id) == 0 }):
-		// The first listing has no old positions from which to detect garbage-collected deletes.
+		// This was the client's first scan, so the cursor has no earlier sequence numbers from which to
+		// detect garbage-collected deletes. The client must start over.
 		return c, errMustReset
 	}
 	return c, errNoReply
 }
 
-// finishScan returns the cursor that results from completing c's scan.
+// finishScan returns the cursor to use once the nodes have finished scanning their records for missed
+// changes.
 func (c Cursor) finishScan() Cursor { return Cursor{Delivered: c.Delivered.Merge(c.Until)} }
 
 // deliveredUpTo returns the sequence number up to which the client has received a node's changes in a

@@ -30,7 +30,8 @@ type Event struct {
 	expires int64 // the next time at which the key or one of its values expires; 0 means never
 }
 
-// noteExpiry lowers e.expires to at, unless at is 0.
+// noteExpiry sets e.expires to the given time if that is the earliest expiry so far. It ignores 0, which
+// means never.
 func (e *Event) noteExpiry(at int64) {
 	if at != 0 && (e.expires == 0 || at < e.expires) {
 		e.expires = at
@@ -52,8 +53,9 @@ func (e *Event) size() int {
 const (
 	maxConcurrentReads = 32
 	readTimeout        = 5 * time.Second
-	// maxItemsPerChange is the largest number of changed collection items of one key that are read
-	// individually. Reading an item ensures that a quorum has the reported version.
+	// maxItemsPerChange limits how many changed items (set members, hash fields and so on) of one key are
+	// read individually before its event is sent. Reading an item ensures that a quorum has the changed
+	// version.
 	maxItemsPerChange = 16
 )
 
@@ -82,8 +84,9 @@ func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, erro
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
-// readEvent reads a key with a monotonic read that includes every reported version, so an event is never
-// older than one whose read finished earlier. It returns nil if the key does not exist and was not deleted.
+// readEvent reads the current state of a changed key. The read is monotonic and includes every version that
+// the nodes have reported, so an event is never older than one whose read finished earlier. It returns nil if
+// the key does not exist and was not deleted.
 func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
@@ -112,15 +115,16 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 		return e, nil
 	}
 	e.ExpiredAt = expiredAt(absence, items)
-	collected := len(own.Clock) > 0 && absence.Own.Absent() // the tombstone was garbage-collected since the report
+	// True if the key's tombstone has been garbage-collected since a node reported the change.
+	collected := len(own.Clock) > 0 && absence.Own.Absent()
 	if e.ExpiredAt == 0 && !removed && !collected && !showsDelete(absence) {
 		return nil, nil //nolint:nilnil // the change is not visible to clients
 	}
 	return e, nil
 }
 
-// readItems reads the reported collection items of a change, if there are few, so that a quorum has them
-// before the key is queried. It reports whether any of them has been removed.
+// readItems reads each changed collection item of a key, unless there are too many. The reads ensure that a
+// quorum has the items before the whole key is queried. It reports whether any of the items has been removed.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -135,9 +139,9 @@ func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error
 	return removed, nil
 }
 
-// expiredAt returns when a missing key expired, or 0 if it is missing for another reason. The record of an
-// expiry outlives the key, which may have been created and deleted again since. itemsChanged says that the
-// change involves collection items, which an expiry never does.
+// expiredAt returns the time at which a missing key expired, or 0 if it is missing for another reason. A
+// stored expiry time is not proof enough, because the key may have been created and deleted again since.
+// itemsChanged says that collection items of the key have changed, which an expiry never causes.
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
@@ -158,18 +162,21 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	return a.Cutoff.Time().UnixMilli()
 }
 
-// showsDelete reports whether the replicas hold evidence that a missing key was deleted. Without evidence
-// there is no event: a key's home (the replica that orders its writes) also writes bookkeeping records, and
-// the items of a new collection may still be in transit, in which case their arrival causes the event.
+// showsDelete reports whether the replicas hold evidence, such as a tombstone, that a missing key was
+// deleted. Without evidence, clients get no event, because a missing key can be reported as changed for two
+// other reasons. In a linearizable bucket, the change may be internal bookkeeping. Or the items of a new
+// collection may still be in transit, and their arrival will cause the event.
 func showsDelete(a *coordinator.Absence) bool {
-	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0 // an exclusive write that lost a race was rolled back
+	// True if a set-if-absent write lost against a concurrent one and was rolled back.
+	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0
 	return withdrawn ||
 		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
 		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })
 }
 
-// readOptions returns the options for reading a record. A record written with a larger n than the bucket's is
-// always read with that n, because quorums over different replica sets may disagree.
+// readOptions returns the options for a quorum read of a changed record. If the record was written with a
+// higher replication factor than the bucket's, the read uses that factor, because quorums over different
+// replica sets may disagree.
 func (w *Hub) readOptions(n kv.News) coordinator.Options {
 	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTimeout}
 	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
@@ -184,14 +191,15 @@ func (w *Hub) getRecord(ctx context.Context, n kv.News) (coordinator.GetResult, 
 	}
 	got, err := w.reader.Get(ctx, g)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
-		g.N = int(n.NMax) // the record was written with a smaller n than the bucket's
+		g.N = int(n.NMax) // retry with the record's replication factor, which may be lower than the bucket's
 		got, err = w.reader.Get(ctx, g)
 	}
 	return got, err
 }
 
-// queryKey adds the data that a plain read of the record misses: counters that were only incremented, and
-// collection types. If the key is missing, the result describes what the replicas hold instead.
+// queryKey adds to e what a plain read of the key misses: the value of a counter that was incremented but
+// never set, and the types of the key's collections. If the key is missing, the result describes what the
+// replicas hold instead, such as tombstones.
 func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
 	l := coordinator.Query{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
 	looked, err := w.reader.Query(ctx, l)
@@ -211,19 +219,23 @@ func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator
 	return l.Absence, nil
 }
 
-// change merges the nodes' reports about one key. Its size is bounded, however many collection items of the
-// key have changed.
+// change combines the nodes' reports that the records of one key have changed. Its size is bounded, however
+// many collection items of the key have changed.
 type change struct {
-	key       kv.Key
-	records   []kv.News // the key's own record and up to maxItemsPerChange items, each merged over all reports
-	digests   []uint64  // digests of all reported records; nil if truncated
-	truncated bool      // more records changed than are listed
-	at        kv.Moment // sequence number of the last report; meaningful only if all reports come from one node
-	origins   []origin  // earlier reports that cover the whole change; nil if it is new
-	logIndex  int       // index of the change in the feed's log
+	key kv.Key
+	// records holds one merged report for each changed record: the key's own, and up to maxItemsPerChange
+	// collection items.
+	records   []kv.News
+	digests   []uint64 // digests of all reported records; nil if truncated
+	truncated bool     // whether more collection items changed than fit into records
+	// at is the sequence number of the last change. It is meaningful only if all reports come from one node.
+	at kv.Moment
+	// origins lists earlier reports of the same record versions. It is nil if any version is new.
+	origins  []origin
+	logIndex int // index of the change in the bucket's log of recent events
 }
 
-// add merges one more report into the change.
+// add merges a node's report of a changed record into c.
 func (c *change) add(n kv.News) {
 	c.at = max(c.at, n.At)
 	switch i := slices.IndexFunc(c.records, func(r kv.News) bool { return r.Key == n.Key }); {
@@ -240,8 +252,9 @@ func (c *change) add(n kv.News) {
 	}
 }
 
-// AppendChange adds a record to the reply of a scan, which visits the items of a collection consecutively. An
-// event needs only the first few items, so a collection of any size takes bounded space in the reply.
+// AppendChange appends the changed record n to news, the reply to a scan for missed changes. It keeps only
+// the first few items of each collection, which is all that an event needs, so a collection of any size takes
+// bounded space. The items of a collection must be appended consecutively.
 func AppendChange(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news
@@ -254,13 +267,14 @@ func AppendChange(news []kv.News, n kv.News) []kv.News {
 	return append(news, n)
 }
 
-// isWatched reports whether changes of a record produce events. Receipts do not, because they only track
-// retries.
+// isWatched reports whether a change of the record k produces an event for a client that watches prefix.
+// Receipts, the internal records that deduplicate retried increments, never do.
 func isWatched(k kv.Key, prefix string) bool {
 	return k.Kind != kv.ItemReceipt && strings.HasPrefix(k.Name, prefix)
 }
 
-// groupByKey merges the reports into one change per key, ordered by each key's last report.
+// groupByKey merges the reports of changed records into one change per key, ordered by each key's last
+// report.
 func groupByKey(news []kv.News, prefix string) []*change {
 	byName, order := make(map[string]*change), []*change(nil)
 	for _, n := range slices.Backward(news) {

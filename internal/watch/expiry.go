@@ -15,21 +15,24 @@ import (
 )
 
 const (
-	// expiryDelay is how long after an expiry a replica reports it. The node that then reads the key must
-	// also consider it expired, and the hybrid clocks of two nodes differ by about the latency between them.
+	// expiryDelay is how long a replica waits after a key has expired before it reports the key as changed.
+	// The delay ensures that the node that then reads the key also considers it expired, although their
+	// hybrid clocks differ by about the latency between them.
 	expiryDelay = 250 * time.Millisecond
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
-	expiryBatch      = 128 // number of keys touched or listed at a time
-	// sweepLead is the least time by which a sweep starts ahead of the first expiry that the queue has no room for.
+	expiryBatch      = 128 // number of keys that are listed, or reported as expired, at a time
+	// sweepLead is how early, at least, the bucket is listed again to fetch the expiry times that did not fit
+	// into the expiry queue. It is measured back from the first of those times.
 	sweepLead = 10 * time.Second
-	// trackingTime is how long a tracker keeps running after the last request from a feed. Feeds send one at
-	// least every pollWait.
+	// trackingTime is how long a node keeps tracking a bucket's expiries after the last poll for the bucket's
+	// changes. While a bucket is watched, a poll arrives at least every pollWait.
 	trackingTime = 3 * pollWait
 	never        = math.MaxInt64
 )
 
-// trackExpiries starts a tracker for the bucket, or keeps the running one alive.
+// trackExpiries starts a goroutine that reports the bucket's keys as changed when they expire, or keeps the
+// running one alive.
 func (w *Hub) trackExpiries(bucket string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -41,7 +44,7 @@ func (w *Hub) trackExpiries(bucket string) {
 	w.requested[bucket] = time.Now()
 }
 
-// runTracker drives a tracker until no feed has requested its bucket's changes for trackingTime.
+// runTracker runs an expiry tracker until no node has polled for its bucket's changes for trackingTime.
 func (w *Hub) runTracker(t *expiryTracker) {
 	t.yield = func() { w.yieldToSim("expiry", xxhash.Sum64String(t.bucket)) }
 	for w.base.Err() == nil && w.keepTracking(t.bucket) {
@@ -52,7 +55,7 @@ func (w *Hub) runTracker(t *expiryTracker) {
 	}
 }
 
-// keepTracking reports whether the bucket is still watched, and unregisters its tracker if not.
+// keepTracking reports whether the bucket is still watched, and unregisters its expiry tracker if not.
 func (w *Hub) keepTracking(bucket string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -64,35 +67,38 @@ func (w *Hub) keepTracking(bucket string) bool {
 	return false
 }
 
-// expiryTracker touches this node's records of one bucket when they expire.
+// expiryTracker reports this node's records of one bucket as changed ("touches" them) when they expire, so
+// that watchers get an event.
 //
-// It learns of expiries in two ways. A sweep lists the whole bucket, and finds the TTLs that were set before anybody watched.
-// After that, the tracker follows the node's changes. Only the earliest expiries are kept in memory; another sweep fetches
-// the next ones shortly before they are due.
+// It learns of expiries in two ways. A sweep lists the whole bucket, and finds the TTLs that were set before
+// anybody watched. After that, the tracker follows the node's changes. Only the earliest expiries are kept in
+// memory; another sweep fetches the next ones shortly before they are due. The first sweep also touches
+// records that have already expired, for the sake of watchers that were disconnected.
 //
-// The first sweep also touches records that have already expired, for the sake of watchers that were disconnected. All times
-// are Unix milliseconds of hybrid time.
+// All times are Unix milliseconds by the hybrid logical clock.
 type expiryTracker struct {
 	store  Store
 	reader Reader
 	bucket string
 	queue  *expiryQueue
-	yield  func() // lets the simulation order goroutines
+	yield  func() // called so that the deterministic simulation can order goroutines
 
-	logs     *bucketLogs // log records with stuck writes, which the tracker also finds and retries
+	// logs tracks the records that list committed but unapplied writes in a linearizable bucket. The tracker
+	// also gets such writes applied if they are stuck.
+	logs     *bucketLogs
 	prompted time.Time
 
 	since kv.Moment // sequence number up to which changes have been processed
-	// settled is a time that was at least expiryDelay in the past when any unprocessed change was made. If
-	// such a change has an expiry up to settled, its own event already shows the key as expired. This also
-	// keeps one touch from causing another.
+	// settled is the time up to which expiries in newly changed records need not be queued. Every unprocessed
+	// change was made at least expiryDelay after this time, so its own event already shows such a key as
+	// expired. This also keeps the report of an expiry, which counts as a change, from causing another.
 	settled int64
-	// unknownFrom is the time from which expiries may be missing from the queue because the tracker has not
-	// seen all changes.
+	// unknownFrom is the earliest expiry time that may be missing from the queue because the tracker has not
+	// seen all changes of the bucket.
 	unknownFrom int64
 
-	sweep     *sweep        // sweep in progress; nil between sweeps
-	sweepTime time.Duration // how long the last sweep took
+	sweep     *sweep        // current pass over the bucket's keys; nil if there is none
+	sweepTime time.Duration // how long the last pass over the bucket's keys took
 }
 
 func newExpiryTracker(store Store, reader Reader, bucket string, queueBytes int) *expiryTracker {
@@ -100,15 +106,16 @@ func newExpiryTracker(store Store, reader Reader, bucket string, queueBytes int)
 	return &expiryTracker{store: store, reader: reader, bucket: bucket, queue: newExpiryQueue(queueBytes), logs: logs}
 }
 
-// sweep is the progress of one pass over the bucket.
+// sweep holds the progress of one pass over all keys of a bucket, which collects their expiry times.
 type sweep struct {
 	from  int64  // expiries before this time are already queued or reported
 	after string // the last key that was listed
 	began time.Time
 }
 
-// doWork does a bounded amount of work. If there is none, it waits up to a second for a change or the next
-// expiry.
+// doWork runs one step of the expiry tracker: it processes new changes, and then reports a batch of expired
+// keys or lists a batch of the bucket's keys. If there is nothing to do, it waits up to a second for a change
+// or the next expiry.
 func (t *expiryTracker) doWork(ctx context.Context) error {
 	t.promptHomes(ctx)
 	now := t.store.Now()
@@ -122,13 +129,15 @@ func (t *expiryTracker) doWork(ctx context.Context) error {
 		return err
 	}
 	t.settled = due
-	if t.queue.earliestTime() <= due { // touch before the sweep continues, so that overdue keys cannot overflow the queue
+	// Report expired keys before listing more, so that overdue keys cannot overflow the queue.
+	if t.queue.earliestTime() <= due {
 		return t.touchExpired(ctx, due)
 	}
 	return t.continueSweep()
 }
 
-// followChanges updates the queue with the records that have changed, so an extended or removed TTL causes no event.
+// followChanges updates the expiry queue from the records that have changed. A key whose TTL was extended or
+// removed therefore causes no event at its old expiry time.
 func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) error {
 	reply, err := t.store.Changes(ctx, ChangesRequest{Bucket: t.bucket, Since: t.since, Wait: wait})
 	t.yield()
@@ -150,7 +159,8 @@ func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) e
 	return nil
 }
 
-// touchExpired reports the next batch of keys that expired up to due. They return to the queue if that fails.
+// touchExpired reports to watchers the next batch of keys whose expiry time is at or before due. If that
+// fails, the keys return to the expiry queue.
 func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
 	var keys []kv.Key
 	first := t.queue.earliestTime()
@@ -166,7 +176,8 @@ func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
 	return err
 }
 
-// startSweep starts a sweep if expiries that are missing from the queue are about to become due.
+// startSweep starts a new pass over the bucket's keys if expiry times that are missing from the queue are
+// about to become due.
 func (t *expiryTracker) startSweep(now time.Time) {
 	horizon := t.queue.horizon
 	soon := horizon <= now.Add(max(sweepLead, 2*t.sweepTime)).UnixMilli()
@@ -177,7 +188,8 @@ func (t *expiryTracker) startSweep(now time.Time) {
 	}
 }
 
-// continueSweep lists the next batch of keys, if a sweep is in progress.
+// continueSweep lists the next batch of the bucket's keys and queues their expiry times, if such a pass is in
+// progress.
 func (t *expiryTracker) continueSweep() error {
 	s := t.sweep
 	if s == nil {
@@ -196,7 +208,8 @@ func (t *expiryTracker) continueSweep() error {
 	return err
 }
 
-// nextExpiry returns the first time, not before from, at which a key or one of its values expires. r is the key's own record.
+// nextExpiry returns the first time at which a key or one of its values expires, ignoring times before the
+// argument from. r is the key's own record, not that of a collection item.
 func nextExpiry(r kv.Record, from int64) int64 {
 	next := int64(never)
 	consider := func(at int64) {
@@ -234,7 +247,7 @@ func newExpiryQueue(limit int) *expiryQueue {
 	return &expiryQueue{byName: make(map[string]*expiry), limit: limit, horizon: never}
 }
 
-// earliestTime returns the time of the first expiry, or never.
+// earliestTime returns the earliest expiry time in the queue, or the constant never if the queue is empty.
 func (q *expiryQueue) earliestTime() int64 {
 	if len(q.entries) == 0 {
 		return never
@@ -242,7 +255,8 @@ func (q *expiryQueue) earliestTime() int64 {
 	return q.entries[0].at
 }
 
-// add queues an expiry, unless it is beyond the horizon or the key has an earlier one.
+// add queues a key's expiry time. It does nothing if an earlier time is queued for the key, or if the time is
+// at or after q.horizon, from which on the queue has no room.
 func (q *expiryQueue) add(name string, at int64) {
 	if e := q.byName[name]; at >= q.horizon || e != nil && e.at <= at {
 		return
@@ -256,7 +270,8 @@ func (q *expiryQueue) add(name string, at int64) {
 	}
 }
 
-// dropLatest frees a quarter of the queue, and moves the horizon to the first expiry that it drops.
+// dropLatest drops the latest expiry times until a quarter of the queue's memory is free. It lowers q.horizon
+// to the earliest time that it drops.
 func (q *expiryQueue) dropLatest() {
 	for _, e := range slices.SortedFunc(slices.Values(q.entries), func(a, b *expiry) int { return cmp.Compare(b.at, a.at) }) {
 		if q.bytes <= q.limit/4*3 {

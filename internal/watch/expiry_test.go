@@ -21,7 +21,7 @@ type fakeStore struct {
 	news    []kv.News
 	lost    kv.Moment // changes up to this sequence number cannot be listed
 	changed chan struct{}
-	touched map[string][]int64 // times at which each key was touched
+	touched map[string][]int64 // times at which each key was reported as changed by Touch
 	sweeps  int
 	calls   int
 }
@@ -115,8 +115,8 @@ func (s *fakeStore) Touch(_ context.Context, keys []kv.Key) error {
 	return nil
 }
 
-// checkTouches checks that each expired key was touched on time and no more than most times, and that no
-// other key was touched.
+// checkTouches checks that Touch was called for each expired key on time, and for no other key. The argument
+// most limits the calls per key.
 func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	t.Helper()
 	s.mu.Lock()
@@ -129,7 +129,8 @@ func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	}
 }
 
-// runSmallTracker runs a tracker with a small queue for the duration d, and calls between after each step.
+// runSmallTracker runs an expiry tracker with a small queue for the duration d. It calls the function between
+// after each step of the tracker.
 func runSmallTracker(t *testing.T, s *fakeStore, d time.Duration, between func()) {
 	t.Helper()
 	const limit = 400 * expiryOverhead
@@ -153,7 +154,7 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 		touches, sweeps int
 	}{
 		{"spread out", 100 * time.Millisecond, 1, 30},
-		{"all at the same time", 0, 2, 3}, // the second sweep finds the queued keys again
+		{"all at the same time", 0, 2, 3}, // the second pass over the bucket finds the queued keys again
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -172,7 +173,7 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 }
 
 func TestTrackerFollowsChangedTTLs(t *testing.T) {
-	for _, overflow := range []bool{false, true} { // true: the store's list of recent changes overflows
+	for _, overflow := range []bool{false, true} { // if true, the store's list of recent changes overflows
 		synctest.Test(t, func(t *testing.T) {
 			s := newFakeStore()
 			for _, name := range []string{"same", "extended", "shortened", "far"} {

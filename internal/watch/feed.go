@@ -17,44 +17,48 @@ type feed struct {
 	w      *Hub
 	bucket string
 
-	// clients is the number of watchers, and idleSince the time at which it dropped to zero. Both are guarded
-	// by w.mu.
+	// clients is the number of clients that watch the bucket. idleSince is the time at which that number
+	// dropped to zero. Both are guarded by w.mu.
 	clients   int
 	idleSince time.Time
 
 	mu      sync.Mutex
 	log     []logEntry
-	dropped int // number of entries evicted, which is also the index of log[0]
+	dropped int // number of entries evicted from log, and so the absolute index of log[0]
 	size    int
 	members map[kv.NodeID]*member
-	changed chan struct{} // closed and replaced whenever the log or a member's state changes
+	// changed is closed and replaced whenever log or members changes, to wake the waiting clients.
+	changed chan struct{}
 	digests *digestCache
-	// ticks is a logical clock that orders the start of the feed's reads relative to what clients have received.
-	ticks    tick
-	inFlight map[tick]struct{} // start ticks of the batches of reads that are not in the log yet
+	// ticks is a logical clock that advances whenever a batch of changed keys is read. It tells whether a
+	// read began before or after a client last received the same key.
+	ticks tick
+	// inFlight holds the start tick of each batch of reads whose events are not in the log yet.
+	inFlight map[tick]struct{}
 }
 
-// tick is a reading of a feed's logical clock.
+// tick is a reading of the logical clock that orders a feed's reads of changed keys.
 type tick uint64
 
-// logEntry is an element of a feed's log, in one of two forms. With change set, it is a change that node
-// reported; event is nil if, for example, another node reported it first. Without change, it is a checkpoint:
-// a client that has reached the node's sequence number from advances to at.
+// logEntry is an element of a feed's log of recent events. It has two forms. If the field change is set, the
+// entry is a change that a node reported. Its event is nil if, for example, another node reported the change
+// first. Otherwise the entry is a checkpoint: a client that has all of the node's changes up to the sequence
+// number "from" now has them up to "at".
 type logEntry struct {
 	node     kv.NodeID
 	change   *change
 	event    *Event
 	from, at kv.Moment
-	began    tick // when the read of the event began
+	began    tick // logical time at which the read of the event's key began
 }
 
-// member is a feed's state for one node that it polls.
+// member holds the state of one cluster node that a feed polls for changes.
 type member struct {
 	tried      bool      // at least one poll has finished
 	reachable  bool      // the last poll succeeded
-	logStart   kv.Moment // sequence number after which the log has all of the node's changes
-	logEnd     kv.Moment // sequence number of the node's last checkpoint in the log
-	polledUpTo kv.Moment // sequence number up to which the node has no further changes
+	logStart   kv.Moment // the feed's log has all of the node's changes after this sequence number
+	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
+	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
 	floor      kv.Moment // the node's disk has no history before this sequence number
 	cancel     context.CancelFunc
 }
@@ -64,7 +68,7 @@ const (
 	maxLogBytes         = 4 << 20
 	pollWait            = 10 * time.Second // how long a node may hold a poll open if nothing changes
 	pollGrace           = 5 * time.Second
-	memberCheckInterval = time.Second // how often a feed checks for new members
+	memberCheckInterval = time.Second // how often to check for new cluster members to poll
 	minBackoff          = 50 * time.Millisecond
 	maxBackoff          = time.Second
 )
@@ -76,7 +80,8 @@ func newFeed(w *Hub, bucket string) *feed {
 	}
 }
 
-// run polls all members until the feed has had no clients for feedLinger.
+// run polls all cluster members for the bucket's changes, until no client has watched the bucket for
+// feedLinger.
 func (f *feed) run() {
 	ctx, cancel := context.WithCancel(f.w.base)
 	var following sync.WaitGroup
@@ -107,8 +112,9 @@ func (f *feed) run() {
 	}
 }
 
-// followMember polls one member for changes until ctx is canceled. late is set for a member that joined after
-// the feed started. All of its records are reported, because clients have no position for it.
+// followMember polls one cluster member for changes until ctx is canceled. The argument late is true for a
+// member that joined after the feed started. All records of such a member count as changed, because the
+// clients' cursors have no sequence number for it.
 func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late bool) {
 	for pause := minBackoff; ctx.Err() == nil; {
 		err := f.pollMember(ctx, id, m, late)
@@ -122,7 +128,7 @@ func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late b
 	}
 }
 
-// pollMember requests a member's changes once, and adds them to the log.
+// pollMember requests a cluster member's changes once, and adds them to the feed's log of recent events.
 func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late bool) error {
 	f.w.yieldToSim("ask", uint64(id))
 	f.mu.Lock()
@@ -144,7 +150,8 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		return f.scanMember(ctx, id, m, since)
 	}
 	changes := groupByKey(r.Changes, "")
-	for ; len(changes) > maxBatchEvents; changes = changes[maxBatchEvents:] { // add checkpoints so that cursors advance within a long reply
+	// Log a long reply in batches, so that the clients' cursors can advance after each batch.
+	for ; len(changes) > maxBatchEvents; changes = changes[maxBatchEvents:] {
 		until := changes[maxBatchEvents-1].at
 		err := f.logChanges(ctx, id, changes[:maxBatchEvents], func() {
 			f.addCheckpoint(id, m, until)
@@ -162,15 +169,15 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	})
 }
 
-// restartMember restarts the log for a member at the sequence number now. Clients with an older position must
-// scan.
+// restartMember records that the feed's log has a member's changes only after the given sequence number. For
+// a client whose cursor is older, the member must scan its records.
 func (f *feed) restartMember(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
 }
 
-// logChanges adds the changes to the log, reading an event for each one that no node has reported before, and
-// calls done with the last batch. If a key is already being read for another node, it waits: of two
-// concurrent reads, the older result could otherwise be logged last.
+// logChanges adds a node's changes to the feed's log, and calls done with the last batch. It reads the key of
+// each change that no other node has reported yet. If the key is already being read because of another node's
+// report, it waits for that read. Otherwise the older of two concurrent results could be logged last.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
@@ -200,7 +207,8 @@ func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, 
 	}
 }
 
-// beginReads advances the feed's clock, and registers a batch of reads as in flight.
+// beginReads registers a batch of reads of changed keys as in flight. It advances the feed's logical clock,
+// and returns the new tick.
 func (f *feed) beginReads() tick {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -223,13 +231,14 @@ func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, b
 	}
 }
 
-// scanMember has a member scan its records for changes that are too old for its in-memory change log.
+// scanMember asks a cluster member to scan its records for changes that are no longer in its in-memory list
+// of recent changes.
 func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
 	s := &scan{Hub: f.w, bucket: f.bucket, c: Cursor{Delivered: singlePosition(id, since)}}
 	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
-	s.send = func([]*Event, Cursor) error { return ctx.Err() } // the events are already in the feed's log
+	s.send = func([]*Event, Cursor) error { return ctx.Err() } // nothing to send: s.read has already logged the events
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errMustReset) {
 		r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket})
@@ -248,7 +257,7 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 	return nil
 }
 
-// update calls change with the feed locked, and wakes the feed's clients.
+// update calls the given function with f.mu held, and then wakes the clients that are waiting for events.
 func (f *feed) update(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -257,7 +266,8 @@ func (f *feed) update(change func()) {
 	f.changed = make(chan struct{})
 }
 
-// addCheckpoint records in the log that all of a member's changes up to a sequence number have been logged.
+// addCheckpoint appends a marker to the feed's log, which says that the log has all of a member's changes up
+// to the given sequence number.
 func (f *feed) addCheckpoint(id kv.NodeID, m *member, to kv.Moment) {
 	f.appendEntry(logEntry{node: id, from: m.logEnd, at: to})
 	m.logEnd = to
@@ -290,34 +300,37 @@ func (e logEntry) size() int {
 	return n
 }
 
-// origin identifies the first report of a record version. A client whose cursor has reached this sequence
-// number on this node has already received that version.
+// origin identifies the node that first reported a version of a record, and the sequence number of that
+// report. A client whose cursor has reached this number for this node has already received that version.
 type origin struct {
 	node     kv.NodeID
 	at       kv.Moment
-	logIndex int // index of the event in the feed's log
-	// expires is when the event stops being true although the record stays the same, in Unix milliseconds; 0 means never.
+	logIndex int // index of the version's event in the log of recent events
+	// expires is the time at which the key or one of its values expires, which makes the event outdated
+	// although the record stays the same. It is in Unix milliseconds; 0 means never.
 	expires int64
 }
 
 // digestCache remembers which record versions already have an event, so that the same version reported by
 // another replica is not read again. It is safe for concurrent use.
 type digestCache struct {
-	mu      sync.Mutex
-	recent  [2]map[uint64]origin // current and previous generation, keyed by record digest
-	reading map[string]struct{}  // names of the keys that are being read
-	done    chan struct{}        // closed whenever a batch of reads finishes
+	mu sync.Mutex
+	// recent maps record digests to their first reports. When recent[0] is full, it replaces recent[1].
+	recent  [2]map[uint64]origin
+	reading map[string]struct{} // names of the keys that are being read
+	done    chan struct{}       // closed whenever a batch of reads finishes
 }
 
-const maxDigests = 16 << 10 // limit per generation of the digest cache
+const maxDigests = 16 << 10 // number of digests in digestCache.recent[0] above which a new map is started
 
 func newDigestCache() *digestCache {
 	return &digestCache{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
 }
 
-// claimReads splits changes into three groups. The caller must read mine and then call releaseReads. Other
-// goroutines are reading the keys of theirs, and done is closed when one of them finishes. The changes in
-// reported already have events, and get their origins filled in.
+// claimReads sorts changes into three separate lists. The caller must read the keys in the result mine, and
+// then call releaseReads. The keys in theirs are being read by other goroutines, and done is closed when one
+// of those finishes. The changes in reported need no read, because they already have events; their origins
+// field is filled in.
 func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, reported []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -335,8 +348,8 @@ func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, re
 	return mine, theirs, reported, d.done
 }
 
-// findOrigins returns the earlier reports that cover all of c, or nil if c has something new. reads is true
-// if c's key is being read.
+// findOrigins returns the earlier reports of the record versions in c, or nil if any of the versions is new.
+// The result reads is true if another goroutine is reading c's key.
 func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true

@@ -16,14 +16,15 @@ import (
 type Query struct {
 	Bucket string
 	Prefix string // only keys whose names start with Prefix
-	// Now leaves out the keys that already exist. It applies only if the watch starts from the zero cursor.
+	// Now skips the initial events for keys that already exist, so that only later changes are sent. It
+	// applies only if the watch starts from the zero cursor.
 	Now bool
 }
 
 const (
 	// heartbeat is how long a watch may be silent before the client is sent its cursor again.
 	heartbeat    = 10 * time.Second
-	readyTimeout = time.Second // how long a new watch waits for the members' first replies
+	readyTimeout = time.Second // how long a new watch waits for each cluster member's first reply
 )
 
 // Follow watches the keys selected by q, starting at the cursor c. It calls send with each batch of events
@@ -63,17 +64,19 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 type follower struct {
 	logReader
 
-	w       *Hub
-	f       *feed
-	q       Query
-	c       Cursor
-	start   Cursor // cursor with which this connection started
-	now     bool   // skip the existing records of members for which the cursor has no position
+	w     *Hub
+	f     *feed
+	q     Query
+	c     Cursor
+	start Cursor // cursor with which this connection started
+	// now is [Query.Now]: skip the existing records of nodes for which the cursor has no sequence number.
+	now     bool
 	send    sendFunc
 	backoff time.Duration
 
-	sentAt     time.Time // time of the last call of send
-	owesCursor bool      // the client has not been sent a cursor yet, or the last one was partial
+	sentAt time.Time // time of the last call of send
+	// owesCursor is true if the client has not been sent a cursor yet, or if the last one had Partial set.
+	owesCursor bool
 }
 
 // runOnce sends the client its next batch of events, or waits for one.
@@ -86,7 +89,7 @@ func (r *follower) runOnce(ctx context.Context) {
 	}
 	if len(r.missed) > 0 {
 		var err error
-		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // start over from the old cursor
+		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // if the read fails, retry from the client's previous cursor
 			r.logReader = logReader{logIndex: -1}
 			r.backOff(ctx)
 			return
@@ -96,16 +99,17 @@ func (r *follower) runOnce(ctx context.Context) {
 	r.deliverEvents(ctx, events, c, changed)
 }
 
-// deliverEvents moves the client to the cursor c, and sends it the events. Without events it sends the cursor if the client
-// needs one, or waits.
+// deliverEvents advances the client's cursor to c, and sends it the events. If there are no events, it sends
+// only the cursor if the client needs one, and otherwise waits for a change.
 func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor, changed <-chan struct{}) {
 	r.c = Cursor{Delivered: c.Delivered}
 	switch {
 	case len(events) > 0:
 		c.Partial = c.Partial || c.Equal(r.start)
-		_ = r.send(events, c) // an error cancels ctx
-	case changed == nil: // the log has more entries
-	case r.now && c.IsZero(): // no member has replied yet, so there is no cursor that means "now"
+		_ = r.send(events, c) // the error is handled: r.send cancels ctx with it
+	case changed == nil: // more log entries are ready, so do not wait
+	// No node has replied yet, so no cursor can represent the current time. Wait for a reply.
+	case r.now && c.IsZero():
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -117,8 +121,8 @@ func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor,
 	}
 }
 
-// awaitChange waits until the feed changes or a heartbeat is due. Changes that do not concern the client do not postpone
-// the heartbeat: proxies close silent connections.
+// awaitChange waits until the bucket's feed changes or a heartbeat is due. Changes that do not concern this
+// client do not postpone its heartbeat, because proxies close silent connections.
 func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	left := heartbeat - time.Since(r.sentAt)
 	if left <= 0 {
@@ -134,7 +138,8 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	}
 }
 
-// catchUpByScan has members scan their records for changes that are missing from the feed's log.
+// catchUpByScan asks the given nodes to scan their records for changes that the client has missed and that
+// are not in the log of recent events.
 func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
 	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.w.readEvents, send: r.send}
 	var err error
@@ -159,7 +164,8 @@ func (r *follower) backOff(ctx context.Context) {
 	_ = deadline.Sleep(ctx, r.backoff)
 }
 
-// awaitReady waits until every member has been polled once, for at most readyTimeout.
+// awaitReady waits until every cluster member has been polled for changes once, but no longer than
+// readyTimeout.
 func (f *feed) awaitReady(ctx context.Context) error {
 	timer := time.NewTimer(readyTimeout)
 	defer timer.Stop()
@@ -183,26 +189,30 @@ func (f *feed) awaitReady(ctx context.Context) error {
 	}
 }
 
-// logReader tracks how far a client has read a feed's log.
+// logReader tracks how far a client has read a feed's log of recent events. It ensures that the client never
+// receives an older value of a key after a newer one.
 //
-// A cursor does not say which values the client has seen: the client may have received part of the next
-// batch, or an event that was newer than the change that caused it. So an event from the log is sent only if
-// its read began after the client last received that key by another route: an earlier connection, a scan, or
-// a read of its own. Otherwise the key is read again.
+// The cursor cannot ensure that, because it does not say which values the client has seen. The client may
+// have received part of the next batch, or an event that was newer than the change that caused it. So an
+// event from the log is sent only if its read began after the client last received that key in another way:
+// on an earlier connection, from a scan, or from a read made for this client alone. Otherwise the key is read
+// again.
 type logReader struct {
-	logIndex int  // index of the next log entry; -1 if not determined yet
-	from     int  // index at which the client started reading
-	since    tick // tick at which the client started reading
-	// missed lists the changes that must be read again for this client, one per key.
+	logIndex int  // index of the next entry to read in the log of events; -1 if not determined yet
+	from     int  // index in the log of events at which the client started reading
+	since    tick // the feed's logical time when the client started reading
+	// missed lists the changes for which the log has no event that is safe to send to this client, one per
+	// key. Their keys must be read again.
 	missed []*change
-	// reread has the tick at which each key was last read for this client. An entry is kept while an older
-	// event may still reach the log.
+	// reread holds the logical time at which each key was last read separately for this client. An entry is
+	// kept as long as an older event for the key may still be added to the log.
 	reread map[string]tick
 }
 
 const maxBatchEvents = 256 // maximum number of events taken from the log at a time
 
-// noteReread records that the missed changes have been read.
+// noteReread records that the keys in r.missed have been read again at the given logical time, and clears
+// r.missed.
 func (r *logReader) noteReread(now tick) {
 	if len(r.reread) > maxLogEntries {
 		r.since = now
@@ -214,9 +224,10 @@ func (r *logReader) noteReread(now tick) {
 	r.missed = nil
 }
 
-// readLog returns the client's next events and the cursor after them, or adds keys to r.missed. If there is
-// nothing to send, changed is closed when there may be more. lacking lists the members that need a scan,
-// because the log does not reach back to the client's position for them.
+// readLog returns the client's next events from the feed's log, and the cursor after them. If keys must be
+// read again for this client, it adds them to r.missed instead. If there is nothing to send, the channel
+// changed is closed when there may be more. The result lacking lists the nodes that must scan their records,
+// because the log does not reach back to the client's cursor.
 func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID, changed <-chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -246,8 +257,9 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 	return nil, c, lacking, f.changed
 }
 
-// readOne processes one log entry for a client. It returns false if the batch must be sent first: either it
-// is full, or it would mix events from the log with keys that are read again.
+// readOne processes one entry of the feed's log for a client. It returns false if the current batch of events
+// must be sent first. That is the case if the batch is full, or if it would mix logged events with keys that
+// must be read again.
 func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
@@ -271,7 +283,7 @@ func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) boo
 	return true
 }
 
-// scheduleReread schedules a key to be read again for this client.
+// scheduleReread adds a changed key to r.missed, so that its current state is read again for this client.
 func (r *logReader) scheduleReread(c *change) {
 	i := slices.IndexFunc(r.missed, func(m *change) bool { return m.key.Name == c.key.Name })
 	if i < 0 {
@@ -285,14 +297,15 @@ func (r *logReader) scheduleReread(c *change) {
 	r.missed[i] = both
 }
 
-// isDelivered reports whether the cursor c covers the report o, and o stems from the node's current disk.
+// isDelivered reports whether a client with the cursor c has already received the change that o identifies.
+// It returns false if the change predates the reporting node's current disk.
 func (f *feed) isDelivered(c Cursor, o origin) bool {
 	m := f.members[o.node]
 	return m != nil && o.at >= m.floor && positionOf(c.Delivered, o.node) >= o.at
 }
 
-// isDeliveredViaOthers reports whether the client has received all of a change through other nodes' reports,
-// either from the log or before its cursor.
+// isDeliveredViaOthers reports whether the client has already received every record version in a change,
+// because other replicas reported the same versions earlier.
 func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	for _, o := range all.origins {
 		if o.logIndex < r.from && !f.isDelivered(c, o) {
@@ -302,9 +315,9 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// findLagging returns the members for which c is behind the sequence number that until returns. If that
-// number is a member's last checkpoint and c has reached it, c advances to the feed's position for that
-// member.
+// findLagging returns the reachable nodes for which the cursor c has not reached the sequence number
+// until(node). As a side effect, if that number is the end of the node's logged changes and c has reached it,
+// c advances to the number of the node's latest poll.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := positionOf(c.Delivered, id)

@@ -27,7 +27,7 @@ type Nodes interface {
 	Scan(ctx context.Context, to kv.NodeID, req ScanRequest) (ScanReply, error)
 }
 
-// Reader performs the quorum reads from which events are built.
+// Reader performs the quorum reads that fetch the current state of changed keys.
 type Reader interface {
 	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
@@ -39,11 +39,12 @@ type Store interface {
 	Scan(ctx context.Context, req ScanRequest) (ScanReply, error)
 	// Now returns the hybrid clock's time, which decides when keys expire.
 	Now() time.Time
-	// Record returns the record of a key, which is absent if there is none.
+	// Record returns the record of a key, or an empty record if the key does not exist.
 	Record(key kv.Key) (kv.Record, error)
 	// ListRecords calls fn for up to limit keys of a bucket whose names sort after the given one.
 	ListRecords(bucket, after string, limit int, fn func(name string, r kv.Record)) (more bool, err error)
-	// Touch reports the records of the keys as changed, without changing them.
+	// Touch notifies watchers that the keys have changed, without modifying their records. It is used when
+	// keys expire.
 	Touch(ctx context.Context, keys []kv.Key) error
 }
 
@@ -57,8 +58,8 @@ type Hub struct {
 
 	mu    sync.Mutex
 	feeds map[string]*feed
-	// requested has the buckets whose expiries this node tracks, with the time of the last request from a
-	// feed.
+	// requested maps each bucket whose expiries this node tracks to the time at which a node last polled for
+	// its changes.
 	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close
@@ -77,8 +78,8 @@ func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(
 	return w
 }
 
-// Changes returns this node's changes to the feed of any node. As long as such requests keep coming, expiries
-// in the bucket count as changes.
+// Changes serves a poll for this node's changes in a bucket, from any node that has watching clients. As long
+// as such polls keep coming, keys that expire in the bucket are reported as changed too.
 func (w *Hub) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, error) {
 	reply, err := w.store.Changes(ctx, req)
 	if err == nil {
@@ -87,20 +88,20 @@ func (w *Hub) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, er
 	return reply, err
 }
 
-// Scan serves a scan request from this node's records.
+// Scan searches this node's records for changes that are too old for [Hub.Changes] to list.
 func (w *Hub) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
 	return w.store.Scan(ctx, req)
 }
 
-// yieldToSim lets the simulation order goroutines that one event has woken together, so that a seed
-// determines the history. step and number together identify the calling goroutine.
+// yieldToSim lets the deterministic simulation order goroutines that wake up at the same instant, so that a
+// seed always produces the same run. The two arguments together identify the calling goroutine.
 func (w *Hub) yieldToSim(step string, number uint64) {
 	if w.yield != nil {
 		w.yield(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
 	}
 }
 
-// Close stops all feeds and expiry trackers, and waits for them to finish.
+// Close stops the goroutines that poll for changes and track expiries, and waits for them to finish.
 func (w *Hub) Close() {
 	w.mu.Lock()
 	w.cancel()
@@ -109,8 +110,8 @@ func (w *Hub) Close() {
 }
 
 const (
-	// maxFeeds limits the number of buckets watched concurrently on one node. feedLinger is how long a feed
-	// keeps running without clients, in case they reconnect.
+	// maxFeeds limits the number of buckets watched concurrently on one node. feedLinger is how long the node
+	// keeps polling for a bucket's changes after the last client has left, in case clients reconnect.
 	maxFeeds   = 128
 	feedLinger = time.Minute
 )
@@ -122,7 +123,8 @@ var (
 	errShuttingDown = &kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: try another node"}
 )
 
-// acquireFeed returns a bucket's feed, starting it if necessary. The caller must call releaseFeed.
+// acquireFeed returns the feed that collects a bucket's changes for all clients on this node, and starts it
+// if necessary. The caller must call releaseFeed.
 func (w *Hub) acquireFeed(bucket string) (*feed, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -150,7 +152,8 @@ func (w *Hub) releaseFeed(f *feed) {
 	}
 }
 
-// removeIfIdle unregisters a feed that has had no clients for feedLinger, and reports whether it did.
+// removeIfIdle unregisters a bucket's change feed if it has had no clients for the duration feedLinger, and
+// reports whether it did.
 func (w *Hub) removeIfIdle(f *feed) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

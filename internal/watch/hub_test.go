@@ -29,7 +29,7 @@ type cluster struct {
 	delay   time.Duration                                  // how long the next read sleeps after it has fetched the value
 }
 
-// start is the sequence number before the first change.
+// start is every fake node's sequence number before its first change.
 const start kv.Moment = 1
 
 // withHub runs a test in virtual time. The test's watchers stop when its context is canceled.
@@ -68,8 +68,8 @@ func (c *cluster) cursor() (out Cursor) {
 	return out
 }
 
-// applyChanges records a change of each key, and increases the clock of its own record by by. Zero simulates
-// a change of a collection item.
+// applyChanges records a change of each named key, and adds the argument by to the version counter of the
+// key's record. Adding zero simulates a change of a collection item, which has a separate record.
 func (c *cluster) applyChanges(by uint64, names []string) {
 	c.mu.Lock()
 	for _, name := range names {
@@ -227,8 +227,8 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 	})
 }
 
-// A client that moves over from another node needs its own reads of some keys. It must not miss an item that
-// changes right after such a read.
+// When a client resumes its watch from another node, some keys are read again just for that client. If a
+// collection item changes right after such a read, the client must still get an event.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client
@@ -300,14 +300,15 @@ func TestResumedWatcherNeverGoesBack(t *testing.T) {
 	})
 }
 
-// The feed's read of a key is still in flight while a client reads a newer value of that key for itself.
+// A slow read of a changed key finishes after a client has already received a newer value of that key. The
+// client must not be sent the older value.
 func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
 		from := c.cursor()
-		c.write(append(numberedKeys(maxBatchEvents), "k")...) // k is in the client's second batch
+		c.write(append(numberedKeys(maxBatchEvents), "k")...) // so many keys that k falls into the client's second batch of events
 		released := make(chan struct{})
 		go second.watch(ctx, w, from, func() { <-released })
 		time.Sleep(time.Second)
@@ -325,7 +326,9 @@ func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 	})
 }
 
-// A client resumes in the middle of a scan of member 3, which is down. Only that member holds the first keys.
+// A client resumes its watch while member 3, which was scanning its records for the client, is down. Only
+// that member holds the first keys. The client must still get events from the other members, and must get
+// those keys once member 3 is back.
 func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write(numberedKeys(100)...)
@@ -344,7 +347,8 @@ func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
 	})
 }
 
-// Release 0.3 issued cursors with the leaf of a scan that had failed.
+// Release 0.3 issued cursors that still named the Merkle leaf at which a scan had failed. A client that
+// resumes from such a cursor must not miss the keys before that leaf.
 func TestOldCursorWithALeftoverLeaf(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		token := vclock.Token{Floor: c.cursor().Delivered, Reap: merkle.Leaves / 2}
@@ -356,8 +360,8 @@ func TestOldCursorWithALeftoverLeaf(t *testing.T) {
 	})
 }
 
-// A client that started with Query.Now falls behind the log while deletes are garbage-collected. After the
-// reset it must receive all keys.
+// A client that skipped the existing keys (Query.Now) falls so far behind that deletes it has missed are
+// garbage-collected. It is then told to discard its state, and must receive all keys.
 func TestResetListsAllKeysDespiteNow(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write("old")
@@ -376,8 +380,9 @@ func TestResetListsAllKeysDespiteNow(t *testing.T) {
 	})
 }
 
-// A long poll stops at the first cursor that is not partial, or earlier if its response is large. Both must make progress,
-// whether the events come from a scan or from the log.
+// A long-polling client stops at the first cursor without Partial, or earlier if its response is large. In
+// both cases its cursor must have advanced, whether the events come from a scan of the records or from the
+// log of recent events.
 func TestCursorAdvancesWithinABatch(t *testing.T) {
 	errStop := errors.New("stop")
 	for _, source := range []string{"scan", "log"} {

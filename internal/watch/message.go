@@ -15,7 +15,7 @@ import (
 // Limits for decoding messages. The transport limits the total size.
 const (
 	maxChanges    = 1 << 20
-	minChangeLen  = 14 // encoded size of the smallest change
+	minChangeLen  = 14 // encoded size in bytes of the smallest report of a changed record
 	maxWait       = time.Minute
 	maxPartitions = 1 << 16
 )
@@ -29,10 +29,12 @@ type ChangesRequest struct {
 
 // ChangesReply lists a node's changes up to the sequence number Until.
 type ChangesReply struct {
-	Changes  []kv.News
-	Until    kv.Moment
-	Floor    kv.Moment // the node's disk has no history before this sequence number
-	Complete bool      // if false, changes are missing and the node must scan its records
+	Changes []kv.News
+	Until   kv.Moment
+	Floor   kv.Moment // the node's disk has no history before this sequence number
+	// Complete is false if the node no longer remembers all requested changes. The caller must then send a
+	// [ScanRequest].
+	Complete bool
 }
 
 // ScanRequest asks a node to scan its records for changes after Since, starting at the Merkle leaf Next.
@@ -40,16 +42,17 @@ type ScanRequest struct {
 	Bucket, Prefix string
 	Since          kv.Moment
 	Next           Leaf
-	WantHistory    bool // asks the node to include its RemovalHistory
-	// Keys, if not empty, are looked up instead of scanning.
+	WantHistory    bool // asks the node to say which past changes it can no longer report
+	// Keys, if not empty, makes the node look up only these keys instead of scanning its records.
 	Keys []kv.Key
 }
 
-// ScanReply lists the changed records in the scanned Merkle leaves, which end before Next.
+// ScanReply lists the changed records that a node found in a range of Merkle leaves. Next is the first leaf
+// that it has not scanned.
 type ScanReply struct {
 	Changes []kv.News
 	Next    Leaf
-	Until   kv.Moment      // the node's sequence number before it scanned
+	Until   kv.Moment      // the sequence number of the node's latest change when the scan began
 	History RemovalHistory // set only if the request had WantHistory
 }
 

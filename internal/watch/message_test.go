@@ -33,7 +33,8 @@ func TestMessages(t *testing.T) {
 	}
 }
 
-// FuzzMessages does not cover cursors, which are sent as sealed tokens and are fuzzed in package vclock.
+// FuzzMessages fuzzes the decoders of this package's messages. It omits cursors, which are sent as signed
+// tokens and are fuzzed in package vclock.
 func FuzzMessages(f *testing.F) {
 	some := []kv.News{newReport("ann", 1, 10), newReport("bob", 1<<60, 20)}
 	wiretest.Fuzz(f,

@@ -10,27 +10,30 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a linearizable bucket, one replica (the key's home) orders the writes, and may acknowledge a write that
-// is only pending in a log record. If the home then dies, no data record changes until another home takes
-// over, which happens only when the key is next used. Watchers do not use a key before its event arrives, so
-// the replicas of a watched bucket trigger the takeover themselves.
+// In a linearizable bucket, one replica (the key's home) orders the writes. It may acknowledge a write that
+// is so far only listed in a log record, which acts as a write-ahead log. If the home then dies, the key's
+// own record does not change until another replica takes over, and that happens only when the key is next
+// used. Watching clients do not use a key before its event arrives, so the replicas of a watched bucket
+// trigger the takeover themselves.
 
 const (
-	// stuckAfter is how long a replica holds the same pending writes before it prompts the key's home to
-	// apply them.
+	// stuckAfter is how long committed writes may remain unapplied before a replica prompts the key's home
+	// (the replica that orders its writes) to apply them.
 	stuckAfter = time.Second
-	// maxPendingLogs bounds the log records that are remembered for one bucket.
+	// maxPendingLogs limits how many records with committed but unapplied writes are tracked for one bucket.
 	maxPendingLogs = 1 << 15
 )
 
-// bucketLogs remembers which of this node's log records of one bucket list pending writes. It is safe for concurrent use.
+// bucketLogs tracks this node's log records in one bucket that list pending writes: writes that are committed
+// but not yet applied to their keys. It is safe for concurrent use.
 type bucketLogs struct {
 	mu       sync.Mutex
-	since    map[string]time.Time // time of the last change, by name of the log record
-	overflow bool                 // a log record was left out because the map was full
+	since    map[string]time.Time // when each tracked record last changed, by key name
+	overflow bool                 // whether a record could not be tracked because the map since was full
 }
 
-// noteRecord starts or stops tracking a log record, depending on whether r lists pending writes.
+// noteRecord starts tracking the record r if it lists committed writes that are not yet applied, and
+// otherwise stops tracking it.
 func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -44,8 +47,8 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	}
 }
 
-// takeStuck removes and returns up to limit log records that have not changed for stuckAfter. Once none is left, it also
-// reports whether some were left out earlier.
+// takeStuck removes and returns up to limit records whose unapplied writes have not changed for stuckAfter.
+// If there are none, missedSome reports whether any records went untracked for lack of room.
 func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -66,13 +69,14 @@ func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	return names, false
 }
 
-// PendingLogs tracks this node's log records with pending writes in watched buckets. The zero value is ready
-// to use, and safe for concurrent use.
+// PendingLogs tracks, in watched buckets, this node's records that list committed but unapplied writes. The
+// zero value is ready to use, and safe for concurrent use.
 type PendingLogs struct {
 	buckets sync.Map // maps bucket names to *bucketLogs
 }
 
-// NoteStored must be called for each record that this node stores. It does not block.
+// NoteStored checks whether a record lists committed but unapplied writes, and tracks it if its bucket is
+// watched. It must be called for each record that this node stores. It does not block.
 func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 	if r.Home == nil || key.Kind != 0 {
 		return
@@ -82,20 +86,23 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 	}
 }
 
-// promptHomes sends a linearizable read for each stuck log record, which makes the key's current home take
-// the log over and apply its writes. Failed reads are retried later.
+// promptHomes sends a linearizable read for each record whose committed writes have remained unapplied for
+// too long. The read makes the key's current home (the replica that orders its writes) apply them. Failed
+// reads are retried later.
 func (t *expiryTracker) promptHomes(ctx context.Context) {
 	if time.Since(t.prompted) < stuckAfter/4 {
 		return
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		t.unknownFrom = min(t.unknownFrom, t.settled) // trigger a sweep to find the log records that were left out
+		// Trigger a pass over the whole bucket, to find the records that went untracked for lack of room.
+		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
 	var err error
 	for _, name := range names {
 		key := kv.Key{Bucket: t.bucket, Name: name}
-		if err == nil { // after a failure, postpone the rest, so that a lost quorum does not delay expiries
+		// After one read fails, postpone the others, so that a lost quorum does not delay expiry events.
+		if err == nil {
 			_, err = t.reader.Get(ctx, coordinator.Get{Key: key, Exact: true, NoValues: true, Options: coordinator.Options{Timeout: stuckAfter}})
 			t.yield()
 		}

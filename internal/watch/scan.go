@@ -21,7 +21,7 @@ var errMustReset = errors.New("deletes were garbage-collected after the cursor w
 var errNoReply = errors.New("no node replied to the scan")
 
 const (
-	scanTimeout = 20 * time.Second // limit for one node's reply
+	scanTimeout = 20 * time.Second // how long to wait for one node's reply to a scan request
 	eventPage   = 64               // number of events that are read and sent together
 )
 
@@ -29,7 +29,7 @@ const (
 // scan, which can resume from the last cursor.
 type sendFunc func(events []*Event, c Cursor) error
 
-// scan has nodes search their records for changes that a client or a feed has missed.
+// scan asks nodes to search their stored records for changes that a watcher has missed.
 type scan struct {
 	*Hub
 
@@ -39,8 +39,8 @@ type scan struct {
 	send           sendFunc
 }
 
-// run scans the nodes in lacking, or resumes the cursor's unfinished scan. It returns the client's new
-// cursor.
+// run asks the nodes in the argument lacking to scan their records for missed changes, or resumes an
+// unfinished scan that the cursor records. It returns the client's new cursor.
 func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	asked := lacking
 	if len(s.c.Until) > 0 {
@@ -61,8 +61,9 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.send(nil, s.c)
 }
 
-// startScan fetches the nodes' removal histories and current sequence numbers, and checks that the cursor can
-// resume. A node that does not reply keeps its old position.
+// startScan asks the nodes for their current sequence numbers and for what they have garbage-collected. It
+// then checks that the client cannot have missed a garbage-collected delete. For a node that does not reply,
+// the cursor keeps its old sequence number.
 func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
 	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, WantHistory: true})
@@ -101,7 +102,9 @@ func (s *scan) scanNext(ctx context.Context) error {
 	next, news := make(map[kv.NodeID]Leaf), []kv.News(nil)
 	for _, id := range asked {
 		r, ok := replies[id]
-		if !ok { // a later scan restarts this node from its old position
+		// Drop a node that did not reply from this scan. A later scan starts again from its old sequence
+		// number.
+		if !ok {
 			s.c.Until = withoutNode(s.c.Until, id)
 			continue
 		}
@@ -117,8 +120,8 @@ func (s *scan) scanNext(ctx context.Context) error {
 
 func (s *scan) leafOf(key kv.Key) Leaf { return LeafOf(s.nodes.Partition(key), key) }
 
-// sendPages sends the events of all changes before the leaf upto. They go in the order of their leaves, so that the cursor
-// advances with each page.
+// sendPages sends the events for changes, whose keys all lie before the Merkle leaf upto. It sends them in
+// pages, ordered by leaf, so that the client's cursor advances with each page.
 func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) error {
 	slices.SortStableFunc(changes, func(a, b *change) int { return cmp.Compare(s.leafOf(a.key), s.leafOf(b.key)) })
 	for {
@@ -141,8 +144,8 @@ func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) erro
 	}
 }
 
-// requestAll sends req to the nodes concurrently, each with the cursor's position for that node. Nodes that
-// fail have no entry in the result.
+// requestAll sends req to the nodes concurrently, with Since set to the cursor's sequence number for each
+// node. Nodes that fail have no entry in the result.
 func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
 	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
 	defer cancel()
@@ -168,22 +171,22 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 
 // RemovalHistory describes which past changes a node can no longer report.
 type RemovalHistory struct {
-	Floor  kv.Moment            // the node's disk is newer than all changes before this sequence number
+	Floor  kv.Moment            // the node's disk has no history before this sequence number
 	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
 
-// verdict says whether a client may resume from its cursor.
+// verdict says whether a client may resume its watch from its cursor, or must start over.
 type verdict uint8
 
 const (
 	canResume verdict = iota
-	undecided         // too few nodes replied to decide
+	undecided         // too few nodes replied to tell whether the client can resume
 	mustReset         // the client may have missed garbage-collected deletes, and must start over
 )
 
-// checkResume decides whether the client may have missed a delete that has since been garbage-collected.
-// current reports the nodes that need no scan, because the client has all of their changes. histories covers
-// the other nodes, except unreachable ones.
+// checkResume decides whether the client may have missed a delete whose tombstone has since been
+// garbage-collected. The function current reports whether the client already has all changes of a node. The
+// map histories describes what each of the other reachable nodes has garbage-collected.
 func (c Cursor) checkResume(
 	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {

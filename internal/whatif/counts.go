@@ -7,29 +7,32 @@ import (
 	"time"
 )
 
-// Counts aggregates the samples of one bucket. Its size depends on n, not on the number of samples. Nodes
-// exchange it as JSON.
+// Counts aggregates the sampled requests of one bucket. Its size depends on the replication factor, not on
+// the number of samples. Nodes exchange it as JSON.
 type Counts struct {
 	Since  time.Time `json:"since,omitzero"` // time of the first sample
-	W      int       `json:"w,omitempty"`    // the bucket's default w, from the latest survey
+	W      int       `json:"w,omitempty"`    // the bucket's default write quorum, as of the latest sampled read
 	Reads  []Row     `json:"reads,omitempty"`
 	Writes []Row     `json:"writes,omitempty"`
 	Misses []Misses  `json:"misses,omitempty"`
 }
 
-// Row aggregates the outcomes that the samples would have had with N replicas and a quorum (r or w) of Count.
+// Row aggregates how the sampled requests would have fared with N replicas and a read or write quorum of
+// Count.
 type Row struct {
 	N       int       `json:"n"`
 	Count   int       `json:"count"`
 	Samples uint32    `json:"samples"`
-	Chosen  uint32    `json:"chosen,omitempty"` // samples whose request really used this N and Count
+	Chosen  uint32    `json:"chosen,omitempty"` // sampled requests that really used this N and this quorum
 	Failed  uint32    `json:"failed,omitempty"`
 	Took    Histogram `json:"took,omitempty"`
-	Acked   Histogram `json:"acked,omitempty"` // writes only: like Took, but measured from the write's timestamp
+	// Acked, which only writes have, is the time from a write's timestamp until its quorum had acknowledged
+	// it.
+	Acked Histogram `json:"acked,omitempty"`
 }
 
-// Misses counts the surveys in which R of N replicas lacked a write that W other replicas had, by the age of
-// the oldest such write.
+// Misses counts the sampled reads in which R of N replicas lacked a write that W other replicas had. It is a
+// histogram by the age of the oldest such write.
 type Misses struct {
 	N      int           `json:"n"`
 	R      int           `json:"r"`
@@ -38,7 +41,7 @@ type Misses struct {
 	Oldest time.Duration `json:"oldest_ns"`
 }
 
-// findRow returns the row for n and count, or nil.
+// findRow returns the row for n replicas and a quorum of count, or nil if there is none.
 func findRow(rows []Row, n, count int) *Row {
 	if i := slices.IndexFunc(rows, func(r Row) bool { return r.N == n && r.Count == count }); i >= 0 {
 		return &rows[i]
@@ -46,7 +49,7 @@ func findRow(rows []Row, n, count int) *Row {
 	return nil
 }
 
-// ensureRow returns the row for n and count, adding it if necessary.
+// ensureRow returns the row for n replicas and a quorum of count, and adds it if necessary.
 func ensureRow(rows *[]Row, n, count int) *Row {
 	if r := findRow(*rows, n, count); r != nil {
 		return r
@@ -90,7 +93,8 @@ func mergeRows(rows *[]Row, more []Row) {
 	}
 }
 
-// Counts evaluates the survey for every r, at its own n and at each smaller n.
+// Counts computes how the sampled read would have fared with every read quorum, at its own replication factor
+// and at each smaller one.
 func (s *Survey) Counts() *Counts {
 	c := &Counts{W: s.W}
 	for n := 1; n <= len(s.Replies); n++ {
@@ -112,7 +116,8 @@ func (s *Survey) Counts() *Counts {
 	return c
 }
 
-// addMisses counts a survey once for each w at which one of the missed writes could have been acknowledged.
+// addMisses counts a sampled read as stale, once for each write quorum with which one of the writes that it
+// missed could have been acknowledged.
 func (c *Counts) addMisses(n, r int, lacking []missedWrite) {
 	for w := 1; w <= n; w++ {
 		m := Misses{N: n, R: r, W: w}
@@ -128,7 +133,8 @@ func (c *Counts) addMisses(n, r int, lacking []missedWrite) {
 	}
 }
 
-// Counts evaluates the write for every w, at its own n and at each smaller n.
+// Counts computes how the sampled write would have fared with every write quorum, at its own replication
+// factor and at each smaller one.
 func (w *Write) Counts() *Counts {
 	c := new(Counts)
 	for n := 1; n <= len(w.Acks); n++ {
@@ -149,7 +155,7 @@ func (w *Write) Counts() *Counts {
 	return c
 }
 
-// countSamples returns the number of sampled requests behind the rows.
+// countSamples returns the number of sampled requests from which the rows were computed.
 func countSamples(rows []Row) (n uint64) {
 	for _, r := range rows {
 		n += uint64(r.Chosen)
@@ -164,10 +170,10 @@ type Histogram []uint32
 const (
 	firstEdge     = 16 * time.Microsecond
 	binsPerOctave = 4
-	lastBin       = 22 * binsPerOctave // starts above one minute, the longest request timeout
+	lastBin       = 22 * binsPerOctave // the last histogram bin starts above one minute, the longest request timeout
 )
 
-// binStart returns the lower bound of a bin.
+// binStart returns the lower bound of a histogram bin.
 func binStart(bin int) time.Duration {
 	if bin == 0 {
 		return 0
@@ -175,7 +181,7 @@ func binStart(bin int) time.Duration {
 	return time.Duration(float64(firstEdge) * math.Exp2(float64(bin-1)/binsPerOctave))
 }
 
-// interpolateBin returns the duration at the given fraction of a bin's width.
+// interpolateBin returns the duration that lies the given fraction of the way through a histogram bin.
 func interpolateBin(bin int, fraction float64) time.Duration {
 	return binStart(bin) + time.Duration(fraction*float64(binStart(bin+1)-binStart(bin)))
 }

@@ -12,12 +12,14 @@ import (
 // such a client misses fewer acknowledged writes.
 const RemoteRTT = 10 * time.Millisecond
 
-// Report is the estimate for one bucket, or for several together.
+// Report estimates the staleness, latency and failures that other quorum sizes would give, for one bucket or
+// for several together.
 type Report struct {
 	Traffic
 
 	Since time.Time `json:"since,omitzero"` // time of the first sample
-	// ByR and ByW are ordered by n, the largest first, and then by r or w.
+	// ByR and ByW hold the estimates for each read quorum and each write quorum. They are ordered by
+	// replication factor, the largest first, and then by quorum size.
 	ByR []Option `json:"by_r"`
 	ByW []Option `json:"by_w"`
 }
@@ -34,15 +36,16 @@ type Traffic struct {
 // Option is the estimated outcome of requests with N replicas and a quorum of Count.
 type Option struct {
 	N       int    `json:"n"`
-	Count   int    `json:"count"` // r for reads, w for writes
-	Now     bool   `json:"now"`   // this is the setting that most requests used
+	Count   int    `json:"count"` // quorum size: r for reads, w for writes
+	Now     bool   `json:"now"`   // whether most real requests used this N and this quorum
 	Samples uint64 `json:"samples"`
-	// Missed is the fraction of reads that would miss an acknowledged write, for a client next to the node.
-	// MissedRemote is the same for a client at [RemoteRTT]. An option for reads assumes the observed w, and
-	// an option for writes the observed r. Both are nil if no read was sampled.
+	// Missed is the fraction of reads that would miss an acknowledged write, for a client with no network
+	// delay to the node. MissedRemote is the same for a client whose round trip takes [RemoteRTT]. The
+	// estimate for a read quorum assumes the write quorum that real requests used, and vice versa. Both are
+	// nil if no read was sampled.
 	Missed       *Share  `json:"missed,omitempty"`
 	MissedRemote *Share  `json:"missed_10ms_away,omitempty"`
-	Oldest       float64 `json:"oldest_seconds,omitempty"` // the age of the oldest missed write
+	Oldest       float64 `json:"oldest_seconds,omitempty"` // age of the oldest write that a read would have missed
 	P50          float64 `json:"p50_seconds,omitempty"`
 	P99          float64 `json:"p99_seconds,omitempty"`
 	Failed       Share   `json:"failed"`
@@ -55,16 +58,16 @@ type Share struct {
 	High  float64 `json:"high"`
 }
 
-// shareOf returns the score interval of a Poisson count with z² = 3. With no events in n samples, the upper
-// bound is 3/n.
+// shareOf returns the ratio events/n with its confidence bounds. The bounds are the score interval of a
+// Poisson count with z² = 3, so with no events the upper bound is 3/n.
 func shareOf(events, n float64) Share {
 	const zz = 3
 	middle, spread := events+zz/2.0, math.Sqrt(zz*(events+zz/4.0))
 	return Share{Ratio: events / n, Low: max(0, middle-spread) / n, High: min(1, (middle+spread)/n)}
 }
 
-// Estimate returns one report for all the buckets. It weights each bucket's misses by that bucket's own
-// writes.
+// Estimate returns one report for all the buckets together. It estimates each bucket's stale reads from the
+// latencies of that bucket's own writes.
 func Estimate(all Buckets) Report {
 	var sum Counts
 	ordered := make([]*Counts, 0, len(all))
@@ -124,9 +127,9 @@ func buildOptions(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, c
 	return all
 }
 
-// missEstimate is the expected number of surveys that missed an acknowledged write.
+// missEstimate holds the expected number of sampled reads that would have missed an acknowledged write.
 type missEstimate struct {
-	surveys      float64 // number of surveys that had enough replies
+	surveys      float64 // number of sampled reads to which enough replicas replied
 	near, remote float64
 	oldest       time.Duration
 }
@@ -138,8 +141,8 @@ func (m *missEstimate) add(o missEstimate, weight float64) {
 	}
 }
 
-// missedWithR estimates the misses for r, averaged over the w that sampled writes used. Without such samples
-// it uses the bucket's default w.
+// missedWithR estimates the stale reads with n replicas and the read quorum r. It averages over the write
+// quorums that sampled writes used. If no write was sampled, it uses the bucket's default write quorum.
 func (c *Counts) missedWithR(n, r int) (m missEstimate) {
 	timed := countSamples(c.Writes)
 	if timed == 0 {
@@ -153,7 +156,8 @@ func (c *Counts) missedWithR(n, r int) (m missEstimate) {
 	return m
 }
 
-// missedWithW estimates the misses for w, averaged over the r that sampled reads used.
+// missedWithW estimates the stale reads with n replicas and the write quorum w. It averages over the read
+// quorums that sampled reads used.
 func (c *Counts) missedWithW(n, w int) (m missEstimate) {
 	surveyed := countSamples(c.Reads)
 	for _, r := range c.Reads {
@@ -164,8 +168,9 @@ func (c *Counts) missedWithW(n, w int) (m missEstimate) {
 	return m
 }
 
-// estimateMisses weights each miss by the probability that a write of that age had been acknowledged. Missing
-// a write that is still in flight is not a stale read.
+// estimateMisses estimates the stale reads for the given n, r and w. A read that misses a write still in
+// flight is not stale, so each missed write is weighted by the probability that a write of its age had been
+// acknowledged.
 func (c *Counts) estimateMisses(n, r, w int) (m missEstimate) {
 	if reads := findRow(c.Reads, n, r); reads != nil {
 		m.surveys = float64(reads.Samples - reads.Failed)

@@ -11,7 +11,7 @@ import (
 // Period is the time span that an estimate covers.
 type Period string
 
-// The supported periods.
+// The periods for which an estimate can be requested.
 const (
 	LastHour Period = "hour"  // the last 50 to 60 minutes
 	Today    Period = "today" // since midnight UTC
@@ -20,10 +20,11 @@ const (
 const (
 	// TopBuckets is the number of buckets that a report lists.
 	TopBuckets = 10
-	// maxTracked is the number of buckets that have their own counts. It exceeds TopBuckets so that churn
-	// among idle buckets does not evict the tenth busiest.
+	// maxTracked limits the number of buckets whose samples are counted separately. It exceeds TopBuckets so
+	// that churn among idle buckets does not evict the tenth busiest.
 	maxTracked = 32
-	// Others is the name under which all untracked buckets are counted. No real bucket has this name.
+	// Others is the name under which the samples of all buckets beyond maxTracked are counted together. No
+	// real bucket has this name.
 	Others = ""
 
 	slotLength = 10 * time.Minute
@@ -31,33 +32,33 @@ const (
 	day        = 24 * time.Hour
 )
 
-// Ledger keeps one node's counts for the last hour and for today, by bucket, in bounded memory. The zero
-// value is ready to use, and safe for concurrent use.
+// Ledger accumulates one node's sampled requests by bucket, for the last hour and for today, in bounded
+// memory. The zero value is ready to use, and safe for concurrent use.
 type Ledger struct {
 	mu      sync.Mutex
 	buckets []*account
 	others  account
-	aged    time.Time // start of the 10-minute slot in which the scores were last halved
+	aged    time.Time // start of the 10-minute interval in which the buckets' activity scores were last halved
 }
 
-// account holds the counts of one bucket.
+// account holds the sampled requests of one bucket, aggregated by time interval.
 type account struct {
 	name string
-	// score ranks the buckets by the Space-Saving algorithm (Metwally et al., 2005): a new bucket evicts the
-	// bucket with the lowest score and inherits that score.
+	// score measures how busy the bucket is, for the Space-Saving algorithm (Metwally et al., 2005): a new
+	// bucket evicts the bucket with the lowest score and inherits that score.
 	score uint64
 	hour  [slots]span
 	today span
 }
 
-// span holds the counts of one 10-minute slot or one day.
+// span aggregates the requests that were sampled in one 10-minute interval or one day.
 type span struct {
 	begins time.Time
 	counts Counts
 }
 
-// add merges counts for the period that starts at begins. A newer period replaces the span's contents, and an
-// older one is ignored.
+// add merges c, the samples of the interval with the given start time, into s. A newer interval than that of
+// s replaces its contents, and an older one is ignored.
 func (s *span) add(begins time.Time, c *Counts) {
 	if begins.After(s.begins) {
 		*s = span{begins: begins}
@@ -67,7 +68,8 @@ func (s *span) add(begins time.Time, c *Counts) {
 	}
 }
 
-// Add records the counts of a sample that was taken at the wall clock time now.
+// Add adds c, the counts of one sampled request, to a bucket. The argument now is the wall clock time of the
+// request.
 func (l *Ledger) Add(bucket string, now time.Time, c *Counts) {
 	c.Since = now.UTC()
 	slot := now.Truncate(slotLength)
@@ -106,7 +108,7 @@ func (l *Ledger) ensureAccount(bucket string) *account {
 	return idlest
 }
 
-// Buckets maps bucket names, or [Others], to their counts.
+// Buckets maps bucket names, or [Others], to their aggregated request samples.
 type Buckets map[string]*Counts
 
 // Add adds a copy of c to the counts of a bucket.
@@ -120,7 +122,7 @@ func (b Buckets) Add(bucket string, c *Counts) {
 	b[bucket].Merge(c)
 }
 
-// Buckets returns a copy of the counts of a period that ends now.
+// Buckets returns a copy of each bucket's aggregated samples for the period p that ends now.
 func (l *Ledger) Buckets(p Period, now time.Time) Buckets {
 	l.mu.Lock()
 	defer l.mu.Unlock()

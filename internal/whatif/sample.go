@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// SampleInterval is the number of requests per sample.
+// SampleInterval sets the sampling rate: one of this many requests is sampled.
 const SampleInterval = 100
 
 // Sampler picks one of every [SampleInterval] requests. It is safe for concurrent use.
@@ -18,10 +18,9 @@ type Sampler struct {
 	_    [56]byte // padding keeps the samplers for reads and writes in separate cache lines
 }
 
-// ShouldSample counts a request, and reports whether to sample it.
-//
-// The sample's position varies from one interval to the next. With a fixed position, a client that alternates
-// between two buckets would have only one of them sampled.
+// ShouldSample counts a request, and reports whether to sample it. Which of every [SampleInterval] requests
+// it picks varies. If it always picked the same one, a client that alternates between two buckets would have
+// only one of them sampled.
 func (s *Sampler) ShouldSample() bool {
 	n := s.seen.Add(1) - 1
 	x := (n/SampleInterval + 1) * 0x9e3779b97f4a7c15
@@ -31,14 +30,14 @@ func (s *Sampler) ShouldSample() bool {
 
 // Survey holds the replies of all replicas of a key to one read, which was sent to them concurrently.
 type Survey struct {
-	At time.Time // when the read was sent, by the clock that timestamps writes
+	At time.Time // when the read was sent, according to the clock that timestamps writes
 	R  int       // number of replies that the real read waited for
 	W  int       // the bucket's default write quorum
 	// Replies are in the order in which a read contacts the replicas.
 	Replies []Reply
 }
 
-// Reply is one replica's response in a survey.
+// Reply is one replica's response to a sampled read.
 type Reply struct {
 	Position int // the replica's position in the preference list, from 0
 	Failed   bool
@@ -55,8 +54,8 @@ type Write struct {
 	Queued time.Duration
 	// Acks are in the order of the preference list.
 	Acks []Ack
-	// Refused is set if the write was never sent. Acks then have no times, and Failed marks the unreachable
-	// replicas.
+	// Refused is set if the write was rejected before it was sent to any replica. The entries of Acks then
+	// have no times, and their Failed field marks the unreachable replicas.
 	Refused bool
 }
 
@@ -88,7 +87,8 @@ type missedWrite struct {
 	age     time.Duration
 }
 
-// findMissedWrites returns the writes that are in a later reply but not in the first r replies.
+// findMissedWrites returns the writes that a read with the quorum r would have missed: those that are in a
+// later reply but not in the first r replies.
 func findMissedWrites(replies []Reply, r int, at time.Time) (all []missedWrite) {
 	for i := range replies[0].Records {
 		var read kv.Record
@@ -115,12 +115,12 @@ type comparison struct {
 	at     time.Time
 }
 
-// missedFrom returns the writes that other has seen and the read has not.
+// missedFrom returns the writes that are in another replica's record but not in the result of the read.
 func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	var oldest time.Duration
 	for _, v := range other.Live {
-		// Replicas garbage-collect tombstones and expired values at different times, so a read that finds
-		// nothing is correct.
+		// Replicas garbage-collect tombstones and expired values at different times, so a read that finds no
+		// record has not missed such a sibling.
 		ended := v.Value.Kind == kv.KindTombstone || v.Value.Expired(c.at)
 		if c.read.Clock.Covers(v.Dot) || ended && len(c.read.Live) == 0 {
 			continue
@@ -134,14 +134,14 @@ func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	return append(all, c.missedOverwritten(other, oldest)...)
 }
 
-// maxExtraAge limits how much older an overwritten write is assumed to be than its successor. The key may
-// have been idle for days before both.
+// maxExtraAge caps the estimate of how much older an overwritten write is than the write that replaced it.
+// Without a cap, a key that was idle for days before both writes would inflate the estimate.
 const maxExtraAge = 100 * time.Millisecond
 
-// missedOverwritten returns each actor's first write that the read has not seen, if a value of the given age
-// has overwritten it. That write's timestamp is lost, so the actor's writes are assumed to be evenly spaced
-// since the latest one that the read saw. Without this, a replica that lags behind on a busy key would seem
-// to lack only a write that is still in flight.
+// missedOverwritten returns the writes that the read missed and that have since been overwritten by a value
+// of the given age, the first one for each actor. Their timestamps are lost, so it assumes that the actor's
+// writes were evenly spaced since the latest one that the read saw. Without this, a replica that lags behind
+// on a busy key would seem to lack only a write that is still in flight.
 func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {

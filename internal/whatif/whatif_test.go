@@ -27,7 +27,8 @@ var old = overwrite(kv.Record{}, kv.KindValue, time.Hour)
 
 func freshRecord(age time.Duration) kv.Record { return overwrite(old, kv.KindValue, age) }
 
-// newSurvey returns a survey with r=1 at noon. The replicas reply in preference order, after 1, 2 and 3 ms.
+// newSurvey returns a sampled read with r=1, made at noon. The replicas reply in preference order, after 1, 2
+// and 3 ms.
 func newSurvey(w int, records ...kv.Record) *Survey {
 	s := &Survey{At: noon, R: 1, W: w}
 	for i, r := range records {
@@ -210,7 +211,7 @@ func TestPeriods(t *testing.T) {
 func TestBusiestBucketsStayAmongManyIdleOnes(t *testing.T) {
 	var l Ledger
 	const rounds = 500
-	for i := range maxTracked { // fill the ledger before the busy buckets appear
+	for i := range maxTracked { // use up all tracked buckets before the busy ones appear
 		l.Add(fmt.Sprint("early", i), noon, newSurvey(1, old).Counts())
 	}
 	for round := range rounds {

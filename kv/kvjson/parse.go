@@ -16,9 +16,9 @@ import (
 // ErrRecord is matched by the errors returned for JSON that does not describe a valid record.
 var ErrRecord = errors.New("invalid JSON record")
 
-// Complete prepares j, the JSON form of r, for a backup, and returns j. It clears the replica-local Mine, and
-// sets Encoded if the other fields cannot reproduce r. That is the case for counters and expiries, which they
-// only summarize, and for text that is not valid UTF-8.
+// Complete prepares j, the JSON form of r, for a backup, and returns j. It clears the replica-local field
+// Mine. It also sets Encoded if r cannot be rebuilt from the other fields, which is the case for counters,
+// for expiries, and for text that is not valid UTF-8.
 func (j *Record) Complete(r kv.Record) *Record {
 	if !r.Plain() || slices.ContainsFunc(r.Live, func(v kv.Version) bool { return !isText(&v.Value) }) {
 		j.Encoded = kv.AppendRecord(nil, r)
@@ -56,8 +56,8 @@ func (j *Record) ParseKey() (kv.Key, error) {
 	return key, nil
 }
 
-// Bytes returns the number of value bytes that follow the JSON record in a backup. They are the contents of
-// its values and name tails, in sibling order.
+// Bytes returns the number of data bytes that follow the JSON record in a backup. They are the contents of
+// its siblings, in order: values, and the cut-off parts of long item names.
 func (j *Record) Bytes() (n uint64) {
 	for i := range j.Siblings {
 		if kind := j.Siblings[i].Kind; kind == kindNames[kv.KindValue] || kind == kindNames[kv.KindNameTail] {
@@ -67,9 +67,9 @@ func (j *Record) Bytes() (n uint64) {
 	return n
 }
 
-// Parse rebuilds the record from j and from the concatenated contents of its values. External values are
-// returned as blobs. The results share storage with values. Parse returns an error unless the rebuilt record
-// has the hash stored in j.
+// Parse rebuilds the record from j and from the concatenated contents of its values. Large values, which are
+// stored outside the record, are returned as blobs. The results share storage with values. Parse returns an
+// error unless the rebuilt record has the hash stored in j.
 func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) {
 	p := parser{}
 	if j.Encoded != nil {
@@ -98,8 +98,9 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 	return r, blobs, nil
 }
 
-// attachValues splits values among the siblings of r, verifies their checksums, and returns the external ones
-// as blobs. If inline is true, it also fills in the inline values of r.
+// attachValues divides the concatenated bytes in values among the siblings of r, and verifies their
+// checksums. It returns the values that are stored outside the record as blobs. If inline is true, it also
+// fills in the values that are stored inside r.
 func attachValues(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error) {
 	for i := range r.Live {
 		v := &r.Live[i]

@@ -29,7 +29,7 @@ type Record struct {
 	NMax     uint8      `json:"n_max"`
 	IDs      []IssuedID `json:"ids,omitempty"`
 	IDFloor  string     `json:"id_floor,omitempty"`
-	Mine     *Mine      `json:"mine,omitempty"` // local to one replica
+	Mine     *Mine      `json:"mine,omitempty"` // state that only this replica has, and that is not replicated
 	// Encoded is the canonical encoding. It is set only if the other fields cannot reproduce the record. See
 	// [Record.Complete].
 	Encoded []byte `json:"encoded,omitempty"`

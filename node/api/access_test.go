@@ -111,9 +111,9 @@ func withAccess(a *fakeAccess) func(*Options) {
 	}
 }
 
-// requiredRoles repeats, independently of the route table, the role that each route requires: first for GET
-// and HEAD, then for the other methods. A trailing slash means that the role is needed only for the bucket in
-// the path.
+// requiredRoles lists the role that each route must require: first for GET and HEAD, then for the other
+// methods. It deliberately duplicates the server's route table. A role with a trailing slash is needed only
+// for the bucket in the path.
 var requiredRoles = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
@@ -131,16 +131,16 @@ var requiredRoles = map[string][2]string{
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},
 }
 
-// allowedCallers maps each entry of requiredRoles to the callers that it admits. A caller with a trailing
-// slash has its role only for some buckets.
+// allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A caller
+// with a trailing slash has its role only for some buckets.
 var allowedCallers = map[string]string{
 	"none": "nobody read write admin metrics read/ write/ admin/ other/", "any": "read write admin metrics read/ write/ admin/ other/",
 	"read/": "read write admin read/ write/ admin/", "write/": "write admin write/ admin/", "admin/": "admin admin/",
 	"admin": "admin", "metrics": "metrics admin",
 }
 
-// TestAccess sends every method of every route, on every port, as every kind of caller, with authentication
-// on.
+// TestAccess checks that, with authentication on, each route admits exactly the callers that have its role.
+// It tries every method on every port.
 func TestAccess(t *testing.T) {
 	table := new(fakeAccess)
 	fields := map[string]string{"nobody": "", "secret": adminHeader}
@@ -273,8 +273,8 @@ func TestRevokedWhileConnected(t *testing.T) {
 	}
 }
 
-// While the node has not received the access table, a request is not authorized by the token of the previous
-// request on its connection.
+// A node that has not yet received the cluster's access tokens must not authorize a request by the token of
+// the previous request on the same connection.
 func TestAccessTableUnknownWhileConnected(t *testing.T) {
 	w := startServer(t, new(fakeKV), withAccess(&fakeAccess{unsynced: true})).dial()
 	for _, c := range []struct {
@@ -288,7 +288,8 @@ func TestAccessTableUnknownWhileConnected(t *testing.T) {
 	}
 }
 
-// Bucket lists and batches are authorized bucket by bucket.
+// A token that covers only some buckets sees only those in the list of buckets, and may use only those in a
+// batch of requests.
 func TestPartialAccess(t *testing.T) {
 	table, buckets := new(fakeAccess), &fakeBuckets{table: tableWithBucket(t, "b", bucket.Change{})}
 	if _, err := buckets.Put(t.Context(), "c", bucket.Change{}); err != nil {
@@ -327,8 +328,8 @@ type sameHostConn struct{ remoteConn }
 
 func (sameHostConn) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8801} }
 
-// With authentication on, requests from other machines need HTTPS. Without it, the health routes give only a
-// status and no details.
+// With authentication on, requests from other machines need HTTPS. Over plain HTTP, the health routes give
+// only a status and no details.
 func TestHTTPSRequired(t *testing.T) {
 	table := new(fakeAccess)
 	s := newServer(t, new(fakeKV), withAccess(table), func(o *Options) {
@@ -417,7 +418,7 @@ func TestTokenRequests(t *testing.T) {
 	}
 }
 
-// A request is forwarded at most once, because each hop would hold a connection to the next.
+// A request is forwarded to another node at most once, because each hop would hold a connection to the next.
 func TestForwardingIsNotChained(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) {
 		o.Reach = func(context.Context, string) (net.Conn, error) {

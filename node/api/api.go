@@ -27,7 +27,7 @@ type (
 	Web = httpd.Web
 	// Limits bound the memory, connections and time that clients can use.
 	Limits = httpd.Limits
-	// Load summarizes the requests on keys.
+	// Load summarizes the latencies and failures of client requests on keys.
 	Load = httpd.Load
 	// Latencies is a histogram of request latencies.
 	Latencies = httpd.Latencies
@@ -68,10 +68,11 @@ type Options struct {
 	TLS    *tlsport.Port
 	Web    Web
 	Limits Limits
-	// Timeout is the default timeout of requests on keys. It includes the wait for admission.
+	// Timeout is the default timeout of requests on keys. It includes the time that a request waits because
+	// of the concurrency limit.
 	Timeout time.Duration
-	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server admits
-	// fewer concurrent requests. The function is called often.
+	// SchedulerLag returns how late timers currently fire on average, as a measure of CPU overload. Above one
+	// millisecond, the server admits fewer concurrent requests. The function is called often.
 	SchedulerLag func() time.Duration
 }
 

@@ -418,7 +418,7 @@ func (r *fakeRepairs) Repair(s admin.RepairScope) error {
 	return r.err
 }
 
-// Quarantine returns the entries that follow the entry at the position after.
+// Quarantine returns a page of the fake entries, starting after the given position.
 func (r *fakeRepairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([]quarantine.Entry, bool, error) {
 	from := 0
 	if after != (kv.Slot{}) {
@@ -436,8 +436,8 @@ func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quara
 	return r.resolveRecord("discard", key, hash, quarantine.Discarded, quarantine.Discarded, quarantine.Discarded)
 }
 
-// resolveRecord records a Restore or Discard, and returns the given results for the siblings of the key's
-// record.
+// resolveRecord logs a call of Restore or Discard. It returns an outcome in which the record's siblings have
+// the results given in became.
 func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.SiblingResult) (quarantine.Outcome, error) {
 	r.resolved = append(r.resolved, fmt.Sprintf("%s %q %s", what, key.Name, hash))
 	out := quarantine.Outcome{Removed: true}
@@ -474,9 +474,10 @@ func (*fakeBackups) Restore(_ context.Context, records []admin.BackupRecord, _ b
 
 // Limits of the API in bytes. The tests repeat them, because clients depend on them.
 const (
-	metaLimit      = 8 << 10                                 // metadata of one value
-	headLimit      = 96 << 10                                // request line and headers
-	headBuffer     = 4 << 10                                 // initial read buffer of a connection
-	uncountedBytes = 8 << 10                                 // part of each body that does not count against the memory budget
-	mutationLimit  = 6*coordinator.MaxMutationBytes + 64<<10 // JSON body of a request on a data type
+	metaLimit  = 8 << 10  // metadata of one value
+	headLimit  = 96 << 10 // request line and headers
+	headBuffer = 4 << 10  // initial read buffer of a connection
+	// initial part of each request body that is exempt from the server's memory budget
+	uncountedBytes = 8 << 10
+	mutationLimit  = 6*coordinator.MaxMutationBytes + 64<<10 // JSON body of a request that changes a counter or a collection
 )

@@ -128,8 +128,8 @@ func TestBatchRefused(t *testing.T) {
 	}
 }
 
-// A short batch can ask for a large value a thousand times. The node must refuse
-// reads as its budget fills, not after it has collected gigabytes.
+// A short batch can ask for a large value a thousand times. The node must refuse the reads as soon as they
+// exceed its memory budget, not after it has collected gigabytes.
 func TestBatchReadsAreBounded(t *testing.T) {
 	const size, budget = 1 << 20, 16 << 20
 	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {

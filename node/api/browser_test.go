@@ -15,11 +15,11 @@ const (
 	crossSite  = "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\n" + language
 	sameOrigin = "Sec-Fetch-Site: same-origin\nSec-Fetch-Mode: cors\n" + language
 	addressBar = "Sec-Fetch-Site: none\nSec-Fetch-Mode: navigate\n" + language
-	nodeJS     = "Accept-Language: *\nSec-Fetch-Mode: cors" // a program, not a browser
+	nodeJS     = "Accept-Language: *\nSec-Fetch-Mode: cors" // sent by Node.js, which is not a browser
 )
 
-// A web page of another origin cannot change anything. On loopback, a browser gets no response under a host
-// name that an attacker could point there.
+// A web page from another origin must not be able to change anything. On loopback, the server also refuses a
+// browser that uses a host name that an attacker could have pointed there (DNS rebinding).
 func TestForeignPages(t *testing.T) {
 	const (
 		read   = "GET /kv/b/k"

@@ -21,7 +21,7 @@ func TestCopying(t *testing.T) {
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {
 		o.Copy = func(_ context.Context, from, to kv.Key, _ bool) (_ bool, err error) {
-			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // the handler must retry
+			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // fail once, so that the handler has to retry
 			if err != nil {
 				return false, err
 			}

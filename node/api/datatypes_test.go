@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// memoryItems implements the methods of a KV for data types, in memory.
+// memoryItems is an in-memory fake of the store's operations on counters and collections.
 type memoryItems struct {
 	mu       sync.Mutex
 	items    map[kv.Key]string
@@ -31,7 +31,8 @@ type memoryItems struct {
 	err      error // if not nil, every request fails with this error
 }
 
-// recordRequest locks the store and records a request. It returns the function that unlocks the store.
+// recordRequest locks the fake store and appends req to the list of received requests. It returns the
+// function that unlocks the store.
 func (m *memoryItems) recordRequest(req any) (func(), error) {
 	m.mu.Lock()
 	if m.items == nil {
@@ -271,7 +272,7 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 	}
 }
 
-// The parameters and headers of a request on a data type reach the coordinator.
+// The parameters and headers of a request on a counter or a collection reach the coordinator.
 func TestDataTypeRequestsTranslate(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -308,7 +309,8 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 	}
 }
 
-// A failed change of a data type reports the correct outcome: not applied, or unknown.
+// When a change of a counter or a collection fails, the error says correctly whether the change was not
+// applied or may have been.
 func TestDataTypeFailures(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -337,7 +339,8 @@ func TestDataTypeFailures(t *testing.T) {
 	}
 }
 
-// Following the field "next" returns every item once, whatever bytes the names contain.
+// Paging through a collection with the cursor in the field "next" returns every item once, whatever bytes the
+// names contain.
 func TestPagesOfItems(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)

@@ -63,7 +63,7 @@ func TestGetResponses(t *testing.T) {
 	encoded := readResult(newValue(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"})))
 	empty := coordinator.GetResult{}
 	deleted := coordinator.GetResult{Deleted: true, Token: newToken(7, 9)}
-	// The value in large is stored outside its record, so a HEAD does not fetch its bytes.
+	// A large value is stored outside its record, so a HEAD request does not fetch its bytes.
 	large := readResult(newValue(1, "12345"))
 	large.Values[0].Data = nil
 	large.Values[0].Value.Length = 5000
@@ -166,7 +166,7 @@ func TestLargestContext(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
 	var big vclock.Token
-	for actor := uint64(1); actor <= 4_900; actor++ { // each actor takes ten bytes, and a third more as text
+	for actor := uint64(1); actor <= 4_900; actor++ { // each version vector entry takes ten bytes, and a third more as text
 		big.Seen = append(big.Seen, newClock(actor, 1)...)
 		big.Floor = append(big.Floor, newClock(actor, 1)...)
 	}

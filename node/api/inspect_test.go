@@ -184,7 +184,7 @@ func TestCluster(t *testing.T) {
 	checkGolden(t, "cluster.json", indentJSON(t, a.body))
 }
 
-// A client that needs only the list of nodes can ask to omit the layout.
+// A client that needs only the list of nodes can ask /cluster to omit the assignment of partitions to nodes.
 func TestClusterWithoutLayout(t *testing.T) {
 	a := startServer(t, new(fakeKV)).do("GET", "/cluster", "", "Prefer: return=minimal")
 	if a.status != 200 || !strings.Contains(a.body, `"nodes":[`) || !strings.Contains(a.body, `"layout":null`) {

@@ -119,7 +119,7 @@ func TestManySlowClients(t *testing.T) {
 	}}
 	for _, c := range []struct {
 		name, sent string
-		most       int64 // allowed bytes per connection, for client and server together
+		most       int64 // memory limit in bytes per connection, for client and server together
 		there      func(n *testServer) bool
 	}{
 		{"nothing", "", 24 << 10, nil},
@@ -157,7 +157,8 @@ func useStack(kib int) byte {
 	return frame[kib/2]
 }
 
-// A client that stalls after its first request, or after a refusal, must not keep the stack that the request has grown.
+// When a client stalls after its first request or after a refusal, the server must release the large
+// goroutine stack that the request needed.
 func TestStalledClientsKeepSmallStacks(t *testing.T) {
 	const count = 100
 	stacks := func() int64 {

@@ -194,7 +194,8 @@ func TestWritesRefused(t *testing.T) {
 	id := schema.HeaderWriteID + ": " + testID
 	date := "Sat, 29 Oct 1994 19:43:31 GMT"
 	short := sealed[:len(sealed)-4]
-	blind := contextHeader(vclock.Token{Floor: newClock(1, 1)}) // the context of a write that had read nothing
+	// the causal context returned by a write that had not read the key first
+	blind := contextHeader(vclock.Token{Floor: newClock(1, 1)})
 	forged := []byte(sealed)
 	forged[len(forged)/2] ^= 1
 	for _, c := range []struct {
@@ -246,7 +247,8 @@ func TestWritesRefused(t *testing.T) {
 			if a.status != c.status || string(e.Code) != c.code || !strings.Contains(e.Message, c.message) {
 				t.Errorf("%d %s: %s", a.status, e.Code, e.Message)
 			}
-			// A request with an invalid head is not recognized as a write, so it has no outcome.
+			// A request with invalid headers is not recognized as a write, so its error has no field
+			// "outcome".
 			framed := c.name != "type twice"
 			if framed && e.Outcome != kv.NotApplied {
 				t.Errorf("outcome %q", e.Outcome)

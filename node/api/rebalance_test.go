@@ -13,7 +13,7 @@ import (
 // fakeRebalancer records the last change request, and returns the error in refused.
 type fakeRebalancer struct {
 	request      rebalance.ChangeRequest
-	appliedBasis string // the basis that was passed to Apply
+	appliedBasis string // the plan fingerprint that was passed to Apply
 	refused      error
 }
 

@@ -16,8 +16,8 @@ import (
 // methods lists the standard HTTP methods and one unknown method.
 var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "TRACE", "CONNECT", "BREW"}
 
-// adminOnly repeats, independently of the route table, the routes that the data port must not serve. Adding a
-// route thus requires a deliberate choice.
+// adminOnly lists the routes that the data port must not serve. It duplicates the server's route table, so
+// that adding a route requires a deliberate choice of its ports.
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
@@ -26,7 +26,8 @@ var adminOnly = []string{
 	"/acknowledge-loss", "/confirm-start",
 }
 
-// TestEveryRouteOnEveryPort tries each method on each route on both ports.
+// TestEveryRouteOnEveryPort checks that each route accepts only its own methods, and that the data port does
+// not serve the admin routes.
 func TestEveryRouteOnEveryPort(t *testing.T) {
 	var n *testServer
 	table := new(fakeAccess)
@@ -137,7 +138,7 @@ func TestNoOtherPath(t *testing.T) {
 	} {
 		for _, addr := range []string{n.data, n.admin} {
 			if path == "/" && addr == n.admin {
-				continue // the web console is served here
+				continue // the admin port serves the web console at /
 			}
 			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.decodeError(t).Code != schema.CodeNoRoute {
 				t.Errorf("%s: %d %s", path, a.status, a.body)

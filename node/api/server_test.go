@@ -256,7 +256,8 @@ func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	}
 }
 
-// A request that is not admitted in time is refused before its body is read, and the connection stays usable.
+// A request that waits too long because of the concurrency limit is refused before its body is read, and the
+// connection stays usable.
 func TestRequestsAreBounded(t *testing.T) {
 	store := newBlocking()
 	n := startServer(t, store, withLimits(httpd.Limits{Requests: 2}))
@@ -296,7 +297,7 @@ func TestRequestsAreBounded(t *testing.T) {
 }
 
 // With a concurrency limit of one and a short timeout, each of many requests either succeeds or is refused.
-// The cleanup of startServer checks that no place is lost.
+// The cleanup of startServer checks that no request still counts against the limit.
 func TestConcurrencyLimitOfOne(t *testing.T) {
 	store := &lastWriteKV{values: map[kv.Key]string{}}
 	n := startServer(t, store, withLimits(httpd.Limits{Requests: 1}))
@@ -329,7 +330,9 @@ func TestConnectionsAreBounded(t *testing.T) {
 	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Connections: 2}))
 	first, second := n.dial(), n.dial()
 	for _, w := range []*rawClient{first, second} {
-		w.send(formatRequest("GET", "/kv/b/k")) // a connection without an authorized request could be evicted
+		// Send a request first, because the server may evict a connection that has not sent an authorized
+		// one.
+		w.send(formatRequest("GET", "/kv/b/k"))
 		w.readResponse("GET")
 	}
 	third := n.dial()

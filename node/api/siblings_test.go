@@ -61,7 +61,8 @@ func TestSiblings(t *testing.T) {
 	}
 }
 
-// A client that resolves siblings needs their expiry times to keep a TTL.
+// A response with siblings includes their expiry times, so that a client that resolves the conflict can keep
+// the TTL.
 func TestSiblingsShowTheirExpiry(t *testing.T) {
 	expiring := newValue(1, "milk")
 	expiring.Value.Expires = 4_102_444_800_500

@@ -61,7 +61,8 @@ var smugglingCases = []smugglingCase{
 	{"length in other digits", putHead + "Content-Length: ５\r\n\r\nhello" + evil, []int{400}, nil},
 	{"length with leading zeros", putHead + "Content-Length: 005\r\n\r\nhello", []int{204}, []string{`put b/k="hello"`}},
 
-	// No length at all. An empty value is stored only if the client cannot have meant to send a body.
+	// Requests without any body length. The server stores an empty value only if the client cannot have meant
+	// to send a body.
 	{"no length in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n\r\nhello", []int{411}, nil},
 	{"no length in HTTP/1.0 with keep-alive", "PUT /kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and a type", putHead + "Content-Type: text/plain\r\n\r\n" + evil, []int{411}, nil},
@@ -196,7 +197,8 @@ func TestSmuggling(t *testing.T) {
 			n := startServer(t, store)
 			for _, pieces := range [][]string{{c.sent}, strings.SplitAfter(c.sent, "\n")} {
 				if len(pieces) > 1 && len(c.statuses) > 1 {
-					continue // whether the connection stays open may depend on how much has arrived
+					// Whether the connection stays open may depend on how much of the request has arrived.
+					continue
 				}
 				*store = fakeKV{}
 				if answers := n.dial().sendAndCollect(pieces); !slices.Equal(answers, c.statuses) {

@@ -12,8 +12,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// The salts separate the random choices by purpose. Add new salts at the end, because the values determine
-// what each seed does.
+// These salts are mixed into the seed, so that each kind of random choice is independent of the others. Add
+// new salts at the end: renumbering them would change the run that each seed produces.
 const (
 	SaltPlan uint64 = iota + 1
 	SaltNode
@@ -69,7 +69,8 @@ func Fraction(x uint64) float64 { return float64(x>>11) / (1 << 53) }
 // HashString returns a hash of s that is the same in every process.
 func HashString(s string) uint64 { return xxhash.Sum64String(s) }
 
-// NewRand returns a random generator for one purpose of a run. Only one goroutine may use it.
+// NewRand returns a random generator for a simulation's seed and a salt, which identifies the kind of choice
+// to be made. Only one goroutine may use it.
 func NewRand(seed, salt uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, salt)) }
 
 // Stream is a sequence of random numbers whose i-th element depends only on the stream's seed and on i. It is

@@ -31,23 +31,23 @@ func NewDisk(seed uint64) *Disk { return &Disk{Disk: memory.New(), Seed: seed} }
 // OpenEngine returns a storage engine for the node's next start.
 func (d *Disk) OpenEngine() engine.Engine { return &slowEngine{Engine: d.Disk.Open(), disk: d} }
 
-// NewStoreDelay returns a function that the store calls before each commit round and after each reply, during
-// one start of the node. The function sleeps very briefly, so that all goroutines that are runnable at that
-// instant block first. Otherwise the Go scheduler would decide which caller submits the next update, and
-// which updates share a round.
+// NewStoreDelay returns a function that the store calls before it commits each batch of updates and after
+// each reply. Each start of the node gets its own function. The function sleeps very briefly, so that all
+// goroutines that are runnable at that instant block first. Otherwise the Go scheduler would decide which
+// caller submits the next update, and which updates share a batch.
 func (d *Disk) NewStoreDelay(start int) func() {
 	delays := random.NewStream(d.Seed, uint64(start))
 	return func() { time.Sleep(100*time.Nanosecond + smallJitter(delays.Next())) }
 }
 
-// StaggerByPlace sleeps for a time that depends on a request's place in the queue for a key. Requests that
-// are unblocked at the same instant then continue in a fixed order.
+// StaggerByPlace sleeps for a time that depends on place, a request's position in the queue of requests for
+// one key. Requests that are unblocked at the same instant then continue in a fixed order.
 func StaggerByPlace(place uint64) {
 	const step = 5 * time.Microsecond
 	time.Sleep(time.Duration(place%64+1)*step + time.Duration(place>>32)%step)
 }
 
-// EndFaults ends all faults of the disk.
+// EndFaults turns off all faults that were injected into the disk.
 func (d *Disk) EndFaults() {
 	d.CommitTime.Store(0)
 	d.FailAfterCommit.Store(false)
@@ -79,9 +79,9 @@ func (d *Disk) readTime(key []byte) time.Duration {
 	return minReadTime + smallJitter(random.Mix(d.Seed, random.HashString(string(key))))
 }
 
-// RecordCache is the record cache for one start of a node. In every 100 ms it evicts a different quarter of the
-// keys. A cache hit takes as long as a disk read, because whether a record was cached in time may depend on
-// the Go scheduler.
+// RecordCache simulates a node's in-memory cache of records, until the node restarts. Every 100 ms it evicts
+// a different quarter of the keys. A cache hit takes as long as a disk read, because whether a record was
+// cached in time may depend on the Go scheduler.
 type RecordCache struct {
 	memory.Cache
 
@@ -89,7 +89,8 @@ type RecordCache struct {
 	start uint64
 }
 
-// NewCache returns an empty record cache for the given start of the node.
+// NewCache returns an empty record cache. The argument start counts the node's restarts, so that each process
+// evicts different keys.
 func (d *Disk) NewCache(start int) *RecordCache { return &RecordCache{disk: d, start: uint64(start)} }
 
 // HasGet implements [engine.Cache].

@@ -26,10 +26,13 @@ type Network struct {
 	sched *Scheduler
 	seed  uint64
 
-	endpoints    sync.Map               // maps each kv.NodeID to the node's latest *Endpoint
-	secondary    sync.Map               // maps a kv.NodeID to the *Endpoint of a second process, used once the first is dead
-	cuts         atomic.Pointer[[]*cut] // links that are cut; the slice is replaced, never modified
-	disconnected atomic.Pointer[[]Link] // set by SetDisconnected; the slice is replaced, never modified
+	endpoints sync.Map // maps each kv.NodeID to the node's latest *Endpoint
+	// secondary maps a kv.NodeID to the *Endpoint of a second process with that ID, which receives the node's
+	// messages once the first process is dead.
+	secondary sync.Map
+	cuts      atomic.Pointer[[]*cut] // links that are cut; the slice is replaced, never modified
+	// disconnected lists the links that SetDisconnected has closed. The slice is replaced, never modified.
+	disconnected atomic.Pointer[[]Link]
 	pausedUntil  map[kv.NodeID]time.Duration
 	open         []*call // unfinished calls, in the order in which they were sent
 
@@ -45,14 +48,14 @@ type linkFaults struct {
 	lags        []*lag
 }
 
-// lag delays every message on a link by up to maxDelay.
+// lag is an injected fault that delays every message on a link by up to maxDelay.
 type lag struct {
 	Link
 
 	maxDelay time.Duration
 }
 
-// cut drops all messages from one node to another.
+// cut is an injected fault that drops all messages from one node to another.
 type cut struct {
 	from, to kv.NodeID
 	since    time.Duration
@@ -125,8 +128,8 @@ func (n *Network) IsKnownCut(a, b kv.NodeID) bool {
 	})
 }
 
-// isDisconnected reports whether the node to has closed its connection with the node from, because from was
-// removed from the cluster.
+// isDisconnected reports whether the receiver (to) has closed its connection with the sender (from), because
+// the sender was removed from the cluster.
 func (n *Network) isDisconnected(from, to kv.NodeID) bool {
 	ended := n.disconnected.Load()
 	return ended != nil && slices.Contains(*ended, Link{From: from, To: to})
@@ -162,8 +165,8 @@ func (n *Network) isDuplicated(id uint64) bool {
 	return n.drawFault(n.duplication, id, random.SaltDuplicate)
 }
 
-// drawFault reports whether a fault hits the message with the given ID. The highest probability in list
-// applies.
+// drawFault decides pseudo-randomly whether a fault hits the message with the given ID. The argument list
+// holds the probabilities of the active faults, and the highest one applies.
 func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	p := 0.0
 	for _, q := range list {
@@ -212,8 +215,8 @@ func (n *Network) PausedUntil(id kv.NodeID) (time.Duration, bool) {
 	return until, until > n.sched.Now()
 }
 
-// dropCalls fails the calls that a dead endpoint has made. If reset is true, the callers that it was serving
-// see their connections reset. Otherwise, as after a power cut, they receive nothing.
+// dropCalls fails the unfinished calls that the crashed endpoint e has made. If reset is true, the nodes that
+// were calling e see their connections reset. Otherwise, as after a power cut, they receive nothing.
 func (n *Network) dropCalls(e *Endpoint, reset bool) {
 	for _, x := range slices.Clone(n.open) {
 		switch {

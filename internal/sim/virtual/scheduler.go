@@ -30,7 +30,7 @@ import (
 // Post and Now are safe for concurrent use. All other methods must be called on the goroutine that calls Run.
 type Scheduler struct {
 	Start time.Time
-	wake  chan struct{} // signals that an effect may have been posted
+	wake  chan struct{} // wakes the scheduler when Post may have been called
 
 	mu      sync.Mutex
 	effects []effect
@@ -40,12 +40,12 @@ type Scheduler struct {
 	seen     map[string]uint64
 	trace    *xxhash.Digest
 	Released int
-	Log      io.Writer // receives a copy of every line of the trace
+	Log      io.Writer // receives a copy of every line of the simulation's trace
 }
 
 // effect is an action of another goroutine, such as sending a message, that the scheduler has yet to process.
 type effect struct {
-	name  string // identifies the effect; effects with equal names must be interchangeable
+	name  string // sort key; effects with equal names must be interchangeable
 	admit func(id uint64)
 }
 
@@ -64,9 +64,9 @@ func NewScheduler() *Scheduler {
 // Now returns the virtual time since the start of the run.
 func (g *Scheduler) Now() time.Duration { return time.Since(g.Start) }
 
-// Post passes an effect from any goroutine to the scheduler. Once all goroutines are blocked, the scheduler
-// calls admit with an ID that depends only on name and on the number of earlier effects with that name. admit
-// must not block.
+// Post hands an action, such as sending a message, from any goroutine to the scheduler. Once all goroutines
+// are blocked, the scheduler calls admit with a deterministic ID, which depends only on name and on how often
+// that name was posted before. admit must not block.
 func (g *Scheduler) Post(name string, admit func(id uint64)) {
 	g.mu.Lock()
 	g.effects = append(g.effects, effect{name, admit})
@@ -84,8 +84,8 @@ func (g *Scheduler) Schedule(at time.Duration, name string, run func()) {
 	heap.Push(&g.queue, event{max(at, g.Now()), name, run})
 }
 
-// Run processes effects and events until done returns true. It calls done only while all other goroutines are
-// blocked.
+// Run processes posted actions and scheduled events until done returns true. It calls done only while all
+// other goroutines are blocked.
 func (g *Scheduler) Run(done func() bool) {
 	for {
 		synctest.Wait()
@@ -101,7 +101,8 @@ func (g *Scheduler) Run(done func() bool) {
 	}
 }
 
-// admitEffects processes the posted effects in the order of their names.
+// admitEffects runs the callbacks that were passed to Post, sorted by name so that their order is
+// deterministic.
 func (g *Scheduler) admitEffects() {
 	g.mu.Lock()
 	fresh := g.effects
@@ -120,18 +121,19 @@ func (g *Scheduler) runEvent(e event) {
 	e.run()
 }
 
-// Tracef adds a line to the trace.
+// Tracef adds a line to the trace, the log of everything that happens in the simulation.
 func (g *Scheduler) Tracef(format string, args ...any) {
 	line := fmt.Appendf(nil, format+"\n", args...)
 	_, _ = g.trace.Write(line)
 	_, _ = g.Log.Write(line)
 }
 
-// TraceHash returns the hash of all lines of the trace so far.
+// TraceHash returns a hash of the simulation's trace so far. Two runs with the same seed must have the same
+// hash.
 func (g *Scheduler) TraceHash() uint64 { return g.trace.Sum64() }
 
-// advanceTime lets virtual time pass until the next event is due, or until a node's timer leads to a new
-// effect.
+// advanceTime lets virtual time pass until the next event is due, or until a node that was woken by a timer
+// calls Post.
 func (g *Scheduler) advanceTime() {
 	if len(g.queue) == 0 {
 		<-g.wake
@@ -139,7 +141,7 @@ func (g *Scheduler) advanceTime() {
 	}
 	timer := time.NewTimer(g.queue[0].at - g.Now())
 	defer timer.Stop()
-	select { // the choice does not matter, because Run next processes everything that is ready
+	select { // which ready case is chosen does not matter, because Run next processes everything that is ready
 	case <-timer.C:
 	case <-g.wake:
 	}

@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Endpoint implements [transport.Transport] for one process of a node. All of its calls are completed by the
-// scheduler.
+// Endpoint implements [transport.Transport] for one simulated process of a node. The simulation's scheduler
+// delivers its requests and their replies.
 type Endpoint struct {
 	net     *Network
 	id      kv.NodeID
@@ -25,8 +25,10 @@ type Endpoint struct {
 	handler transport.Handler
 	dead    atomic.Bool
 	served  sync.WaitGroup
-	Core    atomic.Pointer[core.Core]  // the node that performs handshakes; nil in tests of the transport
-	peers   map[kv.NodeID]admittedPeer // peers that passed the handshake; used only on the scheduler's goroutine
+	// Core is the node that uses this endpoint, and decides in handshakes which peers to admit. It is nil in
+	// tests of the transport.
+	Core  atomic.Pointer[core.Core]
+	peers map[kv.NodeID]admittedPeer // peers that passed the handshake; used only on the scheduler's goroutine
 
 	Lifetime context.Context //nolint:containedctx // ends with the process
 	cancel   context.CancelFunc
@@ -133,8 +135,8 @@ func (x *call) sendAndWait(ctx context.Context, from *Endpoint) ([]byte, error) 
 	return r.body, r.err
 }
 
-// init completes the fields of a call from the given endpoint. It returns an error if the call cannot be
-// made.
+// init fills in the remaining fields of a call that the given endpoint is about to send. It returns an error
+// if the call cannot be made.
 func (x *call) init(ctx context.Context, from *Endpoint) error {
 	deadline, err := transport.CheckCall(ctx, x.to, x.body, transport.DefaultMaxBody)
 	if err != nil {
@@ -154,8 +156,8 @@ func (x *call) postRequest() { x.net.sched.Post(x.name, x.sendRequest) }
 // postGiveUp notifies the scheduler that the caller's context has ended.
 func (x *call) postGiveUp() { x.net.sched.Post("give up "+x.name, x.giveUp) }
 
-// traceName returns a name that distinguishes the call from all others. Operations start at distinct times,
-// so the deadline identifies the operation that the call belongs to.
+// traceName returns a unique name for the call in the simulation's trace. The name includes the deadline,
+// which identifies the client operation behind the call, because no two operations start at the same time.
 func (x *call) traceName(deadline time.Duration) string {
 	what := "reach"
 	if !x.connectOnly {
@@ -196,8 +198,8 @@ func (x *call) sendRequest(id uint64) {
 	x.net.sched.Schedule(x.net.DepartureTime(x.from.id, id)+x.net.drawDelay(x.from.id, x.to, id), x.name, func() { x.deliverRequest(true) })
 }
 
-// deliverRequest handles the arrival of the request at its target or, if first is false, the arrival of a
-// duplicate.
+// deliverRequest handles the arrival of the request at its target. The argument first is false if this is a
+// duplicate of the request.
 func (x *call) deliverRequest(first bool) {
 	n := x.net
 	if n.isCut(x.from.id, x.to) {
@@ -277,8 +279,8 @@ func (x *call) sendReply(what string, id uint64, r reply) {
 	x.deliverReply(at, what+" "+x.name, r)
 }
 
-// deliverReply finishes the call at the time at, or after the caller's pause. It drops the reply if the link
-// is cut.
+// deliverReply schedules the reply r to reach the caller at the given time or, if the caller is paused, when
+// it resumes. It drops the reply if the link is cut.
 func (x *call) deliverReply(at time.Duration, name string, r reply) {
 	n := x.net
 	n.sched.Schedule(at, name, func() {
@@ -295,7 +297,8 @@ func (x *call) deliverReply(at time.Duration, name string, r reply) {
 // giveUp fails a call whose caller has stopped waiting. If the caller canceled it, the cancellation is also
 // sent to the target.
 func (x *call) giveUp(uint64) {
-	if x.finished { // a killed caller may see the call fail before or after its context ends
+	// If the caller's process was killed, the call may have failed before its context ended.
+	if x.finished {
 		return
 	}
 	n := x.net
@@ -324,7 +327,7 @@ func (x *call) finish(r reply) {
 	x.done(r)
 }
 
-// admittedPeer is the process that an endpoint has accepted as a given node.
+// admittedPeer is a remote process that has passed the handshake with an endpoint.
 type admittedPeer struct {
 	endpoint *Endpoint
 	peer     transport.Peer // identity that the process sent in the handshake
@@ -342,9 +345,10 @@ func performHandshake(from, target *Endpoint) error {
 	return from.admitPeer(target, false)
 }
 
-// admitPeer accepts o as the process of its node, unless the node refuses o or is still connected to another
-// process with the same node ID. byOther is true if o is the caller. A peer that has since been removed from
-// the cluster is refused, like a connection that [transport.TCP.RecheckPeers] closes.
+// admitPeer decides the handshake between e and the remote process o. It accepts o, unless e's node refuses o
+// or is still connected to another process with the same node ID. byOther is true if o is the caller. A peer
+// that was accepted earlier but has since been removed from the cluster is refused, as in
+// [transport.TCP.RecheckPeers].
 func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	known := e.peers[o.id]
 	if known.endpoint == o && !e.HasRemoved(o) {

@@ -12,9 +12,9 @@ type Codec struct {
 	check func(t *testing.T, b []byte) error
 }
 
-// Of pairs a decoder with its encoder. A decoder may skip the fields of later releases, so re-encoding need
-// not reproduce the input. But a node must be able to forward every value that it accepts, and the next node
-// must decode the same value.
+// Of pairs a decoder with its encoder for fuzzing. Every value that decodes must encode and decode again to
+// the same value, so that nodes can forward it. The encoding need not equal the input, because a decoder may
+// skip fields that later releases add.
 func Of[M any](decode func([]byte) (M, error), encode func(M) []byte, samples ...M) Codec {
 	c := Codec{check: func(t *testing.T, b []byte) error {
 		t.Helper()
@@ -51,8 +51,8 @@ func Decoder[M any](decode func([]byte) (M, error), seeds ...[]byte) Codec {
 	}}
 }
 
-// Fuzz gives every input to every codec, so that a saved input keeps its meaning
-// when codecs are added.
+// Fuzz fuzzes the codecs. It gives every input to every codec, so that a saved corpus entry still tests the
+// same decoder after more codecs are added.
 func Fuzz(f *testing.F, codecs ...Codec) {
 	f.Helper()
 	bySeed := make(map[string][]Codec)

@@ -29,21 +29,22 @@ type Backups interface {
 	// Snapshot is like Summarize, but also pins the current records for later calls of Read. Each result
 	// contains the id of the snapshot.
 	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error)
-	// Release frees a snapshot in all its partitions. It ignores an unknown id.
+	// Release frees the snapshot with the given id in all partitions that it covers. It ignores an unknown
+	// id.
 	Release(snapshot uint64)
 	// Deletes returns how many times each bucket has been deleted. It omits buckets that were never deleted.
 	Deletes() map[string]uint64
-	// Read calls fn with each encoded record in the requested leaves of a partition's hash tree. The bytes
-	// are valid until fn returns. Read yields to client requests.
+	// Read calls fn with each encoded record in the requested leaves of a partition's Merkle tree. The bytes
+	// are valid until fn returns. Read slows down to give priority to client requests.
 	Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error
-	// ReportRestore tells the cluster that a restore is in progress or, if finished is true, that it has
-	// ended. During a restore the cluster does not garbage-collect tombstones or expired values.
+	// ReportRestore tells the cluster that a restore is in progress or, if the argument over is true, that it
+	// has ended. During a restore the cluster does not garbage-collect tombstones or expired values.
 	ReportRestore(over bool) error
 	// RecordBackup remembers that a backup has been completed.
 	RecordBackup(info schema.BackupInfo) error
 	// Restore merges records from a backup as if they were delayed replication messages, and returns the
-	// outcome for each. If deleted is true, it also rewrites data that was deleted since the backup, as new
-	// versions.
+	// result for each. If the argument deleted is true, it also brings back data that was deleted since the
+	// backup, by writing it as new versions.
 	Restore(ctx context.Context, records []BackupRecord, deleted bool) []RestoreOutcome
 }
 
@@ -52,12 +53,13 @@ type BackupRecord struct {
 	Key    kv.Key
 	Record kv.Record
 	Blobs  []kv.Blob
-	// Reap is the tombstone garbage collection round of the record's partition at the time of the backup.
+	// Reap is the number of the latest tombstone garbage collection round in the record's partition at the
+	// time of the backup.
 	Reap uint64
 	// Deletes is how many times the record's bucket had been deleted at the time of the backup.
 	Deletes uint64
-	// Batch describes the key that the record belongs to. Consecutive records of one batch share it. It is
-	// nil if the sender gave no batches.
+	// Batch describes the record's key as a whole, such as its expiry and data types. Consecutive records of
+	// one key that are restored together share it. It is nil if the request has no such descriptions.
 	Batch *backup.KeyBatch
 }
 
@@ -75,7 +77,7 @@ const (
 	RestoreFailed     RestoreStatus = iota
 	RestoreMerged                   // the record was merged
 	RestorePresent                  // the cluster already has the record's data, or the record has no data
-	RestoreDeleted                  // the data is missing, and may have been deleted since the backup
+	RestoreDeleted                  // the cluster lacks the record's data, which may have been deleted since the backup
 	RestoreSuperseded               // newer data has replaced the record's data
 	RestoreExpired                  // the record's TTL has run out
 )
@@ -98,8 +100,8 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKey {
 	return out
 }
 
-// wantParams are the query parameters of the routes under /backup/ that select partitions, or some hash tree
-// leaves of them.
+// wantParams are the query parameters with which the routes under /backup/ select partitions, or some leaves
+// of their Merkle trees.
 type wantParams struct {
 	wants    []backup.Want
 	snapshot bool
@@ -166,7 +168,8 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	return nil
 }
 
-// releaseSnapshots frees the snapshots whose ids appear in the parameter "partition".
+// releaseSnapshots frees the backup snapshots that the request names. Their ids are part of the values of the
+// query parameter "partition".
 func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
@@ -209,7 +212,7 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 	if info.Time.IsZero() {
 		return httpd.BadRequest("missing field \"time\": send JSON such as " + backupInfoExample)
 	}
-	info.Previous = nil // the node knows the time of the previous backup itself
+	info.Previous = nil // ignore the client's value: the node knows the time of the previous backup
 	if err := s.Backups.RecordBackup(info); err != nil {
 		return err
 	}
@@ -278,8 +281,8 @@ func parseRestoreBody(body []byte) (head schema.RestoreHeader, out []BackupRecor
 	}
 }
 
-// assignBatches sets the Batch field of each record, if the request has batches. Each batch must cover
-// consecutive records of one key.
+// assignBatches links each record to the description of its key (a [backup.KeyBatch]), if the request has
+// such descriptions. Each batch must cover consecutive records of one key.
 func assignBatches(records []BackupRecord, batches []backup.KeyBatch) error {
 	if len(batches) == 0 {
 		return nil

@@ -20,21 +20,23 @@ import (
 
 // Buckets manages the properties of buckets, which are replicated to all nodes.
 type Buckets interface {
-	// Table returns this node's copy of the access table without contacting other nodes.
+	// Table returns this node's copy of the properties of all buckets, without contacting other nodes.
 	Table() bucket.Table
 	// Put creates a bucket or replaces all its properties. It returns once all live nodes have stored the
 	// change, with the names of the nodes that have not. The error may match [bucket.ErrRefused].
 	Put(ctx context.Context, name string, c bucket.Change) (unconfirmed []string, err error)
-	// Delete removes the properties of a bucket, and returns like Put. It refuses a bucket that has keys
-	// unless keepKeys is true. The error may also match [bucket.ErrUnknown].
+	// Delete removes the properties of a bucket. Like Put, it waits for all live nodes, and returns the names
+	// of the nodes that have not stored the change. It refuses a bucket that has keys unless keepKeys is
+	// true. The error may match [bucket.ErrRefused] or [bucket.ErrUnknown].
 	Delete(ctx context.Context, name string, keepKeys bool) (unconfirmed []string, err error)
 	// Pending returns the names of the members that have not yet migrated their values to the bucket's
-	// current n. It returns none if the bucket has only one n in use.
+	// current replication factor. It returns none if the bucket has only one replication factor in use.
 	Pending(e bucket.Entry) []string
 }
 
 const (
-	// bucketTimeout limits a change of a bucket, which takes two round trips to all nodes.
+	// bucketTimeout limits the time for changing a bucket's properties, which takes two round trips to all
+	// nodes.
 	bucketTimeout = 10 * time.Second
 	// maxPropertiesBytes is the size limit of the JSON body of PUT /buckets/{bucket}.
 	maxPropertiesBytes = 64 << 10
@@ -95,7 +97,8 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if all := e.Factors.All(); len(all) > 1 {
 		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
 	}
-	// The properties were validated when they were stored, although possibly by another release.
+	// Ignore the error: the properties were validated when they were stored, although possibly by another
+	// release.
 	out.Strict, _ = s.Defaults.CheckBucket(e.Properties)
 	return out
 }
@@ -132,7 +135,8 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 		return bucketChangeError(x, err)
 	}
 	if e, _ := s.Buckets.Table().Get(name); !change.KeepPolicy && e.Policy() != change.Policy {
-		x.Attempted = true // the properties other than the policy may have been applied
+		// Report an unknown outcome: all properties except the conflict policy may have been applied.
+		x.Attempted = true
 		return refusedError(fmt.Sprintf(
 			"the bucket was created concurrently with policy=%v, which cannot be changed: GET the bucket to see its properties", e.Policy()))
 	}
@@ -213,7 +217,8 @@ func (s *Service) deleteBucket(x *httpd.Exchange) error {
 	return nil
 }
 
-// bucketChangeError converts the error of a change of a bucket to the error that the client receives.
+// bucketChangeError converts an error from creating, changing or deleting a bucket to the error that the
+// client receives.
 func bucketChangeError(x *httpd.Exchange, err error) error {
 	switch {
 	case errors.Is(err, bucket.ErrUnknown):

@@ -16,7 +16,7 @@ import (
 
 // serveConsole responds with a static file of the web console.
 func (*Service) serveConsole(x *httpd.Exchange) error {
-	path, _, _ := parse.Target(x.Target()) // routing has already validated the target
+	path, _, _ := parse.Target(x.Target()) // cannot fail: routing has already validated the request target
 	file, found := console.Find(string(path))
 	if !found {
 		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "no such file: the console is at /"}
@@ -51,7 +51,8 @@ func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
 		return s.callDevCluster(x, o, name)
-	// The other operations are reserved for the user who started the cluster.
+	// The other operations on the development cluster are not offered over HTTP. Only the user who started
+	// the cluster may use them.
 	default:
 		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/{operation}/{name} with kill, pause, resume or restart", x.Path))
 	}

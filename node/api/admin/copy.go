@@ -20,15 +20,17 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Copier makes the key "to" equal to the key "from", and reports whether that changed anything. If missing is
-// true, it leaves an existing target key unchanged.
+// Copier copies the contents of one key to another, and reports whether that changed the target. If the
+// argument missing is true, it copies only if the target key does not exist.
 type Copier func(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error)
 
 const (
-	copyPageSize    = 500 // keys per request
+	copyPageSize    = 500 // number of keys that one copy request handles
 	copyConcurrency = 32
 	copyAttempts    = 5
-	copyRetryDelay  = 250 * time.Millisecond // pause between attempts, in which another replica can become the key's home
+	// copyRetryDelay is the pause between attempts to copy a key. It gives another replica time to take over
+	// ordering the key's writes.
+	copyRetryDelay = 250 * time.Millisecond
 )
 
 type copyParams struct {
@@ -134,8 +136,8 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 	}
 	for _, k := range from.Keys {
 		other, ok := inTarget[k.Name]
-		// A target key that has both a value and items may be an unfinished copy, so it does not count as
-		// present.
+		// A target key that has both a value and collection items may be left from an unfinished copy, so it
+		// does not count as already copied.
 		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
 		delete(inTarget, k.Name)
 	}

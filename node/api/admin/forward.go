@@ -17,7 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// forwardTimeout limits a forwarded request. It is long because dumping a large node takes a while.
+// forwardTimeout limits the time for a request that is forwarded to another node. It is long because dumping
+// the records of a large node takes a while.
 const forwardTimeout = 10 * time.Minute
 
 // forwardRequest proxies a request to another node. For example, /node/n2/repairs returns the response of
@@ -27,7 +28,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	if !found || len(name) == 0 || s.Reach == nil {
 		return httpd.BadRequest("cannot forward this request: use /node/{name}/{path}, such as /node/n2/repairs")
 	}
-	// Each hop of a chain would hold a connection to the next.
+	// Refuse to forward a request twice, because each hop would hold a connection to the next.
 	if bytes.HasPrefix(path, []byte("node/")) {
 		return httpd.BadRequest("a request can be forwarded only once: use /node/{name}/{path}")
 	}
@@ -38,7 +39,8 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 			return err
 		}
 	}
-	// The context closes the connection to the other node, even if the client disappears.
+	// When this context ends, the connection to the other node is closed, so it does not leak if the client
+	// disappears.
 	ctx, cancel := x.WithTimeout(forwardTimeout)
 	conn, err := s.Reach(ctx, string(name))
 	if err != nil {

@@ -119,8 +119,8 @@ func (s *Service) serveOKToStop(x *httpd.Exchange) error {
 	return nil
 }
 
-// checkStop requests the state of all nodes, and decides whether this one may be stopped. The route needs no
-// token, so concurrent callers share one check instead of multiplying the traffic.
+// checkStop requests the state of all nodes, and decides whether this node may be stopped. Anyone can call
+// /ok-to-stop without a token, so concurrent callers share one check instead of multiplying the traffic.
 func (s *Service) checkStop() schema.StopVerdict {
 	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
 		ctx, cancel := context.WithTimeout(s.Server.BaseContext(), inspectTimeout)

@@ -27,12 +27,13 @@ type Inspector interface {
 	Checks() []schema.Check
 	// Secrets returns the fingerprints of the cluster secrets that this node knows.
 	Secrets() schema.Secrets
-	// Replica returns all records that this node stores for a key: as a current or former owner, as hints,
-	// and in quarantine. If values is true, it also reads the values that are stored outside their records.
+	// Replica returns all records that this node stores for a key: as a current or former replica, as hints
+	// for other nodes, and in quarantine (set aside for an operator's review). If the argument values is
+	// true, it also reads the large values that are stored outside their records.
 	Replica(ctx context.Context, key kv.Key, values bool) ([]StoredRecord, error)
-	// Partitions calls fn with each of this node's records in the partitions from first to last, in partition
-	// order. If hints is true, it passes the hints for these partitions instead. It stops at the first error
-	// from fn and returns it. The record is valid only until fn returns.
+	// Partitions calls fn with each of this node's records in an inclusive range of partitions, in partition
+	// order. If the argument hints is true, it passes the records held as hints for other nodes instead. It
+	// stops at the first error from fn and returns it. The record is valid only until fn returns.
 	Partitions(ctx context.Context, first, last int, hints bool, fn func(StoredRecord) error) error
 	// Explain fetches a key's record from every node in its preference list. n is the number of replicas, or
 	// 0 for the default.
@@ -46,7 +47,8 @@ type StoredRecord struct {
 	// Target is the name of the node for which the record is kept as a hint. It is empty for this node's own
 	// records.
 	Target string
-	// Quarantined is true for a record in quarantine. Such a record has no Target.
+	// Quarantined is true for a record that the node has set aside for an operator's review, and does not
+	// serve. Such a record has no Target.
 	Quarantined bool
 	Record      kv.Record
 	// Values holds the bytes of the siblings that are stored outside the record, indexed like Record.Live.

@@ -24,19 +24,20 @@ type Overview interface {
 	// QueryNodes sends a GET request for target to all other nodes concurrently, with the admin role, and
 	// returns the replies by node name. It does not wait long for a slow node.
 	QueryNodes(ctx context.Context, target string) map[string]NodeReply
-	// History returns this node's samples that are later than the given Unix time in seconds.
+	// History returns this node's periodic samples of request and repair activity, starting after the given
+	// Unix time in seconds.
 	History(after int64) schema.History
 	// Diagnose returns the cluster's problems and their remedies, as "starling doctor -o json" prints them.
-	// Both maps are keyed by node name: repairs holds the state of each node that replied, and silent the
-	// reason why each other node did not.
+	// Both maps are keyed by node name. The map repairs holds the repair state of each node that replied, and
+	// the map silent says why each other node did not.
 	Diagnose(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
 	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Diagnose.
 	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
 	// ListSiblingKeys returns the keys on this node that gained siblings since the node started and still
 	// have them.
 	ListSiblingKeys() []schema.KeyWithSiblings
-	// WhatIf returns a copy of this node's request samples for the period, from which /whatif computes its
-	// estimates.
+	// WhatIf returns a copy of this node's request samples for the period. From these, /whatif estimates the
+	// effect of other quorum sizes.
 	WhatIf(p whatif.Period) whatif.Buckets
 }
 
@@ -116,7 +117,7 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 func (s *Service) localState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
-		// Only a node's description of itself has an AdminAddr.
+		// Match the entry that this node wrote about itself, which is the only one with an AdminAddr.
 		if n.Name == known.Node && n.AdminAddr != "" {
 			own.Node = n
 		}
@@ -142,7 +143,7 @@ func mergeNodeState(known schema.Node, reply NodeReply) schema.NodeState {
 		out.Silent = "its response cannot be decoded: " + err.Error()
 		return out
 	}
-	// The member was removed, and a new node has taken its name.
+	// The reply comes from a different node: the member was removed, and a new node has taken its name.
 	if self.ID != known.ID {
 		out.Silent = "a different node responds at its address"
 		return out
@@ -152,8 +153,8 @@ func mergeNodeState(known schema.Node, reply NodeReply) schema.NodeState {
 	return self
 }
 
-// countCopies returns, for each i from 0 to n, the number of partitions that have i in-sync replicas among
-// their first n owners.
+// countCopies returns a histogram of the partitions by their number of up-to-date replicas. Element i, from 0
+// to n, counts the partitions in which i of the first n replicas are in sync.
 func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	counts := make([]int, n+1)
 	states := make(map[string]*schema.RepairState)
@@ -203,8 +204,8 @@ func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	return nil
 }
 
-// latestPerKey keeps the most recent report of each key, and returns up to maxSiblingKeys of them, newest
-// first.
+// latestPerKey removes duplicates from the nodes' lists of keys with siblings, keeping the most recent entry
+// for each key. It returns up to maxSiblingKeys entries, newest first.
 func latestPerKey(all []schema.KeyWithSiblings) []schema.KeyWithSiblings {
 	slices.SortFunc(all, func(a, b schema.KeyWithSiblings) int {
 		if c := b.Since.Compare(a.Since); c != 0 {
@@ -231,8 +232,8 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfPa
 	},
 })
 
-// getHistory responds with the samples of the last hour from all nodes, or with self=true only from this
-// node.
+// getHistory responds with the request and repair activity of the last hour on all nodes, or with self=true
+// only on this node.
 func (s *Service) getHistory(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownHistoryParams)
 	if err != nil {
@@ -276,7 +277,8 @@ func parseWhatIf(x *httpd.Exchange) (whatIfParams, error) {
 	return p, err
 }
 
-// getSamples responds with this node's request samples. The node that serves /whatif requests and sums them.
+// getSamples responds with this node's sampled request latencies and stale reads. The node that serves
+// /whatif collects these from all nodes and sums them.
 func (s *Service) getSamples(x *httpd.Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
@@ -285,7 +287,8 @@ func (s *Service) getSamples(x *httpd.Exchange) error {
 	return err
 }
 
-// getWhatIf responds with the estimate of staleness and latency for all buckets together.
+// getWhatIf responds with an estimate of the staleness and latency that other quorum sizes would give, for
+// all buckets together.
 func (s *Service) getWhatIf(x *httpd.Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
@@ -298,7 +301,8 @@ func (s *Service) getWhatIf(x *httpd.Exchange) error {
 	return nil
 }
 
-// getBucketWhatIf responds with the estimate of staleness and latency for one bucket.
+// getBucketWhatIf responds with an estimate of the staleness and latency that other quorum sizes would give
+// in one bucket.
 func (s *Service) getBucketWhatIf(x *httpd.Exchange) error {
 	name, err := parse.Unescape(string(x.Path))
 	if err != nil {

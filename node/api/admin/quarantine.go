@@ -24,7 +24,7 @@ const (
 )
 
 // formatItem returns the kind and the percent-encoded name of the collection item that key identifies. Both
-// are empty if key identifies a key's own record.
+// are empty if key does not identify an item.
 func formatItem(key kv.Key) (kind, item string) {
 	if key.Kind == 0 {
 		return "", ""
@@ -41,7 +41,8 @@ const (
 
 type itemParams struct{ kind, item string }
 
-// recordKey returns the key of the selected record: own, or an item of own if the parameters name one.
+// recordKey returns the key of the record that the request selects: the given key or, if the query parameters
+// name one of its collection items, that item.
 func (p *itemParams) recordKey(own kv.Key) (kv.Key, error) {
 	if p.kind == "" && p.item == "" {
 		return own, nil
@@ -118,8 +119,8 @@ func newQuarantinedSibling(v kv.Version) schema.QuarantinedSibling {
 	}
 }
 
-// formatCursor formats a position in the quarantine for the parameter "after": partition/bucket/key, with the
-// key percent-encoded. For a collection item, ?kind/item follows.
+// formatCursor formats a position in the list of quarantined records, for the paging parameter "after". The
+// format is partition/bucket/key, with the key percent-encoded. For a collection item, ?kind/item follows.
 func formatCursor(at kv.Slot) string {
 	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + kv.EscapeName(at.Key.Name)
 	if at.Key.Kind != 0 {

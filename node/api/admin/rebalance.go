@@ -15,14 +15,14 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// Rebalancer plans and starts the changes of the cluster's layout that operators request, such as adding a node.
+// Rebalancer plans and starts the topology changes that operators request, such as adding a node.
 type Rebalancer interface {
-	// Plan returns what a change request would do, without changing anything. The error may be a
+	// Plan returns what a requested topology change would do, without changing anything. The error may be a
 	// [*rebalance.RefusedError].
 	Plan(ctx context.Context, o rebalance.ChangeRequest) (rebalance.Plan, error)
-	// Apply starts a change. If basis is not empty and differs from the basis of the current plan, it fails
-	// with [ErrPlanChanged]. It returns once the members know of the change, which then proceeds in the
-	// background.
+	// Apply starts a topology change. The argument basis, if not empty, is the fingerprint of the plan that
+	// the operator has reviewed. If the current plan has another, Apply fails with [ErrPlanChanged]. It
+	// returns once the members know of the change, which then proceeds in the background.
 	Apply(ctx context.Context, o rebalance.ChangeRequest, basis string) (rebalance.Plan, error)
 }
 
@@ -30,7 +30,8 @@ type Rebalancer interface {
 // reviewed first.
 var ErrPlanChanged = errors.New("the cluster has changed since the plan was made: review the new plan")
 
-// changeTimeout limits a change request, which contacts all members and may retry.
+// changeTimeout limits the time for a request to change the cluster's topology, which contacts all members
+// and may retry.
 const changeTimeout = 30 * time.Second
 
 // changeParams are the query parameters of /change.
@@ -57,14 +58,14 @@ var knownChangeParams = []parse.Param[changeParams]{
 	{Name: "basis", Set: func(p *changeParams, v string) error { p.basis = v; return nil }},
 }
 
-// planChange responds with the plan for a change of the layout, without starting it.
+// planChange responds with the plan for a topology change, such as adding a node, without starting it.
 func (s *Service) planChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.Rebalancer.Plan(ctx, p.ChangeRequest)
 	})
 }
 
-// applyChange starts a change of the layout, and responds with its plan.
+// applyChange starts a topology change, such as adding a node, and responds with its plan.
 func (s *Service) applyChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.Rebalancer.Apply(ctx, p.ChangeRequest, p.basis)
@@ -86,7 +87,8 @@ func (s *Service) handleChange(x *httpd.Exchange, do func(context.Context, chang
 	return nil
 }
 
-// changeError converts the error of a change of the layout to the error that the client receives.
+// changeError converts an error from planning or starting a topology change to the error that the client
+// receives.
 func changeError(err error) error {
 	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {

@@ -22,10 +22,11 @@ type Repairs interface {
 	// Repair starts anti-entropy for the given scope in the background. If it cannot start, it returns a
 	// [kv.Error] with the reason.
 	Repair(s RepairScope) error
-	// AcknowledgeLoss durably clears this node's report of lost partitions.
+	// AcknowledgeLoss durably clears this node's alarm about partitions whose data was lost on all replicas.
 	AcknowledgeLoss() error
-	// ConfirmStart lets this node serve requests until it stops, although too few members are up to confirm
-	// that its disk was not rolled back.
+	// ConfirmStart overrides the startup check in which other members confirm that this node's disk was not
+	// rolled back. It lets the node serve requests although too few members are up, and lasts until the node
+	// stops.
 	ConfirmStart() error
 	// Quarantine lists a page of quarantined records. Restore and Discard resolve the record with the given
 	// key and hash. Package quarantine has the details.
@@ -38,7 +39,7 @@ type Repairs interface {
 type RepairScope struct {
 	Bucket    string // only this bucket; empty for all
 	Partition *int   // only this partition; nil for all
-	Node      string // compare only with this node; empty for all
+	Node      string // run anti-entropy only with this node; empty for all
 }
 
 // getRepairs responds with this node's repair state.
@@ -80,13 +81,14 @@ func (s *Service) startRepair(x *httpd.Exchange) error {
 	return nil
 }
 
-// acknowledgeLoss clears this node's report of lost partitions, and responds with the node's repair state.
+// acknowledgeLoss clears this node's alarm about partitions whose data was lost on all replicas, and responds
+// with the node's repair state.
 func (s *Service) acknowledgeLoss(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.AcknowledgeLoss)
 }
 
-// confirmStart lets this node serve requests although members that are down have not confirmed its start, and
-// responds with the node's repair state. That state may take a moment to show the effect.
+// confirmStart lets this node serve requests although too few members are up to confirm that its disk was not
+// rolled back. It responds with the node's repair state, which may take a moment to show the effect.
 func (s *Service) confirmStart(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.ConfirmStart)
 }

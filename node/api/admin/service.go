@@ -117,7 +117,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 
 // Names of the query parameters for paging.
 const (
-	paramLimit = "limit" // largest number of entries in a page
+	paramLimit = "limit" // maximum number of entries in a page
 	paramAfter = "after" // position after which a page starts
 )
 
@@ -133,8 +133,8 @@ const (
 	codeReplanned kv.Code = "replanned"
 )
 
-// readObject decodes the small JSON body of a request that takes no query parameters. The error for an
-// invalid body shows the example.
+// readObject decodes the small JSON body of a request that takes no query parameters. If the body is invalid,
+// the error shows the argument example as a valid one.
 func readObject(x *httpd.Exchange, into any, example string) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err

@@ -18,17 +18,19 @@ import (
 // Access manages the cluster's access tokens and whether clients need one. Its changes return once all live
 // nodes have stored them. Their errors may match [access.ErrRefused].
 type Access interface {
-	// Table returns this node's copy of the bucket table without contacting other nodes.
+	// Table returns this node's copy of the access tokens and the authentication setting, without contacting
+	// other nodes.
 	Table() access.Table
 	// Create creates a token and returns its secret text, which cannot be retrieved later.
 	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error)
 	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
 	Revoke(ctx context.Context, name string) (schema.Propagation, error)
-	// Set turns authentication on if closed is true, and off otherwise.
+	// Set turns authentication on if the argument closed is true, and off otherwise.
 	Set(ctx context.Context, closed bool) (schema.Propagation, error)
 }
 
-// accessTimeout limits a change of the access table, which contacts all nodes and may retry.
+// accessTimeout limits the time for changing the access tokens or the authentication setting, which contacts
+// all nodes and may retry.
 const accessTimeout = 15 * time.Second
 
 const (
@@ -149,7 +151,8 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 	return nil
 }
 
-// accessChangeError converts the error of a change of the access table to the error that the client receives.
+// accessChangeError converts an error from changing the access tokens or the authentication setting to the
+// error that the client receives.
 func accessChangeError(x *httpd.Exchange, err error) error {
 	switch {
 	case errors.Is(err, access.ErrUnknown):
