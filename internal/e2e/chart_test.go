@@ -150,8 +150,8 @@ func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	}
 }
 
-// The ok-to-stop hook must not block a rollback, or the upgrade of a cluster that is too small to ever stop a
-// node safely.
+// The Helm hook that asks whether a node can safely stop must not block a rollback. Nor may it block the
+// upgrade of a cluster that is too small to ever stop a node safely.
 func TestChartOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
 	for set, want := range map[string]string{"replicas=3": "pre-upgrade", "replicas=2": "", "settings.default-n=2": ""} {
 		var events string

@@ -292,7 +292,7 @@ func (p *console) screenshot(name string) {
 }
 
 // checkBrowserLog closes the tab. It fails the test if the browser has logged an error or a warning, or if
-// the page has requested a URL outside of home.
+// the page has requested a URL outside of home, the console's base URL.
 func (p *console) checkBrowserLog(home string) {
 	p.t.Helper()
 	if err := chromedp.Cancel(p.tab); err != nil {

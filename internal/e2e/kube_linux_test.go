@@ -35,10 +35,12 @@ var binary = flag.String("starling", "", "absolute path of a static starling bin
 const (
 	namespace = "prod"
 	domain    = namespace + ".svc.cluster.local"
-	// The addresses exist only inside the test's network namespace. Pods get the ones that follow serviceIP.
+	// subnet is the prefix of all simulated IP addresses, which exist only inside the test's network
+	// namespace. Pods get the addresses that follow serviceIP.
 	subnet    = "192.0.2."
 	serviceIP = subnet + "1"
-	// isolatedVariable is set in the copy of the test process that runs inside the namespaces.
+	// isolatedVariable names an environment variable that is set only when the test process has been
+	// re-executed inside its own Linux namespaces.
 	isolatedVariable = "DEPLOY_TEST_ISOLATED"
 	// timeout limits every wait. It is generous, so that a loaded machine does not fail the tests.
 	timeout = 3 * time.Minute
@@ -156,7 +158,8 @@ func (k *kube) printLogs() {
 	}
 }
 
-// service returns the headless Service, or the one for clients.
+// service returns the chart's headless Service if headless is true, and otherwise the Service that clients
+// use.
 func (k *kube) service(headless bool) core.Service {
 	return k.services[slices.IndexFunc(k.services, func(s core.Service) bool { return (s.Spec.ClusterIP == core.ClusterIPNone) == headless })]
 }
@@ -195,7 +198,8 @@ func (k *kube) volumeFiles(spec core.PodSpec, name string) map[string]string {
 	return nil
 }
 
-// publishDNS writes the cluster's DNS records to a pod's hosts file, under every name that its search list resolves.
+// publishDNS simulates cluster DNS by writing its records to a pod's hosts file, including the short names
+// that the pod's DNS search list would resolve.
 func (k *kube) publishDNS(to *pod) {
 	k.t.Helper()
 	searches := []string{domain, "svc.cluster.local", "cluster.local"}
@@ -268,7 +272,8 @@ func (p *pod) address(port string) string {
 	return net.JoinHostPort(p.ip, port)
 }
 
-// isReady runs the readiness probe once. The kubelet probes less often, so it is slower to notice a ready pod.
+// isReady runs the pod's readiness probe once. The tests probe more often than a real kubelet, and so notice
+// a ready pod sooner.
 func (p *pod) isReady() bool {
 	probe := p.spec.Containers[0].ReadinessProbe
 	ctx, cancel := context.WithTimeout(context.Background(), time.Duration(probe.TimeoutSeconds)*time.Second)
@@ -307,7 +312,7 @@ func (p *process) hasExited() bool {
 	}
 }
 
-// startPod creates the StatefulSet's pod with an ordinal, at a new address.
+// startPod creates the StatefulSet pod with the given ordinal, and gives it a new IP address.
 func (k *kube) startPod(ordinal int) {
 	k.t.Helper()
 	p := k.newPod(fmt.Sprintf("%s-%d", k.nodes.Name, ordinal), k.nodes.Spec.Template.Spec)
@@ -326,7 +331,7 @@ func (k *kube) startPod(ordinal int) {
 	p.node = k.start(cmd)
 }
 
-// markDeleted takes a pod out of the Service. Its node keeps running.
+// markDeleted takes a pod out of the client Service. The Starling process in the pod keeps running.
 func (k *kube) markDeleted(p *pod) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -373,7 +378,8 @@ func (k *kube) exec(p *pod, args ...string) string {
 	return string(out)
 }
 
-// runHooks runs a revision's upgrade hooks in turn. It returns the output and the error of the first one that fails.
+// runHooks runs the upgrade hooks of a Helm revision, one after the other. It returns the output and the
+// error of the first hook that fails.
 func (k *kube) runHooks(revision objects) (string, error) {
 	k.t.Helper()
 	for _, job := range revision.hooks {

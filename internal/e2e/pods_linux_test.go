@@ -21,7 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// serviceName is the name that the chart's notes give to clients.
+// serviceName is the host name that the chart's installation notes tell clients to connect to.
 const serviceName = "shop-starling." + namespace
 
 // renderRelease renders the chart for the simulated cluster. Few partitions keep the tests quick.
@@ -90,7 +90,8 @@ func (a app) request(ctx context.Context, method, host string, key int, body str
 
 const parallelRequests = 16
 
-// forKeys calls a.put or a.verify for the keys below n, through the Service and on new connections.
+// forKeys calls do, which is a.put or a.verify, for the keys numbered 0 to n-1. The requests go through the
+// client Service, on new connections.
 func (a app) forKeys(ctx context.Context, n int, do func(ctx context.Context, host string, key int) error) error {
 	a.transport.CloseIdleConnections()
 	group, ctx := errgroup.WithContext(ctx)
@@ -117,8 +118,8 @@ func (k *kube) members(via *pod) []member {
 	return cluster.Members
 }
 
-// awaitFailuresNoticed waits until every remaining node knows which pods are down. A node could become
-// unready only after that.
+// awaitFailuresNoticed waits until every remaining node knows which pods are down. Before that, the failures
+// cannot affect a node's readiness.
 func (k *kube) awaitFailuresNoticed() {
 	k.t.Helper()
 	for _, p := range k.livePods() {
@@ -220,7 +221,8 @@ func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
 	k := install(t, renderRelease(t), "")
 	a := newApp(k)
 	k.must(a.forKeys(t.Context(), keys, a.put))
-	// A quorum write may be on two disks only, but even then one copy survives each step.
+	// A quorum write may be on only two disks, but disks are wiped one at a time, so one copy always
+	// survives.
 	for i, p := range slices.Backward(k.pods) {
 		k.kill(p)
 		k.must(os.RemoveAll(p.root + "/data"))

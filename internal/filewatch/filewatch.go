@@ -16,8 +16,8 @@ type Files[T any] struct {
 	readStart atomic.Pointer[time.Time] // start of the read in progress, or nil if there is none
 }
 
-// New returns a Files with the initial value first. The function read reads the files, and receives the
-// previous value.
+// New returns a Files whose initial value is the argument first. The function read must read the files and
+// return the new value. It receives the previous value.
 func New[T any](first T, read func(last T) T) *Files[T] {
 	f := &Files[T]{read: read}
 	f.last.Store(&first)

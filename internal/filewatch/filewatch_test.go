@@ -33,7 +33,7 @@ func TestHungMount(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		cancel()
 		<-ended
-		results <- 3 // completes the read after the cancellation
+		results <- 3 // lets the hung read finish, now that it has been canceled
 		synctest.Wait()
 		if f.Last() != 2 {
 			t.Errorf("a read that finished after the cancellation changed the value to %d", f.Last())

@@ -27,7 +27,7 @@ func (t Text) MarshalJSON() ([]byte, error) {
 	}
 	var out bytes.Buffer
 	e := json.NewEncoder(&out)
-	e.SetEscapeHTML(false) // the encoder of the enclosing document escapes HTML if it is set to
+	e.SetEscapeHTML(false) // HTML escaping is left to the encoder of the enclosing document
 	err := e.Encode(string(t))
 	return out.Bytes(), err
 }

@@ -29,7 +29,7 @@ func TestText(t *testing.T) {
 	}
 }
 
-// document is a request body that contains both texts and names.
+// document is a JSON request body that contains both [Text] and [Name] values.
 type document struct {
 	Items []Text        `json:"items"`
 	Named map[Name]Text `json:"named"`

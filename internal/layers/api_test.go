@@ -53,13 +53,13 @@ func listAPI(t *testing.T) []string {
 	}
 	lines = append(lines, listNodeAPI(load("node").Scope())...)
 	kv, seen := load("kv").Scope(), make(map[string]bool)
-	for i := 0; i < len(lines); i++ { // the loop appends to lines
+	for i := 0; i < len(lines); i++ { // not a range loop, because the body appends to lines
 		for _, m := range kvName.FindAllStringSubmatch(lines[i], -1) {
 			if seen[m[1]] {
 				continue
 			}
 			seen[m[1]] = true
-			for _, name := range kv.Names() { // the type, and the constants of that type
+			for _, name := range kv.Names() { // find the referenced kv type, and the constants of that type
 				o := kv.Lookup(name)
 				if _, isConst := o.(*types.Const); name == m[1] || isConst && o.Type() == kv.Lookup(m[1]).Type() {
 					lines = append(lines, describeObject(o)...)
@@ -86,7 +86,8 @@ func listNodeAPI(node *types.Scope) (lines []string) {
 			}
 		}
 	}
-	return slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, "node.Node.Core ") }) // not a method
+	// Core is not a method, and so not public API
+	return slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, "node.Node.Core ") })
 }
 
 var kvName = regexp.MustCompile(`\bkv\.(\w+)`)

@@ -128,7 +128,8 @@ func (s *source) checkImports(in layer) {
 	}
 }
 
-// checkImport returns the rule that is violated if the layer from imports the layer to, and whether there is one.
+// checkImport returns the rule that an import violates, and false if it violates none. from is the importing
+// layer, and to is the imported one.
 func checkImport(from, to layer) (rule, bool) {
 	switch {
 	case from.path == to.path:
@@ -148,7 +149,8 @@ func checkImport(from, to layer) (rule, bool) {
 	return sideways, true
 }
 
-// findLayer returns the layer that a folder belongs to. It reports false if the folder must be listed and is not.
+// findLayer returns the import layer that a folder belongs to. It reports false if the folder needs its own
+// entry in the table of layers but has none.
 func findLayer(folder string) (layer, bool) {
 	for at := folder; at != "."; at = path.Dir(at) {
 		i := slices.IndexFunc(layers, func(r layer) bool { return r.path == at })
@@ -159,7 +161,7 @@ func findLayer(folder string) (layer, bool) {
 	return layer{}, false
 }
 
-// hasSublayers reports whether any subfolder of r is a layer of its own.
+// hasSublayers reports whether any subfolder of r has its own entry in the table of import layers.
 func hasSublayers(r layer) bool {
 	return slices.ContainsFunc(layers, func(x layer) bool { return strings.HasPrefix(x.path, r.path+"/") })
 }

@@ -161,7 +161,8 @@ func TestCheckPackageClause(t *testing.T) {
 	}
 }
 
-// A violation's message must tell the reader what to do, without a look at this package.
+// A violation's message must name the file, the rule and the reason, so that a developer can fix it without
+// reading this package.
 func TestViolationNamesPlaceRuleAndReason(t *testing.T) {
 	violations, err := check("ring/a.go", []byte("package ring\n\nimport _ \""+module+"/coordinator\"\n"))
 	if err != nil {

@@ -16,10 +16,10 @@ func (s size) fits(limit size) bool { return s.files <= limit.files && s.lines <
 
 // sizeLimit returns how large a package may be.
 func sizeLimit(folder string) size {
-	if folder == "node/storage" { // its index, trees and journal share one commit round
+	if folder == "node/storage" { // larger, because its index, Merkle trees and journal are committed together
 		return size{files: 25, lines: 6000}
 	}
-	if folder == "cmd/starling" { // the commands are in internal/cli
+	if folder == "cmd/starling" { // must stay tiny: the commands are implemented in internal/cli
 		return size{files: 1, lines: 50}
 	}
 	return size{files: 25, lines: 5000}

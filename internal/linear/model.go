@@ -18,12 +18,13 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// objectState is the state that a single Redis server would hold for one object: a key, or a few keys of one
-// group. It is comparable, so that porcupine can recognize states that it has already explored.
+// objectState is the state that a single Redis server would hold for one object: a key, or a few keys that
+// change together atomically. It is comparable, so that porcupine, the linearizability checker, can recognize
+// states that it has already explored.
 type objectState struct {
 	// slots are the object's keys, fields or lists. An empty string means that the slot does not exist.
 	slots [3]string
-	// ttl is the ID of the command that set the first slot's current TTL, or 0 if the slot has no TTL.
+	// ttl is the ID of the command that set the current TTL of slots[0], or 0 if slots[0] has no TTL.
 	ttl int
 	// applied has a bit for each operation that has taken effect, by its position in the history.
 	applied [maxOperations / 64]uint64
@@ -46,19 +47,20 @@ type Command struct {
 	// normalize converts a real reply to the form that apply returns. If it is nil, the elements are joined by spaces.
 	normalize func(elements []string) string
 	Access    Access
-	// ttl is the TTL that the command may set. If it does, it stores ttlID in [objectState.ttl].
+	// ttl is the TTL that the command may set on its key. When it does so, it stores ttlID in
+	// [objectState.ttl].
 	ttl   time.Duration
 	ttlID int
 }
 
-// Access says whether a command writes, and how it reads.
+// Access classifies a command as a write, a read by a script, or a plain read.
 type Access int
 
-// The kinds of access.
+// These are the ways in which a command can access a key.
 const (
 	Write      Access = iota
-	ScriptRead        // a read by a script, which runs at the key's home replica
-	PlainRead         // a read command, which a quorum of replicas may serve without the home
+	ScriptRead        // a read by a script, which runs at the replica that orders the key's writes
+	PlainRead         // a plain read command, which any quorum of replicas may serve
 )
 
 // String returns the command as reports show it.
@@ -72,11 +74,11 @@ func (c Command) String() string {
 // Outcome says what a client knows about the effect of a command.
 type Outcome uint8
 
-// The outcomes. A command that is still running counts as Unknown.
+// These are the possible outcomes of a command. A command that is still running counts as Unknown.
 const (
 	Unknown Outcome = iota // the command may take effect once, at any later time
 	OK                     // the command has a reply, which must match the model
-	Failed                 // the command must never take effect
+	Failed                 // the command was refused, and must never take effect
 )
 
 // Operation is one execution of a command, as its client saw it.
@@ -88,14 +90,15 @@ type Operation struct {
 	Done       bool
 	Outcome    Outcome
 	Reply      string
-	// AnyReply is set for a write that began before its bucket had homes, and so before it was linearizable.
-	// The write must take effect, but its reply is not checked.
+	// AnyReply is set for a write that began before its bucket was made linearizable. The write must take
+	// effect, but its reply is not checked.
 	AnyReply bool
 	// Weak is set for a read that may show unacknowledged writes.
 	Weak bool
 }
 
-// Interpret returns the outcome of a command and its reply, in the form that the model uses.
+// Interpret takes the elements of a server's reply to c. It returns whether the command succeeded, failed or
+// has an unknown outcome, and the reply in the form that the model uses.
 func (c Command) Interpret(elements []string) (Outcome, string) {
 	switch {
 	case IsError(elements):
@@ -106,8 +109,8 @@ func (c Command) Interpret(elements []string) (Outcome, string) {
 	return OK, strings.Join(elements, " ")
 }
 
-// classifyError returns the outcome that an error reply implies. An error that faults cannot cause counts as
-// an ordinary reply, which the model then rejects.
+// classifyError decides from an error reply whether the command failed or may have taken effect. An error
+// that no injected fault can cause counts as an ordinary reply, so that the linearizability check fails.
 func classifyError(reply string) Outcome {
 	code, _, _ := strings.Cut(reply, " ")
 	switch {
@@ -132,12 +135,13 @@ type modelStep struct {
 	Operation
 
 	position int
-	// requires is the position of the step that must come first, or -1.
+	// requires is the index in the history of a step that must take effect before this one, or -1.
 	requires int
 }
 
-// modelSteps returns the history as it was at the time until. It leaves out refused commands and reads without a reply.
-// Each TTL becomes a step of its own, which deletes the key at some moment around the expiry time.
+// modelSteps converts the part of the history before the time until into steps for the linearizability
+// checker. It leaves out refused commands and reads without a reply. Each TTL becomes a step of its own,
+// which deletes the key at some moment around the expiry time.
 func modelSteps(history []*Operation, until time.Duration) []modelStep {
 	var steps []modelStep
 	for _, o := range slices.SortedStableFunc(slices.Values(history), func(a, b *Operation) int { return cmp.Compare(a.Begin, b.Begin) }) {
@@ -209,9 +213,9 @@ const (
 // model for each limit in weakReadDepths. That bounds its time and memory, and the result does not depend on the machine's load.
 func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
 
-// weakReadDepths lists limits on the number of unacknowledged writes that one weak read may show. The check
-// tries them in turn. A backup overlaps dozens of writes but rarely shows one that is later lost, so starting
-// without a limit would waste the budget.
+// weakReadDepths lists limits on the number of unacknowledged writes that one read marked [Operation.Weak]
+// may show. The check tries the limits in turn. A backup is such a read: it overlaps dozens of writes but
+// rarely shows one that is later lost, so starting without a limit would waste the search budget.
 var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
 
 // checkUntil checks the part of a history up to the time until.
@@ -277,7 +281,8 @@ func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int,
 		if write.Access != Write || write.Begin > read.End || state.hasApplied(i) || write.requires >= 0 && !state.hasApplied(write.requires) {
 			continue
 		}
-		// The write's own reply is irrelevant: the read may have seen an attempt that was lost.
+		// The write's own reply is not checked, because the read may have seen an attempt of the write that
+		// was later lost.
 		if next, _ := write.execute(state); s.explainsWeakRead(read, next, depth-1, tried) {
 			return true
 		}
@@ -297,7 +302,7 @@ func FirstViolation(history []*Operation, budget int) *Operation {
 	return replied[first]
 }
 
-// Describe returns the operation's line in a failure report, with times relative to zero.
+// Describe returns the operation's line in a failure report. Times are shown relative to the argument zero.
 func (o *Operation) Describe(zero time.Duration) string {
 	line := fmt.Sprintf("to %9.4f  n%d  %v -> %.200s", (o.End - zero).Seconds(), o.Node, o.Command, o.Reply)
 	switch {

@@ -7,7 +7,8 @@ import (
 
 const testBudget = 1_000_000
 
-// The model must accept exactly the anomalies that the guarantee allows.
+// The linearizability checker must accept the histories that the consistency guarantee allows, and reject all
+// others.
 func TestModel(t *testing.T) {
 	at := func(second int, c Command, outcome Outcome, reply string) *Operation {
 		begin := time.Duration(second) * time.Second

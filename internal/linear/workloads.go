@@ -15,7 +15,8 @@ import (
 type Workload interface {
 	// Random returns a random one of the workload's commands.
 	Random(rng *rand.Rand, id int) Command
-	// Change returns a write whose effect depends on the state. It changes several records, if the object has several.
+	// Change returns a write whose effect depends on the object's current state. If the object is stored in
+	// several records, the write changes more than one.
 	Change(rng *rand.Rand, id int) Command
 	// SmallChange returns a write that changes as few records as possible, without a script.
 	SmallChange(rng *rand.Rand, id int) Command
@@ -27,7 +28,8 @@ func evalArgs(source string, keys []string, args ...string) []string {
 	return slices.Concat([]string{"EVAL", source, strconv.Itoa(len(keys))}, keys, args)
 }
 
-// showSlots returns the reply to a read of the given slots, with "nil" for each missing one.
+// showSlots returns the reply that Redis would give to a read of the given values. An empty value is shown as
+// "nil".
 func showSlots(slots ...string) string {
 	shown := make([]string, len(slots))
 	for i, slot := range slots {
@@ -36,9 +38,9 @@ func showSlots(slots ...string) string {
 	return strings.Join(shown, " ")
 }
 
-// addToSlot increments a slot and returns its new value.
+// addToSlot adds amount to a number that the model stores as a string, and returns the new value.
 func addToSlot(slot *string, amount int) string {
-	old, _ := strconv.Atoi(*slot) // a missing slot counts as 0
+	old, _ := strconv.Atoi(*slot) // a missing key or field counts as 0
 	*slot = strconv.Itoa(old + amount)
 	return *slot
 }
@@ -74,7 +76,8 @@ func deleteCommand(key string, slot int) Command {
 	}}
 }
 
-// setCommand returns a SET command, with NX if ifAbsent is true. Only the first slot may have a TTL.
+// setCommand returns a SET command, with NX if ifAbsent is true. slot is the key's index in the model's
+// state. Only the key at index 0 may have a TTL.
 func setCommand(key string, slot, id int, ifAbsent bool, ttl time.Duration) Command {
 	c := Command{Args: []string{"SET", key, uniqueValue(id)}, ttl: ttl}
 	if ifAbsent {
@@ -151,7 +154,7 @@ func (w Register) Change(*rand.Rand, int) Command {
 	return c
 }
 
-// pickTwoSlots returns two different slots.
+// pickTwoSlots returns two different random indexes into [objectState.slots].
 func pickTwoSlots(rng *rand.Rand) (from, to int) {
 	order := rng.Perm(len(objectState{}.slots))
 	return order[0], order[1]
@@ -163,8 +166,8 @@ func applyTransfer(from, to, amount int) func(*objectState) string {
 	}
 }
 
-// GroupBank is a workload with bank accounts in three keys of one group. Scripts transfer money and read all
-// accounts, and plain commands access single accounts.
+// GroupBank is a workload with bank accounts in three keys that can change together atomically. Scripts
+// transfer money and read all accounts, and plain commands access single accounts.
 type GroupBank struct{ Keys [3]string }
 
 // Random implements [Workload].
@@ -254,9 +257,9 @@ func (w HashBank) Audit() Command {
 	}
 }
 
-// Queue is a workload that pushes jobs to the first list, moves them to the last, and pops them from any.
-// With a single list, which needs no group of keys, a move rotates the list. In the model, each slot holds
-// the elements of one list, separated by spaces.
+// Queue is a workload that pushes jobs to the first of its Redis lists, moves them to the last, and pops them
+// from any. With a single list, a move rotates the list, so no multi-key atomicity is needed. The model
+// stores each list as a string of elements separated by spaces.
 type Queue struct{ Lists []string }
 
 // pushLeft prepends an element to a list of the model, and returns the new length.
@@ -332,7 +335,8 @@ type Stream struct {
 	delivered [][2]string
 }
 
-// The indexes of a stream's slots in the model. Each slot is a list of jobs, newest first.
+// These are the indexes in [objectState.slots] at which the model keeps a stream's state. Each entry is a
+// list of jobs, newest first.
 const (
 	allJobs = iota
 	undeliveredJobs
@@ -383,7 +387,8 @@ func (w *Stream) readGroup(rng *rand.Rand) Command {
 	}
 }
 
-// acknowledge returns an XACK of a recent delivery, or a read if there has been none.
+// acknowledge returns an XACK for a recently delivered stream entry. If none has been delivered yet, it
+// returns a command that reads the stream.
 func (w *Stream) acknowledge(rng *rand.Rand) Command {
 	if len(w.delivered) == 0 {
 		return w.readGroup(rng)

@@ -33,9 +33,9 @@ type host struct {
 	restoring   bool
 	starts      uint64
 	session     uint64
-	onRaise     func() // if set, called after a reap number is raised
+	onRaise     func() // if set, called after a partition's garbage collection round number is raised
 	stepErr     error
-	maxRemovals int // maximum number of records that one step can remove; 0 means no limit
+	maxRemovals int // maximum number of records that one transaction can remove; 0 means no limit
 	clock       func() time.Time
 	member      *Member
 	scans       int
@@ -67,7 +67,7 @@ func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
 func (h *host) ReapNumber(partition uint16) uint64 { return h.number[partition] }
 
 func (h *host) Root(partition uint16) (sum uint64) {
-	for slot, r := range h.records { // addition does not depend on the map order
+	for slot, r := range h.records { // the sum is the same in any iteration order
 		if slot.Target == 0 && slot.Partition == partition {
 			sum += digestOf(slot.Key, r)
 		}
@@ -156,8 +156,8 @@ type cluster struct {
 	now         time.Time
 	hosts       []*host
 	unreachable map[kv.NodeID]bool // hosts that are unreachable
-	// before is called before each request is delivered, and after before each reply is returned. An error
-	// drops the message.
+	// The before hook runs ahead of each request's delivery, and the after hook ahead of each reply's return.
+	// If a hook returns an error, the message is dropped.
 	before, after func(to kv.NodeID, what string) error
 }
 
@@ -211,7 +211,8 @@ func (c *cluster) call(
 	return DecodeReply(reply.Append(nil))
 }
 
-// newReaper returns a reaper on the partition's first replica, and that replica's host.
+// newReaper returns a Reaper (tombstone garbage collector) that runs on the partition's first replica, and
+// that replica's host.
 func (c *cluster) newReaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
 	return New(Config{

@@ -12,56 +12,61 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Tx is a transaction in the serial order in which the node changes its records. It is valid only during the
-// call of [Store.Step]. Its writes are stored atomically, and only if the step returns nil.
+// Tx is a transaction on the node's store, serialized with all other changes to its records. It is valid only
+// during the call of [Store.Step]. Its writes are stored atomically, and only if the function passed to Step
+// returns nil.
 type Tx interface {
-	// Get returns the record in a slot, or an absent record if the slot is empty. It fails if the record is
-	// unreadable.
+	// Get returns the record at a storage address, or an absent record if there is none. It fails if the
+	// record is unreadable.
 	Get(slot kv.Slot) (kv.Record, error)
-	// Put replaces the record in a slot. An absent record empties the slot.
+	// Put replaces the record at a storage address. Putting an absent record deletes the stored one.
 	Put(slot kv.Slot, r kv.Record)
 	// HintTargets returns the sorted IDs of the nodes for which this node has hints. It may include other
 	// nodes.
 	HintTargets() []kv.NodeID
-	// ReapNumber returns the reap number of a partition.
+	// ReapNumber returns the number of the partition's latest known round of tombstone garbage collection.
 	ReapNumber(partition uint16) (uint64, error)
-	// Raise increases the reap number of a partition.
+	// Raise increases the partition's reap number, which identifies its latest round of tombstone garbage
+	// collection.
 	Raise(partition uint16, to uint64)
-	// HasItems reports whether any slot holds a collection item of the key with the given kind and name
-	// prefix.
+	// HasItems reports whether the node stores any copy of a collection item (such as a set member or hash
+	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
-	// Session returns the session in which this node currently assigns dots (version IDs); see [kv.Mine].
+	// Session returns the ID of the store's current session, which changes whenever the store reopens or may
+	// have lost a write. The node writes only as vector clock actors created in this session; see [kv.Mine].
 	Session() uint64
 }
 
-// Store holds this node's records and reap numbers.
+// Store holds this node's records, and the number of each partition's latest garbage collection round.
 type Store interface {
-	// Step runs fn at most once, in the store's serial order, and returns when its changes are stored (on
-	// disk, if sync is set). After [ErrTooLarge], nothing has changed. After any other error that does not
-	// come from fn, the changes may or may not have been stored.
+	// Step runs fn at most once, as a transaction serialized with all other writes. It returns when the
+	// changes are stored (on disk, if sync is set). After [ErrTooLarge], nothing has changed. After any other
+	// error that does not come from fn, the changes may or may not have been stored.
 	Step(ctx context.Context, sync bool, fn func(Tx) error) error
 }
 
-// ErrTooLarge means that the changes of a step do not fit into one transaction.
+// ErrTooLarge means that the changes made in one call of [Store.Step] do not fit into one transaction.
 var ErrTooLarge = errors.New("too many changes for one transaction")
 
 // Node provides the cluster state that a [Member] needs. Its methods are called inside store transactions and
 // must not block.
 type Node interface {
-	// View returns the layouts that the node knows.
+	// View returns the ring layouts (assignments of partitions to nodes) that the node knows.
 	View() ring.View
-	// InSync reports whether the node has registered its start with the cluster and has recovered from any
-	// data loss in the partition.
+	// InSync reports whether enough members have recorded the node's latest restart, and the node has
+	// recovered from any data loss in the partition.
 	InSync(partition uint16) bool
-	// StartsDigest returns a digest of the known start counts of all members, including this one. A node must
-	// record another member's start before it sends that member any reap numbers.
+	// StartsDigest returns a digest of how often each member, including this one, is known to have started. A
+	// node must record another member's restart before it sends that member any garbage collection round
+	// numbers.
 	StartsDigest() uint64
-	// Restoring reports whether a backup is being restored. A round would raise the partition's reap number,
-	// and the rest of the backup could then be mistaken for deleted data; see [ClassifyOld].
+	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: once a
+	// round has run, the rest of the backup could be mistaken for deleted data; see [ClassifyOld].
 	Restoring() bool
 }
 
-// Member handles the requests of reapers on one node. It is safe for concurrent use.
+// Member is one node's side of tombstone garbage collection: it handles the requests that a [Reaper] sends.
+// It is safe for concurrent use.
 type Member struct {
 	store Store
 	node  Node
@@ -112,13 +117,14 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	})
 }
 
-// startsDiffer reports whether this member knows different start counts than the reaper did when it began the
-// round.
+// startsDiffer reports whether this member and the sender of req disagree on how often some member has
+// restarted. The sender's counts are from the beginning of the garbage collection round.
 func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() != req.Starts }
 
-// Apply garbage-collects every local copy of the items, fallback copies included, that still matches the
-// confirmed record. A member that has not confirmed refuses, because it would afterwards accept the old
-// versions that the record suppresses. A request that is too large for one transaction is split.
+// Apply is the second phase of a garbage collection round. It collects every local copy of the requested
+// records that is unchanged since [Member.Confirm], including copies held for other replicas. A member that
+// has not confirmed the round refuses, because it would afterwards accept the old versions that the records
+// suppress. A request that is too large for one transaction is split.
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	reply, err := m.applyInOneStep(ctx, req)
 	half := len(req.Items) / 2
@@ -152,7 +158,7 @@ func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error)
 
 // runStep runs fn in a store transaction, unless the member must refuse the request.
 func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
-	var reply Reply // owned by the transaction until it has finished
+	var reply Reply // only the transaction may touch reply until it has finished
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
 		number, err := tx.ReapNumber(req.Partition)
 		if err != nil {
@@ -204,11 +210,12 @@ type examiner struct {
 	Tx
 
 	partition    uint16
-	activeActors []vclock.Actor // actors of the items' counter totals that this node still uses
+	activeActors []vclock.Actor // actors whose per-actor counter totals this node still increments
 
 	own ownRecord // cached result for the last key, because the items of a key are adjacent
 
-	// The following fields cache the log record that was read last.
+	// The following fields cache the most recently read log record, which lists a key's pending linearizable
+	// writes.
 	logKey kv.Key
 	log    kv.Record
 	logErr error
@@ -223,9 +230,9 @@ type ownRecord struct {
 	ok      bool // the node holds no other version of the record
 }
 
-// canConfirm reports whether this node stores either exactly the item's record or nothing for its key, and
-// the item's other conditions hold. A quarantined record prevents confirmation, because its history is
-// unknown.
+// canConfirm reports whether this node agrees to garbage-collect an item. It must store either exactly the
+// item's record or nothing for the key, and the item's other conditions must hold. A record quarantined after
+// a disk rollback prevents confirmation, because its history is unknown.
 func (e *examiner) canConfirm(it Item) bool {
 	held, ok := e.getIfMatches(it.Key, it.Digest)
 	if !ok || e.hasPending(it.Key) || it.OwnDigest != 0 && !e.ownRecordMatches(it, !held.Absent()) {
@@ -240,9 +247,9 @@ func (e *examiner) canConfirm(it Item) bool {
 	return e.checkTotals(it, held)
 }
 
-// hasPending reports whether the key's log record, which its home (the replica that orders its writes)
-// maintains, lists a pending write of the key. Such a write may be a committed PERSIST, and a log record with
-// pending writes must not change.
+// hasPending reports whether a linearizable write of the key is still pending in the key's log record, or the
+// key is itself a log record with pending writes. Either blocks garbage collection: the write may be a
+// committed PERSIST that cancels an expiry, and a log record with pending writes must not change.
 func (e *examiner) hasPending(key kv.Key) bool {
 	if log := key.Log(); e.logKey != log {
 		e.logKey = log
@@ -260,15 +267,16 @@ func (e *examiner) getIfMatches(key kv.Key, want uint64) (held kv.Record, ok boo
 			return kv.Record{}, false
 		}
 		if held.Absent() {
-			held = r // the regular slot comes first, so it takes precedence over fallback copies
+			held = r // the node's own copy comes first, so it takes precedence over copies held as hints
 		}
 	}
 	return held, true
 }
 
-// ownRecordMatches reports whether this node has the same version of the key's own record from which the
-// reaper concluded that the item has expired. A node that holds the item without that record could still
-// update the item, so it must not confirm.
+// ownRecordMatches is a check for a collection item that expired together with its key. It reports whether
+// this node has the same version of the key's main record, which holds the expiry, as the node that drives
+// garbage collection. A node that holds the item without that record could still update the item, so it must
+// not confirm.
 func (e *examiner) ownRecordMatches(it Item, holdsItem bool) bool {
 	if key := it.Key.Own(); e.own.key != key || e.own.want != it.OwnDigest {
 		held, ok := e.getIfMatches(key, it.OwnDigest)
@@ -291,9 +299,9 @@ func (e *examiner) hasItemsOfKind(key kv.Key, kind kv.ItemKind, prefix string) b
 	return found || err != nil
 }
 
-// isReceiptApplied reports whether every local copy of the counter with the key of already reflects a receipt
-// (the record of an increment's attempts). If the node has the counter but not the receipt, it cannot tell,
-// and the result is false.
+// isReceiptApplied reports whether every local copy of a counter already reflects a receipt, the record that
+// deduplicates retries of one increment. The argument of is the counter's key. If the node has the counter
+// but not the receipt, it cannot tell, and the result is false.
 func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true
@@ -307,8 +315,9 @@ func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	return true
 }
 
-// checkTotals records whether this node still increments one of the item's counter totals, and reports
-// whether the item has any work left without that total.
+// checkTotals notes whether this node still increments one of the per-actor counter totals that the item
+// would combine. Such a total must stay separate. It reports whether the item has anything else to
+// garbage-collect.
 func (e *examiner) checkTotals(it Item, held kv.Record) bool {
 	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
 		e.activeActors = append(e.activeActors, held.Mine.Actor)
@@ -317,8 +326,8 @@ func (e *examiner) checkTotals(it Item, held kv.Record) bool {
 	return ok
 }
 
-// slotsOf returns every slot in which the node may store the key: regular, quarantine, and one fallback slot
-// per hint target.
+// slotsOf returns every storage address at which the node may hold the key: as a replica, in quarantine, and
+// as a hint for each other node.
 func slotsOf(tx Tx, partition uint16, key kv.Key) []kv.Slot {
 	targets := tx.HintTargets()
 	list := make([]kv.Slot, 0, 2+len(targets))

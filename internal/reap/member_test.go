@@ -79,7 +79,8 @@ func TestConfirm(t *testing.T) {
 	}
 }
 
-// Each item is confirmed independently, and one confirmed item is enough to raise the reap number.
+// A member must confirm each record of a garbage collection request independently. One confirmed record is
+// enough to make it store the round's number.
 func TestConfirmSome(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = newer
@@ -92,8 +93,8 @@ func TestConfirmSome(t *testing.T) {
 	}
 }
 
-// A member that restarts during a confirmation may have lost its disk. Either it learns the raised number, or
-// the round must be refused.
+// If another member restarts while this one confirms a garbage collection round, it may have lost its disk.
+// Either the restarted member must learn the round's number, or the round must be refused.
 func TestConfirmWhileAMemberStarts(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = deleted
@@ -203,7 +204,7 @@ func TestConfirmItems(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		item func(own kv.Key) (kv.Key, kv.Record) // returns the record to garbage-collect
-		own  kv.Record                            // the key's own record, as the reaper sees it
+		own  kv.Record                            // the record of the item's parent key, as the garbage collector sees it
 		hold func(d *memberFixture, own kv.Key)
 		want bool
 	}{
@@ -270,7 +271,8 @@ func TestConfirmItems(t *testing.T) {
 	}
 }
 
-// A member confirms nothing of a key while the key's log record lists a write of it.
+// A member must not agree to garbage-collect any part of a key while a linearizable write of that key is
+// pending in the log.
 func TestPendingWritesBlockReaping(t *testing.T) {
 	for _, pending := range []bool{false, true} {
 		d := newMemberFixture(t)
@@ -305,8 +307,8 @@ func receiptFor(id kv.WriteID, r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
 	return func(own kv.Key) (kv.Key, kv.Record) { return own.Receipt(id), r }
 }
 
-// storeRecords returns a function that stores a collection item and the key's own record, skipping absent
-// records.
+// storeRecords returns a function that stores the record of a collection item and that of its parent key
+// (own). It skips absent records.
 func storeRecords(item, own kv.Record) func(*memberFixture, kv.Key) {
 	return func(d *memberFixture, key kv.Key) {
 		hostTx{d.host}.Put(kv.Slot{Partition: 1, Key: key.Of(kv.ItemSet, "milk")}, item)
@@ -314,7 +316,8 @@ func storeRecords(item, own kv.Record) func(*memberFixture, kv.Key) {
 	}
 }
 
-// Folding a counter keeps the totals of actors that members still use, and combines all others into one.
+// Garbage collection of a counter must keep the per-actor totals that members still increment, and combine
+// all others into one.
 func TestReapTotals(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -325,7 +328,8 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]} // the second host has restarted since
+		// the second host has restarted (session 41), so its actor is inactive
+		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]}
 		host.records[slot] = mine
 	}
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
@@ -339,8 +343,8 @@ func TestReapTotals(t *testing.T) {
 	mustReap(t, r, Result{})
 }
 
-// The items of a deleted set are removed before the key's own record. A record that is waiting for its items
-// does not cause rescans.
+// The members of a deleted set must be garbage-collected before the record of the set's key. While that
+// record waits for them, it must not cause rescans of the partition.
 func TestReapItemsFirst(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -376,7 +380,8 @@ func TestGoldenMessages(t *testing.T) {
 	}
 }
 
-// A request uses the old encoding if and only if all of its records are plain.
+// A request must use the old encoding, which releases without collections can read, if and only if none of
+// its records needs the newer fields.
 func TestPlainRequests(t *testing.T) {
 	plain := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: firstDots(1), Fold: true}}
 	for name, change := range map[string]func(*Item){
@@ -399,8 +404,8 @@ func TestPlainRequests(t *testing.T) {
 	}
 }
 
-// A busy counter has one receipt per increment of the last few minutes. The scan finds the due receipts
-// first, and skips most of the others.
+// A busy counter has a receipt (a record that deduplicates retries) for each increment of the last few
+// minutes. The scan must find the receipts that are old enough to remove, and skip most of the others.
 func TestReapReceiptsOfABusyCounter(t *testing.T) {
 	c := newCluster(t, 1)
 	r, h := c.newReaper(1)

@@ -11,36 +11,38 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// MaxItems is the maximum number of keys in one round.
+// MaxItems is the maximum number of keys in one round of garbage collection.
 const MaxItems = 256
 
-// Message versions. plainVersion covers plain records, and is the only version known to releases without
-// collections. itemsVersion is used only for messages that need its fields.
+// These are the versions of the message encoding. plainVersion is the only one known to releases without
+// collections. itemsVersion adds fields for collections and counters, and is used only for messages that need
+// them.
 const (
 	plainVersion = 2
 	itemsVersion = 3
 )
 
 const (
-	maxDrop    = 1 << 16 // limit on the dots of one item, far above any real count
+	maxDrop    = 1 << 16 // limit on the versions that one Item may drop, far above any real count
 	minItemLen = 15      // encoded size of the smallest item
 )
 
-// Item is one record that a round proposes to garbage-collect.
+// Item is one record that the members are asked to garbage-collect, with the conditions that each must check
+// first.
 type Item struct {
 	kv.Reaping
 
 	Key    kv.Key
 	Digest uint64 // the record's [kv.Digest]
-	// Due is the time, in whole milliseconds, that a member's own clock must have reached before it confirms.
-	// By then all dropped values have expired, and all forgotten write IDs are rejected. Zero means no
-	// constraint.
+	// Due is the time, in whole milliseconds, that a member's clock must have reached before the member
+	// agrees to collect the record. By then the values to be removed have expired, and retries with the write
+	// IDs to be removed are rejected. Zero means no constraint.
 	Due time.Time
-	// OwnDigest is the digest of the key's own record, if that record is the reason why a collection item
-	// counts as expired. A member must then hold exactly that record too. Zero means no constraint.
+	// OwnDigest is set for a collection item that counts as expired because its parent key has expired. It is
+	// the digest of the parent key's record, which a member must then hold too. Zero means no constraint.
 	OwnDigest uint64
-	// IsCounter is set if the record has been incremented. A member must then hold no increment receipt for
-	// it.
+	// IsCounter is set if the record has been incremented. A member then agrees to collect it only if it
+	// holds no receipts for it (records that deduplicate retried increments).
 	IsCounter bool
 }
 
@@ -49,14 +51,14 @@ func (it Item) isPlain() bool {
 	return it.Key.Kind == 0 && it.OwnDigest == 0 && !it.IsCounter && len(it.Totals) == 0 && it.Cut == 0
 }
 
-// removesKeyState reports whether the item removes a tombstone or expiry from a key's own record that may be
-// hiding collection items. A member confirms this only if it holds no items of the key.
+// removesKeyState reports whether collecting this record removes a key's tombstone or expiry that may be
+// hiding elements of the key's collections. A member agrees to that only if it holds no such elements.
 func (it Item) removesKeyState() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
-// withoutTotals returns the item without the counter totals of the given actors, which a member still
-// increments. ok is false if the item then has nothing left to do.
+// withoutTotals returns a copy of the item that leaves alone the counter totals of the given actors, because
+// a member still increments them. ok is false if nothing is then left to garbage-collect.
 func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 	if len(it.Totals) == 0 {
 		return it, true
@@ -68,32 +70,33 @@ func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 	return it, len(it.Totals) > 0 || len(it.Drop) > 0 || it.Fold
 }
 
-// Request is sent by a reaper to each member in both phases of a round. First it asks the member to confirm
-// the items and raise the partition's reap number to Number. Then it asks the member to remove the items that
-// all members confirmed.
+// Request is sent by a [Reaper] to each member in both phases of a garbage collection round. In the first
+// phase, the member confirms the items and stores Number as the partition's latest round. In the second, it
+// removes the items that all members confirmed.
 type Request struct {
-	View      uint64 // digest of the reaper's view
-	Starts    uint64 // the reaper's [Node.StartsDigest] at the start of the round
+	View      uint64 // digest of the ring layouts that the sender knows
+	Starts    uint64 // digest of the members' restart counts when the round began; see [Node.StartsDigest]
 	Partition uint16
-	Number    uint64 // reap number of the round
-	Items     []Item // 1 to [MaxItems]
+	Number    uint64 // number of this garbage collection round
+	Items     []Item // the records to garbage-collect; between 1 and [MaxItems]
 }
 
-// Refusal says why a member declined to take part in a round. A member that refuses changes no records.
+// Refusal says why a member declined to take part in a round of garbage collection. A member that refuses
+// changes no records.
 type Refusal uint8
 
 // The reasons for a refusal. Zero means that the member did not refuse.
 const (
-	// RefusedView means that the member knows a different set of layouts.
+	// RefusedView means that the member and the sender know different ring layouts.
 	RefusedView Refusal = 1 + iota
-	// RefusedOutOfSync means that the member is not registered, or has not caught up since its disk was lost
-	// or rolled back. Records that it held before may reappear.
+	// RefusedOutOfSync means that too few nodes have recorded the member's latest restart, or that it has not
+	// caught up since its disk was lost or rolled back. Records that it held before may reappear.
 	RefusedOutOfSync
-	// RefusedNumber means that the member's reap number is too high to confirm the round, or too low to apply
-	// it.
+	// RefusedNumber means that the garbage collection round has the wrong number for this member. To be
+	// confirmed, a round must be newer than the member's latest. To be applied, it must not be newer.
 	RefusedNumber
-	// RefusedStarts means that the member and the reaper know different start counts for some member. The
-	// member may have raised its reap number anyway.
+	// RefusedStarts means that the member and the sender disagree on how often some node has restarted. The
+	// member may have stored the round's number anyway.
 	RefusedStarts
 )
 
@@ -117,12 +120,14 @@ func (f Refusal) String() string {
 // Reply is a member's response to a [Request].
 type Reply struct {
 	Refusal Refusal
-	// Number is the member's reap number for the partition after handling the request.
+	// Number is the partition's latest garbage collection round that the member knows of, after handling the
+	// request.
 	Number uint64
 	// Done has one flag per requested item: the item was confirmed (first phase), or was present and has been
 	// removed (second phase). It is empty after a refusal.
 	Done []bool
-	// ActiveActors lists the actors of the request's counter totals that the member still increments.
+	// ActiveActors lists the actors whose counter totals the request proposed to combine, but which the
+	// member still increments.
 	ActiveActors []vclock.Actor
 }
 
@@ -180,8 +185,8 @@ func (r Reply) Append(dst []byte) []byte {
 	return dst
 }
 
-// version returns the version in which the reply is encoded. ActiveActors is set only if the request listed
-// totals, and a node that sends such a request can read itemsVersion.
+// version returns the encoding version for the reply. Only ActiveActors needs the newer itemsVersion. It is
+// set only in reply to a request in that version, so the requester can decode it.
 func (r Reply) version() byte {
 	if len(r.ActiveActors) > 0 {
 		return itemsVersion

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// eventSet is a bit set of the events of one key.
+// eventSet is a bit set of the write attempts on one key.
 type eventSet uint64
 
 func (s eventSet) has(e int) bool { return s>>e&1 == 1 }
@@ -23,7 +23,7 @@ func (s eventSet) has(e int) bool { return s>>e&1 == 1 }
 type event struct {
 	write   int
 	dot     vclock.Dot
-	seen    eventSet // events that the writing client had seen
+	seen    eventSet // write attempts that the client had seen when it wrote
 	expires time.Time
 }
 
@@ -45,7 +45,7 @@ type readContext struct {
 // slotState is a member's copy of a key, regular or fallback.
 type slotState struct {
 	record kv.Record
-	known  eventSet  // all events that this copy has ever seen
+	known  eventSet  // all write attempts that this copy has ever seen
 	twin   kv.Record // the record as it would be without garbage collection; see [twins]
 }
 
@@ -57,9 +57,9 @@ type modelNode struct {
 	slots       map[kv.Slot]slotState
 	number      uint64
 	session     uint64
-	latest      kv.HLC // highest timestamp seen; used only by the twin model
+	latest      kv.HLC // highest timestamp seen; used only in runs with collection items
 	member      *Member
-	rounds      []*round // rounds started since the last restart
+	rounds      []*round // garbage collection rounds that this node began since its last restart
 }
 
 type model struct {
@@ -163,7 +163,7 @@ func (m *model) deliverOne() {
 		i = max(i, len(m.inFlight)-1-m.rng.IntN(3))
 	}
 	do := m.inFlight[i]
-	if !m.oneIn(4) { // otherwise the message stays queued and is delivered again
+	if !m.oneIn(4) { // one time in four, the message stays queued and is delivered again
 		m.inFlight = slices.Delete(m.inFlight, i, i+1)
 	}
 	if !m.oneIn(10) {
@@ -268,8 +268,9 @@ func (n *modelNode) coordinateWrite(w int) {
 		(len(at.record.Attempts(id)) > 0 || n.clock().Sub(id.Issued()) > idWindow || id.Compare(at.record.IDFloor) <= 0) {
 		return
 	}
-	// A real coordinator searches other replicas for events that its record has not seen. The model skips the
-	// write instead, unless those events were pruned from the clock.
+	// If the client has seen writes that this record lacks, a real coordinator fetches them from other
+	// replicas. The model skips the write instead, unless the record once had those writes and garbage
+	// collection pruned them from its vector clock.
 	if !at.record.Clock.Dominates(in.seen.clock) && in.seen.seen&^at.known != 0 {
 		return
 	}
@@ -300,7 +301,8 @@ func (n *modelNode) coordinateWrite(w int) {
 	}
 }
 
-// offerRecord sends n's record of the key to a member's regular or fallback slot.
+// offerRecord sends n's record of a key to another member, which stores it as a replica or as a hint,
+// depending on slot.
 func (n *modelNode) offerRecord(to *modelNode, slot kv.Slot) {
 	from := kv.Slot{Key: slot.Key}
 	if to == n && slot.Target == 0 {
@@ -309,7 +311,8 @@ func (n *modelNode) offerRecord(to *modelNode, slot kv.Slot) {
 	n.sendRecord(from, to, slot, nil)
 }
 
-// sendRecord sends the record in the slot from, together with n's reap number from before the read.
+// sendRecord sends the record that n stores at the address from. The message carries the number of n's latest
+// garbage collection round, read before the record.
 func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
 	number, carried := n.number, n.slots[from]
 	if n.flaw == flawReadBefore {
@@ -319,8 +322,8 @@ func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done f
 	n.send(func() { n.deliverRecord(from, to, slot, number, carried, done) })
 }
 
-// deliverRecord delivers a record. If the receiver rejects it, the sender learns the higher reap number,
-// rereads the record and resends it.
+// deliverRecord delivers a record. The receiver rejects it if it was read before the receiver's latest
+// garbage collection round. The sender then learns that round's number, rereads the record and resends it.
 func (n *modelNode) deliverRecord(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried slotState, done func()) {
 	if number < to.number && n.flaw != flawTaken {
 		number = to.number
@@ -359,8 +362,8 @@ func (n *modelNode) merge(slot kv.Slot, in slotState) {
 	}
 }
 
-// pullRecord fetches a key from another member, and merges the reply unless its reap number is outdated on
-// arrival.
+// pullRecord fetches a key from another member. It merges the reply, unless the reply predates the latest
+// garbage collection round that n knows of.
 func (n *modelNode) pullRecord(from *modelNode, key kv.Key) {
 	if from == n {
 		return
@@ -445,7 +448,8 @@ func (n *modelNode) startRound(items []Item) {
 	n.continueRound(r, confirmed)
 }
 
-// continueRound asks the next member to confirm, or applies the round once all members have confirmed.
+// continueRound asks the next member to confirm a garbage collection round. Once all have confirmed, it tells
+// them to remove the records.
 func (n *modelNode) continueRound(r *round, confirmed map[kv.Key]kv.Record) {
 	id, more := r.nextMember()
 	if !more {
@@ -502,7 +506,7 @@ func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
-func (n *modelNode) StartsDigest() uint64 { return 0 } // the model never loses a disk
+func (n *modelNode) StartsDigest() uint64 { return 0 } // a constant suffices, because the model never loses a disk
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {
 	return fn(&modelTx{modelNode: n, confirming: sync})
@@ -552,7 +556,7 @@ func (tx *modelTx) ReapNumber(uint16) (uint64, error) {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil
 	case tx.flaw == flawNotRaised && !tx.confirming:
-		return math.MaxUint64, nil // otherwise Apply would refuse, because the number was never raised
+		return math.MaxUint64, nil // the planted bug never stored the round's number, so Apply would otherwise refuse
 	}
 	return tx.number, nil
 }

@@ -24,7 +24,8 @@ import (
 // The planted bugs that the model must find are injected through the interfaces, without changing the code
 // under test.
 
-// The default stays above 1,000 runs, from which TestModel also checks that the model exercises every case.
+// The default must stay above 1,000 runs, because only then does TestModel also check that the model
+// exercises every case.
 var runs = flag.Int("model.runs", max(1200, int(trials.Of(3000))), "random runs of the model")
 
 var firstSeed = flag.Uint64("model.seed", 1, "seed of the model's first run")
@@ -210,9 +211,9 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 	}
 }
 
-// TestLearntNumberConfirmsNothing scripts the planted bug that random runs find least often. A member that
-// was down learns a round's number while it still holds the deleted value, sends that value on, and only then
-// receives the delete.
+// TestLearntNumberConfirmsNothing checks that knowing the number of a garbage collection round must not count
+// as confirming it. Random runs rarely hit this case, so it is scripted: a member that was down learns the
+// number while it still holds a deleted value, sends that value on, and only then receives the delete.
 func TestLearntNumberConfirmsNothing(t *testing.T) {
 	for _, f := range []flaw{flawNone, flawAdopted} {
 		m := newModel(t, 1, f, modelViews(t)[:1])
@@ -228,14 +229,14 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 
 		a.startRound(a.dueItems())
 		oldest := func() { do := m.inFlight[0]; m.inFlight = m.inFlight[1:]; do() }
-		for range 4 { // a and b confirm; the request to the third member stays in flight
+		for range 4 { // members a and b confirm the round; the request to the third stays in flight
 			oldest()
 		}
 		absent.offerRecord(a, slot)
 		ask, refused := m.inFlight[0], m.inFlight[1]
 		m.inFlight = nil
 		refused()
-		oldest() // deliver the refusal: the sender learns the number, rereads and resends
+		oldest() // deliver the rejection: the sender learns the round's number and resends its record
 		late := m.inFlight[0]
 		m.inFlight = nil
 		absent.merge(slot, a.slots[slot])

@@ -32,7 +32,7 @@ var twinFlaws = []flaw{
 
 // twins holds the extra state of a model run with collection items.
 type twins struct {
-	keys []kv.Key // the key itself, two items, and every receipt created so far
+	keys []kv.Key // the key itself, two collection items, and the receipts of all increments so far
 	ops  []clientOp
 	// expires is set if the key can expire in this run. Each operation must then see all earlier ones, as it
 	// would with quorums: it first reads from all members or, if writesAll is set, writes to all of them.
@@ -80,7 +80,8 @@ func (n *modelNode) nextStamp() kv.HLC {
 	return n.latest
 }
 
-// afterMerge advances the member's clock, applies a merged receipt to its counter, and compares the twins.
+// afterMerge advances the member's clock and, if the merged record is an increment's receipt, applies it to
+// its counter. It then compares the record with its twin, a copy that is never garbage-collected.
 func (n *modelNode) afterMerge(key kv.Key) {
 	at := n.slots[kv.Slot{Key: key}]
 	n.latest = max(n.latest, at.record.LatestStamp(), at.twin.LatestStamp())
@@ -141,7 +142,7 @@ func (n *modelNode) readFromAll() {
 	}
 }
 
-// writeToAll merges this member's record in a slot into all other members immediately.
+// writeToAll immediately merges this member's record at the given storage address into all other members.
 func (n *modelNode) writeToAll(slot kv.Slot) {
 	for _, o := range n.nodes {
 		n.number = max(n.number, o.number)
@@ -166,7 +167,7 @@ func (n *modelNode) attemptOp(d clientOp, again bool) {
 		n.applyOp(d, again)
 		return
 	}
-	for _, i := range []int{1, 2, 0} { // each existing item, then the key's own record
+	for _, i := range []int{1, 2, 0} { // remove each existing collection item first, and the key itself last
 		d.key = n.twins.keys[i]
 		if i == 0 || readRecord(n.slots[kv.Slot{Key: d.key}].twin, kv.Record{}, 0).ok {
 			n.applyOp(d, again)
@@ -174,7 +175,8 @@ func (n *modelNode) attemptOp(d clientOp, again bool) {
 	}
 }
 
-// applyOp applies an operation to a record and its twin, using the same dots for both.
+// applyOp applies an operation to a record and to its twin, a copy that is never garbage-collected. Both get
+// the same version IDs (dots).
 func (n *modelNode) applyOp(d clientOp, again bool) {
 	slot, own := kv.Slot{Key: d.key}, kv.Slot{Key: d.key.Own()}
 	receipt := kv.Slot{Key: d.key.Receipt(d.id)}
@@ -322,8 +324,8 @@ func (m *model) stepTwins() {
 	}
 }
 
-// runQuietPeriod simulates a period with few writes: most records converge (sometimes all except receipts),
-// time passes, and a round may complete.
+// runQuietPeriod simulates a period with few writes: most records converge (sometimes all except the receipts
+// of increments), time passes, and a garbage collection round may complete.
 func (m *model) runQuietPeriod(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
 	if m.oneIn(3) {
@@ -403,7 +405,8 @@ func (tx *modelTx) Session() uint64 {
 	return tx.session
 }
 
-// finishTwins lets all replicas converge, and compares every record with its twin.
+// finishTwins lets all replicas converge, and compares every record with its twin, a copy that is never
+// garbage-collected.
 func (m *model) finishTwins() {
 	last := m.nodes[0]
 	for range 2 {
@@ -422,7 +425,8 @@ func (m *model) finishTwins() {
 	}
 }
 
-// runTwins runs the twin model for one seed. The returned model records the first violation, if any.
+// runTwins runs one seed of the model that compares each record with a copy that is never garbage-collected.
+// The returned model records the first violation, if any.
 func runTwins(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
 	t.Helper()
 	m := newTwins(t, seed, f, views)
@@ -456,5 +460,6 @@ func TestTwins(t *testing.T) {
 	t.Logf("%d runs: %d records reaped, %d changed, %d messages rejected and resent", most, reaped, folded, resent)
 }
 
-// TestTwinsFindMistakes checks that the twin model detects the omission of each safety rule.
+// TestTwinsFindMistakes leaves out each safety rule of garbage collection in turn, and checks that the model
+// of [TestTwins] detects the bug.
 func TestTwinsFindMistakes(t *testing.T) { findMistakes(t, runTwins, twinFlaws) }

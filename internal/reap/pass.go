@@ -20,32 +20,35 @@ type pass struct {
 	partition uint16
 	pending   []candidate
 	leaf      leafCandidates
-	own       kv.Record // cached own record of ownKey
+	own       kv.Record // cached record of ownKey, the parent key of the collection items being scanned
 	ownKey    kv.Key
-	young     int // consecutive receipts of the counter youngOf that were not due
+	young     int // consecutive increment receipts of the counter youngOf that are too new to remove
 	youngOf   kv.Key
-	foundDue  bool          // the pass found a record that is due
-	nextDue   time.Time     // earliest time at which another record may become due
+	foundDue  bool          // the scan found a record that is ready for garbage collection
+	nextDue   time.Time     // earliest time at which another record may become ready for collection
 	sleepDebt time.Duration // sleep time accumulated by the rate limit
 	err       error         // most recent error
 }
 
-// candidate is an item that is due, with the time of its oldest tombstone, if it has one.
+// candidate is a record that is ready for garbage collection, with the time of its oldest tombstone, if it
+// has one.
 type candidate struct {
 	Item
 
 	deleted time.Time
-	blocked bool // collection items or receipts of this key must be removed first
+	blocked bool // the key's collection items or increment receipts must be removed first
 }
 
-// leafCandidates holds the candidates of one Merkle leaf that a later record in the same leaf may block.
+// leafCandidates holds the records of one Merkle leaf that are ready for garbage collection. They wait until
+// the leaf is fully scanned, because a collection item later in the leaf may forbid their removal.
 type leafCandidates struct {
 	number uint8
 	list   []*candidate
 	byKey  map[kv.Key]*candidate
 }
 
-// noteItem blocks the candidates that must not be removed while the given collection item or receipt exists.
+// noteItem marks as blocked the records that must not be garbage-collected while the given collection item or
+// increment receipt exists.
 func (l *leafCandidates) noteItem(item kv.Key) {
 	if c := l.byKey[item.Own()]; c != nil && c.removesKeyState() {
 		c.blocked = true
@@ -55,9 +58,9 @@ func (l *leafCandidates) noteItem(item kv.Key) {
 	}
 }
 
-// maxHeld limits how many candidates are held until the end of a leaf, which may have millions of items.
-// Releasing them early is safe, because each member checks for remaining items itself, starting with the
-// reaper.
+// maxHeld limits how many collectable records the scan holds back until the end of a Merkle leaf, which may
+// have millions of collection items. Proposing them early is safe, because each member, including this one,
+// checks that a key has no items left before it confirms.
 const maxHeld = 16 * MaxItems
 
 func (l *leafCandidates) add(c *candidate) {
@@ -150,11 +153,13 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 	p.pending = append(p.pending, c)
 }
 
-// maxYoungReceipts is how many consecutive receipts of one counter may be not yet due before the scan skips
-// the rest, whose write IDs are even newer. A busy counter can have a million receipts.
+// maxYoungReceipts limits the scan of a counter's receipts (records that deduplicate retried increments).
+// After this many in a row are too new to remove, the scan skips the rest, which are even newer. A busy
+// counter can have a million receipts.
 const maxYoungReceipts = 64
 
-// countYoungReceipt counts consecutive receipts of the same counter that are not due.
+// countYoungReceipt counts how many increment receipts of one counter in a row were too new to
+// garbage-collect.
 func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	of, _, ok := key.Received()
 	switch {
@@ -167,7 +172,8 @@ func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	}
 }
 
-// lastReceipt returns the highest possible receipt key for the counter to which the receipt key belongs.
+// lastReceipt takes the key of an increment's receipt, and returns the highest key that any receipt of the
+// same counter can have.
 func lastReceipt(key kv.Key) kv.Key {
 	of, id, _ := key.Received()
 	for i := range id {
@@ -176,7 +182,7 @@ func lastReceipt(key kv.Key) kv.Key {
 	return of.Receipt(id)
 }
 
-// getOwnRecord returns the own record of the key to which a collection item belongs.
+// getOwnRecord returns the record of the parent key of a collection item.
 func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 	if key := item.Own(); key != p.ownKey {
 		r, err := p.Local.Get(p.partition, key)
@@ -188,7 +194,8 @@ func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 	return p.own, nil
 }
 
-// finishLeaf queues the unblocked candidates of the current leaf for a round.
+// finishLeaf ends the scan of a Merkle leaf. It queues the leaf's collectable records for garbage collection,
+// except those that must wait for their collection items.
 func (p *pass) finishLeaf() {
 	for _, c := range p.leaf.list {
 		if !c.blocked {
@@ -199,7 +206,7 @@ func (p *pass) finishLeaf() {
 	p.leaf = leafCandidates{}
 }
 
-// reapFirst tries to garbage-collect the first n pending candidates.
+// reapFirst tries to garbage-collect the first n queued records.
 func (p *pass) reapFirst(ctx context.Context, n int) {
 	batch := p.pending[:n]
 	p.pending = p.pending[n:]
@@ -219,8 +226,8 @@ func (p *pass) reapFirst(ctx context.Context, n int) {
 	}
 }
 
-// reapItems runs a round for the items, retrying if its number was too low, and returns the items that all
-// members confirmed.
+// reapItems runs a garbage collection round for the items, and returns those that all members confirmed. If a
+// member already knows a round with an equal or higher number, it retries with a higher one.
 func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
 	v := p.View()
 	for _, id := range listMembers(p.Self, v) {
@@ -250,12 +257,14 @@ func (p *pass) markMissing(id kv.NodeID) {
 	}
 }
 
-// maxNumberStep is the largest random step between the reap numbers of two rounds. If the only member that
-// confirmed a round loses its disk, the round's number is forgotten. If the next round reused it, a backup
-// taken under that number would wrongly suggest that nothing has been garbage-collected since.
+// maxNumberStep is the largest difference between the numbers of two consecutive garbage collection rounds.
+// The difference is random, so that a number is not reused if the only member that confirmed it loses its
+// disk. Otherwise a backup that recorded the number would wrongly suggest that nothing has been
+// garbage-collected since.
 const maxNumberStep = 1 << 16
 
-// runRound runs both phases of one round, and returns the items that all members confirmed.
+// runRound runs one round of garbage collection: the members first confirm the items, and then remove them.
+// It returns the items that all members confirmed.
 func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
 	number := max(p.Local.ReapNumber(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
 	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
@@ -294,7 +303,7 @@ func (p *pass) applyRound(ctx context.Context, rd *round) error {
 		to := rd.members[len(rd.members)-1-i]
 		reply, err := p.applyAt(ctx, to, rd.Request)
 		switch {
-		case to != p.Self: // a failure on another member is harmless
+		case to != p.Self: // ignore other members' errors: a later round removes what they keep
 		case err != nil:
 			return fmt.Errorf("apply round locally: %w", err)
 		default:
@@ -324,8 +333,8 @@ func (p *pass) throttle(ctx context.Context, seen int) {
 }
 
 // round tracks the confirmation phase of garbage collection. It asks the members one at a time, each only
-// about the items that all previous members confirmed, and stops at the first refusal. This avoids raising
-// reap numbers needlessly, which would make members reject messages in flight.
+// about the items that all previous members confirmed, and stops at the first refusal. That keeps needless
+// confirmations rare: a member that confirms rejects all records that were already in flight to it.
 type round struct {
 	Request
 
@@ -333,7 +342,8 @@ type round struct {
 	asked   int
 }
 
-// newRound returns a round for the members of v. starts is the reaper's [Node.StartsDigest].
+// newRound returns a garbage collection round for the members of v. starts is this node's digest of the
+// members' restart counts; see [Node.StartsDigest].
 func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
 	return &round{
 		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
@@ -341,7 +351,7 @@ func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, numb
 	}
 }
 
-// listMembers returns the members of all active layouts: self first, then the others by ID.
+// listMembers returns the members of all active ring layouts: self first, then the others by ID.
 func listMembers(self kv.NodeID, v ring.View) []kv.NodeID {
 	list := []kv.NodeID{self}
 	for _, m := range v.Members() {
@@ -361,9 +371,9 @@ func (r *round) nextMember() (kv.NodeID, bool) {
 	return r.members[r.asked], true
 }
 
-// handleReply processes the reply of the member that nextMember returned. It drops the items that the member
-// did not confirm, and the counter totals that it still increments. Earlier confirmations stay valid, because
-// they covered a superset.
+// handleReply processes the reply of the member that nextMember returned. It removes from the round the items
+// that the member did not confirm, and the counter totals that the member still increments. Earlier members
+// need not be asked again, because they confirmed a superset.
 func (r *round) handleReply(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
@@ -382,13 +392,14 @@ func (r *round) handleReply(reply Reply) error {
 	return nil
 }
 
-// isConfirmed reports whether all members have confirmed at least one item.
+// isConfirmed reports whether every member has been asked, and at least one item was confirmed by all of
+// them.
 func (r *round) isConfirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
 
-// RefusedError reports that a member refused to take part in a round.
+// RefusedError reports that a member refused to take part in a round of garbage collection.
 type RefusedError struct {
 	Reason Refusal
-	Number uint64 // the member's reap number
+	Number uint64 // number of the latest garbage collection round that the member knows of
 }
 
 // Error describes the refusal.

@@ -17,15 +17,17 @@ import (
 
 // Local gives a [Reaper] read access to this node's records.
 type Local interface {
-	// ReapNumber returns the reap number of a partition.
+	// ReapNumber returns the number of the partition's latest known round of tombstone garbage collection.
 	ReapNumber(partition uint16) uint64
 	// Root returns a hash that changes whenever a record of the partition changes.
 	Root(partition uint16) uint64
-	// Scan calls fn for each regular record of a partition and its digest, in a stable order, starting after
-	// the given key, or at the beginning if the key is zero. It stops when fn returns an error. Within a
-	// Merkle leaf, the keys' own records come first, then collection items, then receipts.
+	// Scan calls fn for each record of a partition and its digest, excluding hints and quarantined records.
+	// It starts after the given key, or at the beginning if the key is zero, and stops when fn returns an
+	// error. The order is stable. Within a Merkle leaf, top-level keys come first, then collection items,
+	// then increment receipts.
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Get returns a regular (not fallback or quarantined) record, or an absent record if there is none.
+	// Get returns this node's record of a key, or an absent record if there is none. It ignores hints and
+	// quarantined records.
 	Get(partition uint16, key kv.Key) (kv.Record, error)
 }
 
@@ -46,21 +48,21 @@ type Config struct {
 	Local  Local
 	Peers  Peers
 	View   func() ring.View
-	Starts func() uint64 // see [Node.StartsDigest]
+	Starts func() uint64 // returns a digest of the members' restart counts; see [Node.StartsDigest]
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	LastWriteWins func(bucket string) bool
-	// Random supplies jitter for the cycles and the steps between reap numbers. It is never called
-	// concurrently.
+	// Random returns random bits, used to jitter Interval and to choose the numbers of garbage collection
+	// rounds. It is never called concurrently.
 	Random func() uint64
 	Log    *zap.Logger
 
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan is how long a partition with nothing due is skipped even though it is being written, because new
-	// writes rarely become due soon. An older record that becomes due ends the skipping. Default After/16, at
-	// most 10 min.
+	// Rescan is how long to wait before scanning a partition again after a scan found no garbage. Writes do
+	// not shorten the wait, because they rarely become garbage soon, but an older record that becomes
+	// collectable does. Default After/16, at most 10 min.
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
@@ -68,15 +70,16 @@ type Config struct {
 	Timeout time.Duration
 }
 
-// Result summarizes one pass over a partition.
+// Result summarizes one garbage collection pass over a partition.
 type Result struct {
-	Rounds    int // rounds started
-	Confirmed int // records that all members confirmed
+	Rounds    int // garbage collection rounds started
+	Confirmed int // records that all members agreed to garbage-collect
 	Reaped    int // records that this node removed or shrank
 	Refused   int // batches that failed because a member refused or was unreachable
-	// Oldest is the time of the oldest tombstone that is due but was not removed, or zero if there is none.
+	// Oldest is the time of the oldest tombstone that was old enough to collect but was not removed, or zero
+	// if there is none.
 	Oldest time.Time
-	// Missing lists the members that kept a round from starting or finishing.
+	// Missing lists the members that kept a garbage collection round from starting or finishing.
 	Missing []kv.NodeID
 }
 
@@ -85,16 +88,18 @@ type Stats struct {
 	// Rounds, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
 	Rounds, Confirmed, Reaped, Refused uint64
 
-	// Oldest and Missing combine the [Result] fields of the last complete cycle.
+	// Oldest and Missing combine the [Result] fields of the same names over the last complete sweep of this
+	// node's partitions.
 	Oldest  time.Time
 	Missing []kv.NodeID
-	// BlockedSince is when the current series of cycles that left due tombstones behind began. It is
-	// zero if the last cycle left none.
+	// BlockedSince is the time since which every sweep of the partitions has left behind tombstones that were
+	// old enough to collect. It is zero if the last sweep left none.
 	BlockedSince time.Time
 }
 
-// Reaper runs garbage collection rounds for the partitions whose first replica is this node. Two reapers on
-// one partition are harmless, because a member confirms each reap number only once.
+// Reaper garbage-collects tombstones and expired values in the partitions whose first replica is this node.
+// Two Reapers on one partition are harmless, because rounds are numbered and a member confirms each number
+// only once.
 type Reaper struct {
 	Config
 
@@ -104,17 +109,18 @@ type Reaper struct {
 	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
 	scanned map[uint16]cleanScan
-	numbers map[uint16]uint64 // highest reap number reported by any member, by partition
+	numbers map[uint16]uint64 // by partition, the highest garbage collection round that any member has reported
 }
 
-// cleanScan records a pass that found nothing due in a partition.
+// cleanScan records a scan of a partition that found nothing to garbage-collect.
 type cleanScan struct {
 	at   time.Time
 	root uint64
-	next time.Time // earliest time at which a scanned record may become due; zero if never
+	next time.Time // earliest time at which a scanned record may become collectable; zero if never
 }
 
-// canSkip reports whether another pass would find nothing, or too little to be worthwhile yet.
+// canSkip reports whether the partition need not be scanned yet, because a scan would find little or no
+// garbage.
 func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) bool {
 	if !s.next.IsZero() && !now.Before(s.next) {
 		return false
@@ -125,7 +131,8 @@ func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) boo
 // minSleep is the shortest wait that is worth a timer.
 const minSleep = 10 * time.Millisecond
 
-// maxAttempts limits the rounds for one batch when members report that the round's number is too low.
+// maxAttempts limits how often garbage collection of one batch is tried when members reject the round's
+// number as too low.
 const maxAttempts = 3
 
 // New returns a Reaper. It does nothing until Run or Reap is called.
@@ -166,7 +173,7 @@ func (r *Reaper) Stats() Stats {
 	return s
 }
 
-// runCycle makes one pass over each partition whose first replica in the newest layout is this node.
+// runCycle garbage-collects each partition whose first replica in the newest ring layout is this node.
 func (r *Reaper) runCycle(ctx context.Context) {
 	v := r.View()
 	var all Result
@@ -196,7 +203,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 	}
 }
 
-// Reap makes one pass over a partition immediately, even if this node is not its first replica. It continues
+// Reap garbage-collects a partition immediately, even if this node is not its first replica. It continues
 // after errors, and returns the last one.
 func (r *Reaper) Reap(ctx context.Context, partition uint16) (Result, error) {
 	return r.reapPartition(ctx, partition, 0)
@@ -233,8 +240,8 @@ func (r *Reaper) addStats(res Result) {
 	r.stats.Refused += uint64(res.Refused)
 }
 
-// batchLen is the number of records examined per call of Local.Scan. Rounds and throttling happen between the
-// calls.
+// batchLen is the number of records examined per call of Local.Scan. Garbage collection and rate limiting
+// happen between the calls.
 const batchLen = 256
 
 var errBatchFull = errors.New("the batch is full")

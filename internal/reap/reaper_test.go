@@ -54,7 +54,8 @@ func TestReap(t *testing.T) {
 	}
 }
 
-// Reap numbers are random, so that a round does not reuse the number of a forgotten one.
+// The numbers of garbage collection rounds must be random, so that a round does not reuse a number that was
+// forgotten when a disk was lost.
 func TestNumbersAreRandom(t *testing.T) {
 	numbers := make(map[uint64]bool)
 	for random := range uint64(2) {
@@ -70,7 +71,8 @@ func TestNumbersAreRandom(t *testing.T) {
 	}
 }
 
-// A record that one member does not confirm stays, and is reported as waiting.
+// A record must not be garbage-collected if one member does not confirm it, and must be reported as still
+// waiting.
 func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -91,7 +93,8 @@ func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	}
 }
 
-// A round stops as soon as no item is left, so the remaining members keep their reap numbers.
+// A garbage collection round must stop once no record is left to confirm, so that the remaining members do
+// not store its number.
 func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -120,8 +123,8 @@ func TestReapInBatches(t *testing.T) {
 
 var errLost = errors.New("lost")
 
-// One unreachable member blocks garbage collection. No round starts, so that no message is rejected
-// needlessly.
+// While one member is unreachable, no garbage collection round may start. The round could not finish, yet the
+// members that confirmed it would reject records in flight.
 func TestReapWithoutAMember(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -146,7 +149,7 @@ func TestReapRefused(t *testing.T) {
 		hinder  func(c *cluster, other *host)
 		mend    func(c *cluster, other *host)
 		missing bool
-		number  uint64 // the reaper's reap number after the fault is fixed
+		number  uint64 // expected number of the latest garbage collection round, after the fault is fixed
 	}{
 		{
 			"a request is lost",
@@ -209,7 +212,7 @@ func lostAt(here bool) error {
 	return nil
 }
 
-// A member with a higher reap number costs one extra attempt.
+// If a member already knows a higher garbage collection round number, the round must succeed after one retry.
 func TestReapAboveTheHighestNumber(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -221,8 +224,8 @@ func TestReapAboveTheHighestNumber(t *testing.T) {
 	}
 }
 
-// A member that misses the apply request keeps its record, spreads it to the others, and confirms it in the
-// next round.
+// A member that misses the request to remove a tombstone keeps it and replicates it to the others again. The
+// next garbage collection round must then remove it.
 func TestApplyLost(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -241,7 +244,8 @@ func TestApplyLost(t *testing.T) {
 	}
 }
 
-// A reaper whose own apply request fails finds the records again in its next pass.
+// If the node that drives garbage collection fails to remove the records from its own store, its next scan
+// must find them again.
 func TestApplyFailsLocally(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -265,7 +269,7 @@ func TestReapDespiteDamage(t *testing.T) {
 	}
 }
 
-// A partition is scanned again only when a record has changed or become due.
+// A partition must be scanned again only when a record has changed or has become old enough to collect.
 func TestRescanOnlyWhenNeeded(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -340,7 +344,7 @@ func TestRun(t *testing.T) {
 	})
 }
 
-// Steady writes do not cause a full scan in every cycle.
+// Steady writes to a partition must not make the garbage collector rescan it in every cycle.
 func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)

@@ -14,7 +14,7 @@ const (
 	// Keep leaves the decision to an operator, because the record may hold either a lost write or a value that was deleted
 	// and garbage-collected.
 	Keep    Verdict = iota
-	Drop            // the record holds nothing new
+	Drop            // discard the old record, which holds nothing that the replicas have not seen
 	Restore         // nothing was garbage-collected since, so the record can be merged
 )
 

@@ -58,7 +58,8 @@ func TestClassifyOld(t *testing.T) {
 
 const flawRestore flaw = "a restore ignores reap numbers"
 
-// savedRecord is a key's record in a backup, with the reap number from before it was read.
+// savedRecord is a key's record in a backup, with the number of the latest garbage collection round before it
+// was read.
 type savedRecord struct {
 	slotState
 

@@ -21,14 +21,14 @@ type Rules struct {
 	// IDMemory is the age at which every coordinator rejects a write ID. It must exceed the retry window by
 	// the maximum clock difference. Default 4 min.
 	IDMemory time.Duration
-	// FoldEntries is the number of dead vector clock entries that justifies a round to prune them. Default
-	// 16.
+	// FoldEntries is how many obsolete entries a record's vector clock must have before garbage collection
+	// prunes them. Default 16.
 	FoldEntries int
-	// FoldTotals is the number of per-actor totals in a counter that justifies a round to combine them. It is
-	// in addition to one total per replica, which may still be in use. Default 8.
+	// FoldTotals is how many per-actor totals a counter must have before garbage collection combines them.
+	// One total per replica is not counted, because it may still be in use. Default 8.
 	FoldTotals int
-	// FoldQuiet is how long a record must go without writes before its clock or totals are folded. Default 10
-	// s.
+	// FoldQuiet is how long a record must go without writes before its vector clock is pruned or its counter
+	// totals are combined. Default 10 s.
 	FoldQuiet time.Duration
 }
 
@@ -46,7 +46,7 @@ func (u Rules) withDefaults() Rules {
 type subject struct {
 	key           kv.Key
 	record        kv.Record
-	own           kv.Record // the key's own record, if record is a collection item
+	own           kv.Record // the record of the parent key, if record is a collection item
 	lastWriteWins bool      // the bucket uses last write wins
 }
 
@@ -77,8 +77,8 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 	return it, ok
 }
 
-// evaluateReceipt evaluates the receipt of an increment, which may be removed once retries with its write ID
-// are rejected.
+// evaluateReceipt decides whether a receipt, the record that deduplicates retries of an increment, may be
+// removed. It may once its write ID is too old to be retried.
 func (u Rules) evaluateReceipt(it Item, r kv.Record, now time.Time) (Item, bool) {
 	it.Due = u.idRejectedAt(it.Key)
 	for _, v := range r.Live {
@@ -87,7 +87,8 @@ func (u Rules) evaluateReceipt(it Item, r kv.Record, now time.Time) (Item, bool)
 	return it, !it.Due.IsZero() && !it.Due.After(now)
 }
 
-// idRejectedAt returns the time from which all nodes reject the write ID of a receipt.
+// idRejectedAt takes the key of an increment's receipt, and returns the time from which all nodes reject
+// retries of that increment as too old.
 func (u Rules) idRejectedAt(receipt kv.Key) time.Time {
 	_, id, ok := receipt.Received()
 	if !ok {
@@ -96,14 +97,15 @@ func (u Rules) idRejectedAt(receipt kv.Key) time.Time {
 	return id.Issued().Add(u.IDMemory)
 }
 
-// isCounter reports whether r has been incremented, so that receipts for it may exist.
+// isCounter reports whether r has ever been incremented. If so, it may have receipts: records that
+// deduplicate retried increments.
 func isCounter(r kv.Record) bool {
 	return r.Notes != nil && len(r.Notes.Base)+len(r.Notes.Void) > 0 ||
 		slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTotal })
 }
 
-// nextDue returns the earliest time at which the record may need a round, assuming that neither it nor the
-// key's own record changes. It returns zero if that never happens.
+// nextDue returns the earliest time at which the record may need garbage collection, or zero if it never
+// will. It assumes that the record does not change, nor, for a collection item, that of its parent key.
 func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 	if s.key.Kind == kv.ItemReceipt {
 		return u.idRejectedAt(s.key)
@@ -141,14 +143,14 @@ type lifetime struct {
 	Rules
 	kv.Record
 
-	// cutoff is the latest expiry of the key that may have passed on some member's clock, according to the
-	// key's own record. Siblings stamped before it count as expired.
+	// cutoff is the latest expiry time of the whole key that may already have passed on some member's clock.
+	// Siblings with an earlier timestamp count as expired.
 	cutoff kv.HLC
 	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
 	// that time expire with the key.
 	keyExpiry int64
-	// isOwnRecord is set for a key's own record, which records the expiry and must therefore be removed after
-	// the key's items.
+	// isOwnRecord is set for the record of a key itself, as opposed to one of its collection items. That
+	// record holds the key's expiry, and must therefore be removed after the items.
 	isOwnRecord bool
 	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. It overrides the
 	// TTLs of values that had not expired by then.
@@ -203,10 +205,10 @@ func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 	return at
 }
 
-// planRemoval returns the instruction that removes the whole record, and the time at from which it may be
-// applied: every sibling has aged out or expired, and no retry of its writes is accepted. due is the time
-// that the members' own clocks must have reached. ok is false if waiting is not enough to make the record
-// removable.
+// planRemoval returns the instruction that removes the whole record. The result at is the earliest time to
+// apply it: by then every sibling is an old tombstone or has expired, and no retry of its writes is accepted.
+// due is the time that each member's own clock must have reached. ok is false if the record will never become
+// removable by waiting.
 func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	for i := range l.Live {
 		s := &l.Live[i].Value
@@ -235,9 +237,9 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	return p, at, due, true
 }
 
-// expiredSiblings returns the expired siblings, provided that at least one sibling remains. All attempts of
-// one write are dropped together, because otherwise the record would imply that the remaining attempts were
-// overwritten.
+// expiredSiblings returns the IDs of the expired siblings, or nil if all siblings have expired. Siblings from
+// retries of the same write are returned only together, because otherwise the record would imply that the
+// remaining ones were overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.expiresAt(&v.Value)
@@ -254,8 +256,8 @@ func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Ti
 	return drop, due
 }
 
-// planFold extends p to prune dead clock entries and to combine counter totals, if there are enough of them
-// to justify a round.
+// planFold extends p to prune obsolete vector clock entries and to combine a counter's per-actor totals, if
+// there are enough of them to be worth a garbage collection round.
 func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 	if l.LatestStamp().Time().Add(l.FoldQuiet).After(now) {
 		return p, time.Time{}
@@ -279,8 +281,9 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 	return whole, refused
 }
 
-// foldableTotals returns the actors of a counter's totals if there are so many that some must be inactive. It
-// leaves out totals that may have expired, which must not be added to a live total.
+// foldableTotals returns the actors whose per-actor totals in a counter could be combined into one. It
+// returns nil unless there are so many that some must be inactive. It leaves out totals that may have
+// expired, which must not be added to a live total.
 func (l lifetime) foldableTotals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {
@@ -294,7 +297,8 @@ func (l lifetime) foldableTotals() []vclock.Actor {
 	return actors
 }
 
-// dependsOnOwn reports whether applying p to a collection item relies on the expiry in the key's own record.
+// dependsOnOwn reports whether garbage-collecting a collection item as p describes relies on the expiry
+// stored with its parent key.
 func (l lifetime) dependsOnOwn(p kv.Reaping) bool {
 	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
 		return v.Value.Stamp < l.cutoff && slices.Contains(p.Drop, v.Dot)

@@ -179,8 +179,8 @@ func TestEvaluate(t *testing.T) {
 	}
 }
 
-// TestNextDue checks that a record is never due before the time that nextDue returns, and never at all if
-// that time is zero.
+// TestNextDue checks that a record cannot be garbage-collected before the time that nextDue returns, and
+// never if that time is zero.
 func TestNextDue(t *testing.T) {
 	rules := Rules{After: 20 * time.Second, Skew: 5 * time.Second, IDMemory: 10 * time.Second, FoldEntries: 3, FoldQuiet: 4 * time.Second}
 	rapid.Check(t, func(t *rapid.T) {
@@ -229,7 +229,7 @@ func authorAt(t time.Time, actor vclock.Actor) kv.Author {
 	return kv.Author{N: 3, Stamp: toHLC(t), Session: uint64(actor), Mint: func() vclock.Actor { return actor }}
 }
 
-// expiringAt returns a key's own record with the given expiry. The zero time means no expiry.
+// expiringAt returns the record of a key that expires at the time end. The zero time means no expiry.
 func expiringAt(end, written time.Time) kv.Record { return withExpiry(kv.Record{}, end, written, 1) }
 
 func withExpiry(r kv.Record, end, written time.Time, actor vclock.Actor) kv.Record {
@@ -268,7 +268,7 @@ func TestEvaluateItems(t *testing.T) {
 	hourAgo, ms := ago(time.Hour), time.Millisecond
 	value := recordOf(siblingSpec{written: ago(2 * time.Hour)})
 	ended := expiringAt(hourAgo, ago(3*time.Hour))
-	again, _ := ended.Expire(0, authorAt(ago(time.Minute), 2)) // clearing an expiry that has passed makes it final
+	again, _ := ended.Expire(0, authorAt(ago(time.Minute), 2)) // clearing an expiry after it has passed does not revive the key
 	expiring := recordOf(siblingSpec{written: ago(2 * time.Hour), expires: hourAgo})
 	twoValues := recordOf(siblingSpec{written: ago(3 * time.Hour)},
 		siblingSpec{written: ago(2 * time.Hour), expires: hourAgo, concurrent: true})
@@ -277,7 +277,7 @@ func TestEvaluateItems(t *testing.T) {
 		kv.Reaping
 
 		due     time.Time
-		rests   bool // the result depends on the key's own record
+		rests   bool // the item's removal depends on the record of its parent key
 		counted bool
 	}
 	minuteAfter := hourAgo.Add(time.Minute)
@@ -440,7 +440,8 @@ func TestEvaluateItems(t *testing.T) {
 	}
 }
 
-// A record that holds only notes about increments is removed once no receipt refers to them.
+// A record that holds only bookkeeping about past increments must be removed once none of their receipts
+// (retry deduplication records) is left.
 func TestEvaluateNotesOnly(t *testing.T) {
 	r := kv.Record{}.Honour(receiptOf(vclock.Dot{Actor: 7, Counter: 1}, vclock.Dot{Actor: 8, Counter: 1}))
 	got, ok := Rules{}.withDefaults().evaluate(subject{key: ownKey, record: r}, noon)
@@ -449,7 +450,7 @@ func TestEvaluateNotesOnly(t *testing.T) {
 	}
 }
 
-// A record that will expire becomes due at its expiry, and not earlier.
+// A record with an expiry must become collectable when it expires, and not earlier.
 func TestNextDueOfItems(t *testing.T) {
 	u := Rules{}.withDefaults()
 	item := recordOf(siblingSpec{written: ago(time.Hour)})
@@ -473,8 +474,8 @@ func TestNextDueOfItems(t *testing.T) {
 	}
 }
 
-// If members still use some totals of a counter, the other totals are combined anyway, provided that there
-// are at least two.
+// If members still increment some per-actor totals of a counter, the other totals must be combined anyway,
+// provided that there are at least two.
 func TestWithoutTotals(t *testing.T) {
 	totals := func(list ...vclock.Actor) Item { return Item{Reaping: kv.Reaping{Totals: list}} }
 	for _, tt := range []struct {

@@ -8,32 +8,35 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// SyncMessage tells a peer which layouts the sender knows. It carries digests of the whole state, plus the
-// parts that the peer lacks. See [Syncer].
+// SyncMessage tells a peer which ring layouts the sender knows. It carries digests of all of the sender's
+// topology state, plus the parts that the peer lacks. See [Syncer].
 type SyncMessage struct {
-	// ViewDigest and ProspectDigest cover the sender's whole state. Active and Proposed are the hashes of its
-	// layouts.
+	// ViewDigest and ProspectDigest together summarize all of the sender's topology state. Active and
+	// Proposed are the hashes of its active and proposed ring layouts.
 	ViewDigest, ProspectDigest uint64
 	Active                     []ring.Hash
 	Proposed                   ring.Hash
 
-	View     []byte // encoded by [ring.View.Append]; may be empty
-	Prospect []byte // encoded by [ring.Prospect.Append]; may be empty
-	// Proposal is the sender's information about the layout that the receiver holds as a proposal.
+	View     []byte // the active ring layouts, encoded by [ring.View.Append]; may be empty
+	Prospect []byte // the proposed layout and removed nodes, encoded by [ring.Prospect.Append]; may be empty
+	// Proposal tells the receiver whether the proposed ring layout that it holds has since been activated,
+	// paused or resumed.
 	Proposal ProposalUpdate
 
-	// WantsState asks the receiver to reply with its state, including the layouts listed in Missing.
+	// WantsState asks the receiver to reply with its topology state, including the ring layouts listed in
+	// Missing.
 	WantsState bool
 	Missing    []ring.Hash
 	// Ready is set if the sender has done its part for the next step of the current topology change.
 	Ready bool
 }
 
-// ProposalUpdate tells a node what happened to a proposal that it holds, without sending the layout again.
+// ProposalUpdate tells a node that a proposed ring layout, which it already holds, was activated, paused or
+// resumed. It avoids sending the layout again.
 type ProposalUpdate struct {
-	Hash    ring.Hash // hash of the proposal; zero if there is no update
-	Adopted bool      // the proposal has become an active layout
-	Pauses  uint64    // the pause counter of [ring.Prospect]
+	Hash    ring.Hash // hash of the proposed ring layout; zero if there is no update
+	Adopted bool      // the proposed ring layout has become active
+	Pauses  uint64    // how often rebalancing was paused or resumed; odd while paused
 }
 
 // Reply is the response to a [SyncMessage]: the receiver's status and the layouts that it knows.
@@ -45,20 +48,23 @@ type Reply struct {
 // Status is a node's report about its own rebalancing state. It describes the current run of the node's
 // process, and the digests cover only state that is on disk.
 type Status struct {
-	View        uint64 // digest of the node's view
-	PendingView uint64 // digest of the node's pending view; see [ring.View.Ahead]
+	View        uint64 // digest of the node's active ring layouts
+	PendingView uint64 // digest of its active and proposed ring layouts; see [ring.View.Ahead]
 	Start       uint64 // how many times the node has been started
-	// Registered is set if enough members of every active layout have recorded this start of the node.
+	// Registered is set if enough members of every active ring layout have recorded that the node's current
+	// process has started.
 	Registered bool
-	// Synced is set if the node has merged each of its partitions in the pending view from every other
-	// replica, at a time when both nodes used that view.
+	// Synced is set if the node has merged, from every other replica, each partition that it owns in an
+	// active or proposed ring layout. A merge counts only if both nodes knew the same layouts at the time.
 	Synced bool
 	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
 	WantsToJoin bool
-	// Behind is the number of partitions, out of Partitions, that the node has yet to merge.
+	// Partitions is the number of partitions that the node must merge from other replicas, and Behind is how
+	// many of them remain.
 	Behind, Partitions uint64
-	// Unowned counts the records that the node stores but does not own. ToHandOff counts its fallback and
-	// quarantined records and, if the node is leaving, the unowned ones as well.
+	// Unowned counts the records that the node stores but does not own. ToHandOff counts the records that it
+	// holds as hints for other replicas or in quarantine and, if the node is leaving, the unowned ones as
+	// well.
 	Unowned, ToHandOff uint64
 	// Bytes is the size of the node's data on disk, and Free the space available for more.
 	Bytes, Free uint64
@@ -201,7 +207,7 @@ func DecodeStatus(b []byte) (Status, error) {
 	return s, nil
 }
 
-// DecodeView decodes the view in w. It returns the zero View if w carries none.
+// DecodeView decodes the active ring layouts in w. It returns the zero View if w carries none.
 func (w SyncMessage) DecodeView() (ring.View, error) {
 	if len(w.View) == 0 {
 		return ring.View{}, nil
@@ -209,7 +215,8 @@ func (w SyncMessage) DecodeView() (ring.View, error) {
 	return ring.DecodeView(w.View)
 }
 
-// DecodeProspect decodes the pending layout in w. It returns the zero Prospect if w carries none.
+// DecodeProspect decodes the proposed ring layout and the list of removed nodes in w. It returns the zero
+// Prospect if w does not carry them.
 func (w SyncMessage) DecodeProspect() (ring.Prospect, error) {
 	if len(w.Prospect) == 0 {
 		return ring.Prospect{}, nil

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// modelCluster models nodes that change their layout during network partitions and crashes. It has no clock
-// and no data: it tracks only which node knows which layouts.
+// modelCluster models nodes that change the ring layout during network partitions and crashes. It has no
+// clock and no data: it tracks only which node knows which layouts.
 type modelCluster struct {
 	*rapid.T
 
@@ -25,7 +25,7 @@ type modelCluster struct {
 	nested int                // nesting depth of concurrent actions
 }
 
-// modelNode holds one node's layouts and mirrors how a real node handles them.
+// modelNode holds the ring layouts that one node knows, and handles them as a real node does.
 type modelNode struct {
 	*modelCluster
 	ring.Member
@@ -69,7 +69,7 @@ func (d *modelNode) canReach(o *modelNode) bool {
 	return d.up && o.up && (d.healed || !d.cuts[[2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}])
 }
 
-// isActiveMember reports whether the node is a member of an active layout.
+// isActiveMember reports whether the node is in a ring layout that requests currently use.
 func (d *modelNode) isActiveMember() bool {
 	_, member := d.view.Ahead(ring.Prospect{Gone: d.prospect.Gone}).Member(d.ID)
 	return member
@@ -79,7 +79,8 @@ func (d *modelNode) knownLayouts() (ring.View, ring.Prospect) {
 	return d.view, d.prospect.Under(d.view)
 }
 
-// mergeProspect merges p into the node's pending layout. The node exits if it learns that it is gone.
+// mergeProspect merges p, a proposed ring layout and a list of removed nodes, into the node's state. The node
+// exits if it learns that it has been removed.
 func (d *modelNode) mergeProspect(p ring.Prospect) {
 	if !d.up {
 		return
@@ -90,7 +91,8 @@ func (d *modelNode) mergeProspect(p ring.Prospect) {
 	}
 }
 
-// setView switches the node to another view, and marks members that are in none of its layouts as gone.
+// setView replaces the node's active ring layouts with next. Members that are in none of the new layouts are
+// marked as permanently removed.
 func (d *modelNode) setView(next ring.View, err error) {
 	if err != nil || !d.up || next.Newest() == nil {
 		return
@@ -108,12 +110,12 @@ func (d *modelNode) mergeState(v ring.View, p ring.Prospect) {
 	d.mergeProspect(p)
 }
 
-// syncWith exchanges layouts between two nodes. The reply may be lost.
+// syncWith makes two nodes exchange the ring layouts that they know. The reply may be lost.
 func (d *modelNode) syncWith(o *modelNode) (Status, bool) {
 	if !d.canReach(o) {
 		return Status{}, false
 	}
-	if o.prospect.IsGone(d.ID) || d.prospect.IsGone(o.ID) { // the connection handshake reports this
+	if o.prospect.IsGone(d.ID) || d.prospect.IsGone(o.ID) { // a real node learns of its removal in the connection handshake
 		gone := d
 		if d.prospect.IsGone(o.ID) {
 			gone = o
@@ -303,7 +305,7 @@ func (c *modelCluster) randomAction() {
 	}
 }
 
-// mostRecentMember returns the running member that knows the newest layout.
+// mostRecentMember returns the running member that knows the newest ring layout.
 func (c *modelCluster) mostRecentMember() (newest *modelNode) {
 	for _, d := range c.nodes {
 		if _, member := d.view.Member(d.ID); d.up && member && (newest == nil || d.view.Newest().Version() > newest.view.Newest().Version()) {
@@ -319,7 +321,7 @@ func (c *modelCluster) mostRecentMember() (newest *modelNode) {
 	return newest
 }
 
-// hasConverged reports whether no change is in progress and all members know the same layouts.
+// hasConverged reports whether no topology change is in progress and all members know the same ring layouts.
 func (c *modelCluster) hasConverged() bool {
 	newest := c.mostRecentMember()
 	return len(newest.view.Active()) == 1 && !slices.ContainsFunc(newest.view.Members(), func(m ring.Member) bool {
@@ -329,8 +331,8 @@ func (c *modelCluster) hasConverged() bool {
 	})
 }
 
-// repeatRequests repeats the change requests without which a change would wait forever. The originals may
-// have reached only nodes that have since been lost or have exited.
+// repeatRequests resubmits the operator requests that a stuck topology change needs in order to finish. The
+// original requests may have reached only nodes that have since been lost or have exited.
 func (d *modelNode) repeatRequests() {
 	view, prospect := d.knownLayouts()
 	if prospect.Paused() {
@@ -380,7 +382,7 @@ func TestEveryChangeEnds(t *testing.T) {
 			}
 			for i, d := range c.nodes {
 				d.runRebalancer()
-				d.syncWith(c.nodes[(i+round)%len(c.nodes)]) // stands in for gossip
+				d.syncWith(c.nodes[(i+round)%len(c.nodes)]) // simulates gossip between the nodes
 			}
 			if round%10 == 9 {
 				c.mostRecentMember().repeatRequests()

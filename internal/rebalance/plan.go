@@ -55,7 +55,7 @@ type ClusterState struct {
 // Node is the latest information about one node.
 type Node struct {
 	// Member is the node's own description of itself. For a node that was never contacted, it comes from the
-	// newest layout.
+	// newest ring layout.
 	ring.Member
 	Status *Status // nil if the node does not respond
 	// Unreachable has one explanation for each connectivity problem between this node and a member.
@@ -69,13 +69,13 @@ type Plan struct {
 	Title string `json:"title"`
 	// Basis is a fingerprint of the plan's inputs, excluding disk usage.
 	Basis string `json:"basis"`
-	// Layout is the version of the resulting layout.
+	// Layout is the version of the ring layout that results from the plan.
 	Layout uint64 `json:"layout"`
-	// Done is set if no further steps follow once the members have received the plan.
+	// Done is set if the topology change is complete as soon as the members have received the plan.
 	Done   bool    `json:"done"`
 	Shares []Share `json:"shares,omitempty"`
-	// Moved is the number of partition replicas, out of Replicas, that move to another node. Bytes is their
-	// size, and Seconds the estimated time to copy them.
+	// Replicas is the total number of partition replicas, and Moved is how many of them move to another node.
+	// Bytes is the size of the moved data, and Seconds the estimated time to copy it.
 	Moved    int     `json:"moved_replicas"`
 	Replicas int     `json:"replicas"`
 	Bytes    uint64  `json:"moved_bytes"`
@@ -84,17 +84,20 @@ type Plan struct {
 	Lost     []string `json:"lost,omitempty"`
 	Warnings []string `json:"warnings,omitempty"`
 
-	// View and Prospect are the new state, which must be sent to all nodes.
+	// View (the active ring layouts) and Prospect (the proposed layout and removed nodes) are the state after
+	// the plan. They must be sent to all nodes.
 	View     ring.View     `json:"-"`
 	Prospect ring.Prospect `json:"-"`
-	from     ring.View     // the view from which the plan was computed
+	from     ring.View     // the ring layouts from which the plan was computed
 }
 
-// ChangesView reports whether the plan changes the view in addition to the pending layout.
+// ChangesView reports whether the plan changes which ring layouts are active or retired, rather than only the
+// proposed layout.
 func (p Plan) ChangesView() bool { return p.View.Digest() != p.from.Digest() }
 
-// NextView returns the plan's view. It fails if now differs from the view from which the plan was computed: a
-// proposal that the plan withdraws may have become the only layout, and withdrawing it would leave none.
+// NextView returns the ring layouts that apply after the plan. It fails if the argument now, the current
+// layouts, differs from those from which the plan was computed. A proposal that the plan withdraws may have
+// become the only layout, and withdrawing it would leave none.
 func (p Plan) NextView(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errViewChanged
@@ -170,7 +173,7 @@ func (p *planner) computeLayout() {
 	}
 }
 
-// newProposal returns the layout that the plan proposes, or nil if it proposes none. Reverting to the
+// newProposal returns the ring layout that the plan proposes, or nil if it proposes none. Reverting to the
 // previous layout needs no proposal, because it moves no data.
 func (p *planner) newProposal() *ring.Layout {
 	if proposed := p.plan.Prospect.Proposed; proposed != p.Prospect.Proposed {
@@ -213,7 +216,8 @@ func (p *planner) findNode(id kv.NodeID) Node {
 // isResponding reports whether a node replied to the status request.
 func (p *planner) isResponding(id kv.NodeID) bool { return p.findNode(id).Status != nil }
 
-// checkRequest makes the checks that do not depend on the resulting layout.
+// checkRequest validates the parts of a topology change request that do not depend on the resulting ring
+// layout.
 func (p *planner) checkRequest() {
 	switch {
 	case p.View.Newest() == nil:
@@ -329,7 +333,7 @@ func (p *planner) checkNewcomer(n Node) {
 	}
 }
 
-// findMember returns the member with the given name, even if it is joining, leaving or gone.
+// findMember returns the member with the given name, even if it is joining, leaving or already removed.
 func (p *planner) findMember(name string) (Node, bool) {
 	for _, l := range slices.Concat([]*ring.Layout{p.targetLayout()}, p.View.Active()) {
 		if m, ok := l.MemberByName(name); ok {
@@ -374,8 +378,9 @@ func (p *planner) allNames() []string {
 	return slices.Compact(names)
 }
 
-// DescribeChange describes in words how the membership of next differs from that of l, or returns "" if both
-// are equal. Package doctor matches the text for replacements, also from nodes of older releases.
+// DescribeChange describes in words how the members differ between the ring layouts l and next, or returns ""
+// if they do not. Package doctor recognizes a node replacement by this text, even if it comes from an older
+// release, so that wording must stay.
 func DescribeChange(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	var join, replaced, leave, lost []string
 	for _, m := range next.Members() {

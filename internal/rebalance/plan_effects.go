@@ -24,7 +24,7 @@ type Share struct {
 	Bytes        uint64 `json:"bytes"`
 	NextBytes    uint64 `json:"next_bytes"`
 	Free         uint64 `json:"free_bytes"`
-	Responding   bool   `json:"answers"` // if false, the sizes are estimates
+	Responding   bool   `json:"answers"` // whether the node responded; if not, its sizes are estimates
 }
 
 // copyRate is a rough estimate of how many bytes per second a new node copies while the cluster serves

@@ -10,18 +10,20 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// targetLayout returns the proposed layout, or the newest active layout if there is no proposal.
+// targetLayout returns the ring layout that the cluster is moving to: the proposed one if there is one, and
+// otherwise the newest active one.
 func (p *planner) targetLayout() *ring.Layout { return p.View.Ahead(p.Prospect).Newest() }
 
-// remainingMembers returns the members of l that are neither gone nor listed in out.
+// remainingMembers returns the members of l, except for permanently removed nodes and those listed in the
+// argument out.
 func (p *planner) remainingMembers(l *ring.Layout, out ...kv.NodeID) []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.Members()), func(m ring.Member) bool {
 		return p.plan.Prospect.IsGone(m.ID) || slices.Contains(out, m.ID)
 	})
 }
 
-// proposeMembers proposes a layout with the given members, replacing any existing proposal. The new layout is
-// also a successor of that proposal, so data copied for it need not be copied again.
+// proposeMembers proposes a ring layout with the given members, replacing any existing proposal. The new
+// layout is derived from that proposal, so data already copied for it need not be copied again.
 func (p *planner) proposeMembers(members []ring.Member) {
 	if p.refuseIfEmpty(members) {
 		return
@@ -52,7 +54,7 @@ func (p *planner) setProposal(next *ring.Layout, err error) {
 	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
 }
 
-// withdrawProposal withdraws the current proposal, if there is one.
+// withdrawProposal cancels the proposed ring layout, if there is one.
 func (p *planner) withdrawProposal() {
 	if p.Prospect.Proposed == nil {
 		return
@@ -67,7 +69,7 @@ func (p *planner) withdrawProposal() {
 }
 
 // withCurrentAddresses returns a copy of members with up-to-date addresses. Addresses must be unique in a
-// layout, so an unreachable node whose address now belongs to another node gets an invalid one.
+// ring layout, so an unreachable node whose address now belongs to another node gets an invalid one.
 func (p *planner) withCurrentAddresses(members []ring.Member) []ring.Member {
 	members = slices.Clone(members)
 	taken := make(map[string]bool, len(members))
@@ -156,9 +158,9 @@ func (p *planner) planRemove() {
 	members := p.remainingMembers(target)
 	p.plan.Title = "the change continues without " + english.WordSeries(p.Nodes, "and")
 	switch {
-	case len(members) == len(target.Members()): // the removed nodes were already leaving
+	case len(members) == len(target.Members()): // the nodes to remove are already leaving, so no new ring layout is needed
 	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
-		p.withdrawProposal() // the proposal concerned only the removed nodes
+		p.withdrawProposal() // without the removed nodes, the proposed layout would change nothing
 		p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	default:
 		p.proposeMembers(members)
@@ -187,7 +189,7 @@ func (p *planner) planReplace() {
 	if len(p.refused.Reasons) > 0 {
 		return
 	}
-	by.Weight = was.Weight // the replacement inherits the weight
+	by.Weight = was.Weight // the new node inherits the weight of the member that it replaces
 	if by.Zone == "" {
 		by.Zone = was.Zone
 	}
@@ -262,8 +264,8 @@ func (p *planner) explainNothingToCancel(root *ring.Layout) string {
 		english.WordSeries(removed, "and"))
 }
 
-// nodesToDrop returns the new nodes that a cancel drops immediately, because they own no data yet or do not
-// respond. Other new nodes hand off their data first.
+// nodesToDrop returns the joining nodes that are removed immediately when their join is canceled, because
+// they own no data yet or do not respond. Other joining nodes hand off their data first.
 func (p *planner) nodesToDrop(root *ring.Layout) (gone []kv.NodeID) {
 	for _, m := range p.View.Ahead(p.Prospect).Members() {
 		_, stays := root.Member(m.ID)
@@ -282,7 +284,7 @@ func (p *planner) membersDiffer(l *ring.Layout, members []ring.Member) bool {
 	})
 }
 
-// planPause pauses or resumes the proposal.
+// planPause pauses or resumes rebalancing toward the proposed ring layout.
 func (p *planner) planPause() {
 	stop := p.Kind == KindPause
 	switch proposed := p.Prospect.Proposed; {

@@ -60,7 +60,7 @@ func (k ClusterState) afterRequest(t *testing.T, o ChangeRequest) ClusterState {
 	if err != nil {
 		t.Fatalf("%v %v: %v", o.Kind, o.Nodes, err)
 	}
-	// Merge the proposal before the view, as real nodes do when they handle a SyncMessage.
+	// Merge the proposed ring layout before the active ones, as real nodes do when they handle a SyncMessage.
 	k.Prospect = k.Prospect.Merge(p.Prospect)
 	if k.View, err = k.View.Merge(p.View); err != nil {
 		t.Fatal(err)
@@ -69,7 +69,7 @@ func (k ClusterState) afterRequest(t *testing.T, o ChangeRequest) ClusterState {
 	return k
 }
 
-// afterAdoption returns the state after the proposal has become an active layout.
+// afterAdoption returns the cluster's state after the proposed ring layout has become active.
 func (k ClusterState) afterAdoption(t *testing.T) ClusterState {
 	t.Helper()
 	var err error
@@ -84,7 +84,8 @@ func newRequest(kind Kind, names ...string) ChangeRequest {
 	return ChangeRequest{Kind: kind, Nodes: names}
 }
 
-// memberNames returns the names of the members of the newest layout in the pending view.
+// memberNames returns the names of the members of the newest ring layout, whether it is active or only
+// proposed.
 func (k ClusterState) memberNames() string {
 	var names []string
 	l := k.View.Ahead(k.Prospect).Newest()
@@ -116,14 +117,15 @@ func TestJoinPlan(t *testing.T) {
 	}
 }
 
-// TestChangeRequests checks the resulting members and gone nodes after sequences of change requests.
+// TestChangeRequests checks which nodes are members and which are permanently removed after sequences of
+// topology change requests.
 func TestChangeRequests(t *testing.T) {
 	two := uint32(2)
 	for _, c := range []struct {
 		name   string
-		orders []ChangeRequest // the kind "adopt" stands for the rebalancer's Adopt step
+		orders []ChangeRequest // requests in order; the pseudo-kind "adopt" activates the proposed layout
 		down   string
-		left   string // expected members of the pending view
+		left   string // names of the members that should remain
 		gone   []kv.NodeID
 		active int
 	}{
@@ -225,7 +227,7 @@ func TestChangeRequests(t *testing.T) {
 func TestReplaceMovesOnlyThatShare(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4 n5", "n6")
 	k.nodeNamed("n2").Status = nil
-	k.nodeNamed("n6").Weight = 7 // ignored: a replacement inherits the old weight
+	k.nodeNamed("n6").Weight = 7 // must have no effect: a replacement inherits the old node's weight
 	k.nodeNamed("n6").Address = k.nodeNamed("n2").Address
 	p, err := newRequest(KindReplace, "n2", "n6").Plan(k)
 	if err != nil {
@@ -470,8 +472,8 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 	}
 }
 
-// Canceling a replacement must not put the lost node back into a layout, because the leaving member would
-// reject that layout.
+// Canceling the replacement of a lost node must not put that node back into a ring layout. The replacement
+// node, which is now leaving, would reject such a layout.
 func TestCancelOfAReplacement(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "n5")
 	k.nodeNamed("n4").Status = nil
@@ -479,7 +481,8 @@ func TestCancelOfAReplacement(t *testing.T) {
 	if got := k.memberNames(); got != "n1 n2 n3" {
 		t.Errorf("members %s", got)
 	}
-	for _, l := range k.View.Active()[:len(k.View.Active())-1] { // skip the layout from before the replacement
+	// skip the last layout, which predates the replacement and still names n4
+	for _, l := range k.View.Active()[:len(k.View.Active())-1] {
 		if _, named := l.Member(idOf("n4")); named {
 			t.Errorf("layout %d names a node that is gone", l.Version())
 		}

@@ -11,14 +11,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Progress describes a topology change as of the leading rebalancer's last poll. The other members repeat the
-// leader's report.
+// Progress describes how far a topology change has come. The member that leads the change computes it
+// whenever it polls the others, and they repeat its report.
 type Progress struct {
-	// Target is the layout that results from the change. It is zero if no change is known to be in progress.
+	// Target is the hash of the ring layout that the cluster is moving to. It is zero if no change is known
+	// to be in progress.
 	Target   ring.Hash
 	Blockers []Blocker
-	// Remaining is the number of partition replicas, out of Replicas, that have yet to be merged. Bytes
-	// estimates how much data has yet to be copied.
+	// Replicas is the number of partition replicas that the change must merge, and Remaining is how many are
+	// left. Bytes estimates how much data has yet to be copied.
 	Remaining, Replicas, Bytes uint64
 	// Age is how long the change has been running, and Stalled how long it has made no progress.
 	Age, Stalled time.Duration
@@ -38,7 +39,8 @@ func (p Progress) agedBy(d time.Duration) Progress {
 	return p
 }
 
-// withTimesFrom returns p with the durations carried over from an earlier report about the same change.
+// withTimesFrom returns p with its elapsed times (such as Age and Stalled) continued from an earlier report
+// about the same topology change.
 func (p Progress) withTimesFrom(earlier Progress) Progress {
 	if earlier.Target != p.Target {
 		return p
@@ -57,8 +59,8 @@ func (p Progress) withTimesFrom(earlier Progress) Progress {
 	return p
 }
 
-// computeProgress sums up the members' statuses, and takes the longest durations that any member reports. n
-// is the default replication factor.
+// computeProgress computes the progress of a topology change from the members' statuses. For elapsed times,
+// it takes the longest that any member reports. n is the default replication factor.
 func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	pending := s.View.Ahead(s.Prospect)
 	p := Progress{Target: pending.Newest().Hash(), Blockers: slices.Clone(blockers)}
@@ -75,7 +77,7 @@ func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	return p
 }
 
-// bytesToCopy estimates how many bytes the replicas in the layout next have yet to fetch.
+// bytesToCopy estimates how many bytes have yet to be copied to reach the ring layout given as next.
 func (s Situation) bytesToCopy(now, next *ring.Layout, n int) (bytes uint64) {
 	size := replicaSize(now.Replicas(n), func(id kv.NodeID) (uint64, bool) {
 		status, replied := s.Statuses[id]

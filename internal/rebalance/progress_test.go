@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A rebalancer that becomes the leader continues the durations that the previous leader reported.
+// When another member takes over leading a topology change, the reported elapsed times must continue instead
+// of restarting at zero.
 func TestProgress(t *testing.T) {
 	k := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	pending := k.View.Ahead(k.Prospect)

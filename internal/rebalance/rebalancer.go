@@ -22,33 +22,34 @@ const (
 	// idleInterval is how often it polls while no change is in progress, in case another node knows of a
 	// change that it has missed.
 	selfCheckInterval, idleInterval = 200 * time.Millisecond, 10 * time.Second
-	// followInterval is the minimum time between two requests to the leader.
+	// followInterval is the minimum time between two requests to the member that leads the topology change.
 	followInterval = time.Second
-	// maxAgeForProgress and maxAgeForStep limit the age of a member's status when it is used to report
-	// progress and to take a step, respectively.
+	// maxAgeForProgress is how old a member's status may be when it is used to report progress. maxAgeForStep
+	// is the limit when it is used to advance the topology change.
 	maxAgeForProgress, maxAgeForStep = 30 * time.Second, 2 * pollTimeout
-	// wakeDelay lets a burst of wake-ups finish before the rebalancer runs. It exceeds the corresponding
-	// delay of anti-entropy, which has then updated this node's status.
+	// wakeDelay lets a burst of wake-ups finish before the rebalancer runs. It is longer than anti-entropy's
+	// own wake-up delay, so that anti-entropy updates this node's status first.
 	wakeDelay = 2 * time.Millisecond
 	// joinDelay is how long the set of new nodes must stay unchanged before they are all added in one change.
 	joinDelay = 10 * time.Second
 )
 
-// Layouts gives a [Rebalancer] access to the local layouts and to the other nodes. Implementations must be
-// safe for concurrent use.
+// Layouts gives a [Rebalancer] access to this node's ring layouts and to the other nodes. Implementations
+// must be safe for concurrent use.
 type Layouts interface {
-	// KnownLayouts returns the view and the pending layout that this node has stored on disk.
+	// Known returns the active and proposed ring layouts that this node has stored on disk.
 	Known() (ring.View, ring.Prospect)
-	// Sync exchanges layouts with a node until both have the same state on disk, and returns that node's
+	// Sync exchanges ring layouts with a node until both have the same ones on disk, and returns that node's
 	// status. Given this node's own ID, it returns the local status.
 	Sync(ctx context.Context, id kv.NodeID) (Status, error)
-	// UpdateView replaces the view with the result of fn and stores it on disk, unless fn fails.
+	// UpdateView replaces this node's active ring layouts with the result of fn and stores them on disk,
+	// unless fn fails.
 	UpdateView(fn func(ring.View) (ring.View, error)) error
 	// Alive reports whether a node is believed to be up. It does not block.
 	Alive(id kv.NodeID) bool
 	// Newcomers returns the live nodes that are not members.
 	Newcomers() []ring.Member
-	// Admit proposes a layout that adds the given nodes.
+	// Admit proposes a ring layout that adds the given nodes.
 	Admit(ctx context.Context, newcomers []ring.Member) error
 	// ApplyPlan carries out a plan by sending it to the other nodes.
 	ApplyPlan(ctx context.Context, p Plan) error
@@ -76,14 +77,15 @@ type Rebalancer struct {
 	leader          kv.NodeID
 	nextPoll        time.Time // when to poll other nodes again, unless woken earlier
 	statuses        statusCache
-	blockers        []Blocker // the blockers that were logged last
+	blockers        []Blocker // the members last logged as holding up the topology change
 	candidates      []kv.NodeID
-	candidatesSince time.Time // when candidates last changed
+	candidatesSince time.Time // when the list of nodes waiting to join (candidates) last changed
 }
 
-// statusCache holds the statuses that members reported for one pending view.
+// statusCache holds the statuses that members reported. They are valid for one set of active and proposed
+// ring layouts.
 type statusCache struct {
-	pendingView uint64 // digest of the pending view
+	pendingView uint64 // digest of the active and proposed ring layouts that the statuses refer to
 	byNode      map[kv.NodeID]timedStatus
 }
 
@@ -115,13 +117,14 @@ func (s *Rebalancer) Progress() Progress {
 
 func (s *Rebalancer) setProgress(p Progress) { s.progress.Store(&timedProgress{p, time.Now()}) }
 
-// Wake notifies the rebalancer that the known layouts have changed.
+// Wake notifies the rebalancer that the ring layouts known to this node have changed.
 func (s *Rebalancer) Wake() { notify.Set(s.wake) }
 
 // Ready reports whether this node has done its part for the next step of the current topology change.
 func (s *Rebalancer) Ready() bool { return s.ready.Load() }
 
-// MarkReady records that a member has become ready, and wakes the rebalancer if it was the last blocker.
+// MarkReady records that a member is ready for the next step of the topology change. It wakes the rebalancer
+// if no other member is holding up that step.
 func (s *Rebalancer) MarkReady(id kv.NodeID) {
 	if s.awaited.remove(id) {
 		s.Wake()
@@ -131,9 +134,9 @@ func (s *Rebalancer) MarkReady(id kv.NodeID) {
 // Run drives topology changes until ctx is canceled. It leaves no goroutines behind.
 func (s *Rebalancer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		time.Sleep(wakeDelay) // one change causes several wake-ups
+		time.Sleep(wakeDelay) // lets the several wake-ups from one layout change coalesce
 		select {
-		case <-s.wake: // the coming iteration covers this wake-up
+		case <-s.wake: // discard a pending wake-up, because the next iteration does its work
 			s.nextPoll = time.Time{}
 		default:
 		}
@@ -188,7 +191,7 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	case idle:
 		return left
 	case s.Ready():
-		return min(left, followInterval) // another member may have become the leader by then
+		return min(left, followInterval) // wake up soon, in case another member has become the leader
 	}
 	return min(left, selfCheckInterval)
 }
@@ -216,7 +219,7 @@ func (s *Rebalancer) syncWithLeader(ctx context.Context, leader kv.NodeID) bool 
 	status, err := s.Layouts.Sync(ctx, leader)
 	if err == nil {
 		s.setProgress(status.Progress)
-	} // a leader that does not reply is polled again or soon replaced
+	} // on an error, the leader is polled again, or another member soon takes over
 	return err == nil
 }
 
@@ -225,7 +228,7 @@ func (s *Rebalancer) syncWithLeader(ctx context.Context, leader kv.NodeID) bool 
 func (s *Rebalancer) advanceChange(ctx context.Context, situation Situation, pending ring.View) time.Duration {
 	step, blockers := s.decideStep(ctx, &situation, pending)
 	if now, then := s.Layouts.Known(); now.Digest() != situation.View.Digest() || !then.Equal(situation.Prospect) {
-		return 0 // polling revealed newer layouts
+		return 0 // polling revealed newer ring layouts, so start over immediately
 	}
 	progress := situation.computeProgress(blockers, s.N)
 	s.setProgress(progress)
@@ -237,13 +240,13 @@ func (s *Rebalancer) advanceChange(ctx context.Context, situation Situation, pen
 		s.Log.Warn("rebalancing step failed; retrying", zap.Stringer("step", step), zap.Error(err))
 		return selfCheckInterval
 	}
-	s.Poll(ctx, pending.Members()) // members reject requests until they learn of the step
+	s.Poll(ctx, pending.Members()) // spread the new layouts now: members reject requests until they have them
 	return 0
 }
 
-// decideStep polls members and returns the next step. While the change is blocked, it polls only the blockers
-// and the members that seem to be down. Taking a step requires a fresh status from every member, all for the
-// same view.
+// decideStep polls members and returns the next step of the topology change. While the change is blocked, it
+// polls only the members that block it or seem to be down. Taking a step requires a fresh status from every
+// member, all for the same ring layouts.
 func (s *Rebalancer) decideStep(ctx context.Context, now *Situation, pending ring.View) (step Step, blockers []Blocker) {
 	if s.statuses.pendingView != pending.Digest() {
 		s.statuses = statusCache{pendingView: pending.Digest(), byNode: make(map[kv.NodeID]timedStatus)}
@@ -339,14 +342,15 @@ func (s *Rebalancer) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, e
 	return s.Layouts.Sync(ctx, id)
 }
 
-// logStep logs a step. It logs a wait only if the blockers have changed.
+// logStep logs a step of the topology change. It logs the step Wait only if the members being waited for, or
+// their reasons, have changed.
 func (s *Rebalancer) logStep(step Step, blockers []Blocker, pending ring.View) {
 	if step != Wait {
 		s.blockers = nil
 		s.Log.Info("taking rebalancing step", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
 		return
 	}
-	if slices.Equal(blockers, s.blockers) { // the durations are zero in both lists
+	if slices.Equal(blockers, s.blockers) { // Blocker.For is zero in both lists, so only nodes and reasons are compared
 		return
 	}
 	s.blockers = blockers
@@ -356,8 +360,9 @@ func (s *Rebalancer) logStep(step Step, blockers []Blocker, pending ring.View) {
 	}
 }
 
-// admitNewcomers proposes a layout with the nodes that want to join, once all members are alive and no
-// further node has appeared for joinDelay. It returns how long to wait before the next attempt.
+// admitNewcomers proposes a ring layout that adds the nodes that want to join. It first waits until all
+// members are alive and no further node has appeared for joinDelay. It returns how long to wait before the
+// next attempt.
 func (s *Rebalancer) admitNewcomers(ctx context.Context, pending ring.View) time.Duration {
 	newcomers := s.Layouts.Newcomers()
 	if len(newcomers) == 0 || slices.ContainsFunc(pending.Members(), func(m ring.Member) bool {
@@ -400,7 +405,7 @@ func pollInterval(members int, stalled time.Duration) time.Duration {
 	return min(max(selfCheckInterval, time.Duration(members)*intervalPerMember, stalled/32), idleInterval)
 }
 
-// waitSet holds the blocking members that have not yet reported that they are ready. It is safe for
+// waitSet holds the members for which the next step of a topology change is still waiting. It is safe for
 // concurrent use.
 type waitSet struct {
 	mu      sync.Mutex

@@ -32,7 +32,7 @@ type fakeNode struct {
 	view      ring.View
 	prospect  ring.Prospect
 	wants     bool
-	maxActive int // highest number of layouts that were active at the same time
+	maxActive int // highest number of ring layouts that were active at the same time
 }
 
 func (h *fakeNode) Known() (ring.View, ring.Prospect) {
@@ -124,8 +124,8 @@ func (w *fakeCluster) runRebalancers() {
 	running.Wait()
 }
 
-// newFakeCluster returns a cluster of all nodes. The first members of them form the initial layout, and the
-// rest want to join.
+// newFakeCluster returns a cluster whose node count is the argument all. The argument members says how many
+// are in the initial ring layout. The rest want to join.
 func newFakeCluster(t *testing.T, members, all int) *fakeCluster {
 	t.Helper()
 	w := &fakeCluster{nodes: make(map[kv.NodeID]*fakeNode)}
@@ -182,8 +182,8 @@ func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
 	})
 }
 
-// Two concurrent change requests can produce a layout with a member that is gone. The rebalancer must remove
-// that member.
+// Two concurrent change requests can produce a ring layout that still names a permanently removed node. The
+// rebalancer must drop that node from the layout.
 func TestGoneMemberIsDroppedFromLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFakeCluster(t, 4, 4)
@@ -196,7 +196,8 @@ func TestGoneMemberIsDroppedFromLayout(t *testing.T) {
 	})
 }
 
-// A node that was down may return with a proposal that another proposal superseded long ago.
+// A node that was down returns with a proposed ring layout that was superseded long ago. The cluster must not
+// adopt it.
 func TestStaleProposal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFakeCluster(t, 4, 6)
@@ -218,7 +219,8 @@ func TestStaleProposal(t *testing.T) {
 	})
 }
 
-// A running change waits for a member that is down, and then continues under another leader.
+// A topology change must wait for a member that is down, and then continue even though another member now
+// leads it.
 func TestAChangeWaitsForAMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFakeCluster(t, 3, 4)
@@ -262,7 +264,7 @@ func TestMemberWithSmallestIDLeaves(t *testing.T) {
 const (
 	lossyNodes  = 200
 	latency     = 2 * time.Millisecond // network latency in one direction
-	fsyncTime   = 5 * time.Millisecond // time to store a layout
+	fsyncTime   = 5 * time.Millisecond // time that a node takes to sync a ring layout to disk
 	maxCopyTime = 2 * time.Second      // longest time that a node takes to copy its data
 	lossRate    = 100                  // one in this many messages is lost
 	downNodes   = 3                    // number of members that are down at the start
@@ -275,7 +277,7 @@ type lossyCluster struct {
 	mu      sync.Mutex
 	random  *rand.Rand
 	nodes   map[kv.NodeID]*lossyNode
-	layouts map[layoutDelivery]int // how often each layout was sent to each node
+	layouts map[layoutDelivery]int // how often each ring layout was sent to each node
 }
 
 type layoutDelivery struct {
@@ -297,7 +299,7 @@ type lossyNode struct {
 	down        bool
 	view        ring.View
 	prospect    ring.Prospect
-	pendingView uint64    // digest of the pending view for which the node is copying
+	pendingView uint64    // digest of the ring layouts for which the node is copying data
 	copied      time.Time // when the node finishes copying
 	traffic     traffic
 }
@@ -454,7 +456,7 @@ func newLossyCluster(tb testing.TB, count int) *lossyCluster {
 	return w
 }
 
-// hasConverged reports whether layout 2 is the only active layout on every node.
+// hasConverged reports whether every node has version 2 as its only active ring layout.
 func (w *lossyCluster) hasConverged() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -489,7 +491,7 @@ func (w *lossyCluster) setDown(ids []kv.NodeID, down bool) {
 	defer w.mu.Unlock()
 	for _, id := range ids {
 		w.nodes[id].down = down
-		w.nodes[id].rebalancer.Wake() // a starting node also wakes its rebalancer
+		w.nodes[id].rebalancer.Wake() // as a real node does when it starts
 	}
 }
 

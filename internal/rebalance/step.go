@@ -9,13 +9,13 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Situation is the input from which a rebalancer chooses the next step: the local layouts and the latest
-// status of each member.
+// Situation is the input from which a rebalancer chooses the next step of a topology change: this node's ring
+// layouts and the latest status of each member.
 type Situation struct {
 	View     ring.View
 	Prospect ring.Prospect
-	// Statuses has the replies of the members of the pending view, including this node. Members that did not
-	// reply have no entry.
+	// Statuses has the replies of the members of all active and proposed ring layouts, including this node.
+	// Members that did not reply have no entry.
 	Statuses map[kv.NodeID]Status
 }
 
@@ -25,11 +25,11 @@ type Step uint8
 // The steps of a topology change.
 const (
 	Idle   Step = iota // no topology change is in progress
-	Wait               // wait for some members; see [Blocker]
-	Join               // create one layout that succeeds all current ones
-	Adopt              // make the proposal an active layout
-	Retire             // retire all layouts but the newest
-	Amend              // withdraw or replace the proposal; see [Situation.amendPlan]
+	Wait               // wait for members that are not ready; see [Blocker]
+	Join               // create one ring layout that supersedes all active ones
+	Adopt              // activate the proposed ring layout
+	Retire             // stop using all ring layouts but the newest
+	Amend              // withdraw or replace the proposed ring layout; see [Situation.amendPlan]
 )
 
 var stepNames = [...]string{"rest", "wait", "join", "adopt", "retire", "amend"}
@@ -44,16 +44,17 @@ type Reason uint8
 const (
 	ReasonUnreachable  Reason = iota // the member does not respond
 	_                                // used by release 0.1; reserved because the values are sent between nodes
-	ReasonOtherView                  // the member knows different layouts than the others
-	ReasonUnregistered               // too few members have recorded the member's latest start
+	ReasonOtherView                  // the member knows different ring layouts than the others
+	ReasonUnregistered               // too few nodes have recorded the member's latest restart
 	ReasonCopying                    // the member is still merging the partitions that it owns or will own
-	// ReasonHandoff means that the member is leaving, but still holds fallback records, quarantined records or
-	// records from an earlier layout.
+	// ReasonHandoff means that the member is leaving, but still holds records: hints for other replicas,
+	// quarantined records, or records that it owned in an earlier ring layout.
 	ReasonHandoff
 	ReasonPaused // an operator paused the change; no member is at fault
 )
 
-// reasonTexts are values in the JSON of /cluster, which the CLI of any release matches. They must not change.
+// reasonTexts appear in the JSON response of /cluster. They must not change, because the CLI of every release
+// compares against these strings.
 var reasonTexts = [...]string{
 	"does not answer", "", "has yet to hear of it", "has just started", "copies", "hands over", "paused",
 }
@@ -68,7 +69,7 @@ func (r Reason) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 type Blocker struct {
 	Node   kv.NodeID
 	Reason Reason
-	For    time.Duration // longest time that any member has seen this one block the change
+	For    time.Duration // how long this member has blocked the change; the longest that any node reports
 }
 
 // Next returns the next step. For [Wait] it also returns the blocking members, sorted by ID.
@@ -83,15 +84,17 @@ func (s Situation) Next() (Step, []Blocker) {
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
-		// A cancel arrived after members had already left, so all replicas of a key may be gone.
+		// The newest layout names removed nodes, because a change was canceled after they had left. A key may
+		// have no replicas left in it, so a new layout is needed.
 		return Join, nil
 	case s.shouldRetire():
 		return s.stepOrWait(Retire)
 	case proposed == nil:
-		// Two change requests ran concurrently, and one did not know that the other removed a member.
+		// The only layout names a removed node. This happens when two change requests ran concurrently, and
+		// one did not know that the other removed a member.
 		return Amend, nil
 	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
-		return Amend, nil // the proposal predates the current layout and arrived late
+		return Amend, nil // the proposed layout is stale: it predates the current one and arrived late
 	case s.Prospect.Paused():
 		return Wait, []Blocker{{Reason: ReasonPaused}}
 	}
@@ -104,9 +107,9 @@ func (s Situation) isIdle() bool {
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
 
-// shouldRetire reports whether the next step is to retire the older layouts. They stay active while they
-// contain a member that is in the proposal but not in the newest layout. A cancel is meant to keep that
-// member, and a member that is in no layout is gone permanently.
+// shouldRetire reports whether the next step is to retire all ring layouts but the newest. That must wait if
+// a member is in an older layout and in the proposal, but not in the newest, as after its leave was canceled.
+// Retiring would put that member in no active layout, which removes it permanently.
 func (s Situation) shouldRetire() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
@@ -155,8 +158,8 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Rea
 	status, replied := s.Statuses[id]
 	next := s.View.Newest()
 	if step == Adopt {
-		// Leaving members hand off before adoption, so that requests do not need two quorums during the
-		// handoff.
+		// Leaving members must hand off their records before the proposed layout becomes active. Otherwise
+		// requests would need a quorum in both layouts during the handoff.
 		next = s.Prospect.Proposed
 	}
 	_, stays := next.Member(id)
@@ -175,7 +178,7 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Rea
 	return 0, true
 }
 
-// RetireOlder returns v with all active layouts except the newest retired.
+// RetireOlder returns v with only its newest ring layout still active.
 func RetireOlder(v ring.View) (next ring.View, err error) {
 	next = v
 	for _, l := range v.Active()[1:] {
@@ -186,7 +189,8 @@ func RetireOlder(v ring.View) (next ring.View, err error) {
 	return next, nil
 }
 
-// DroppedMembers returns the sorted IDs of the members that are in the view before but not in the view after.
+// DroppedMembers returns the sorted IDs of the nodes that are members in the first argument but not in the
+// second.
 func DroppedMembers(before, after ring.View) []kv.NodeID {
 	var ids []kv.NodeID
 	for _, m := range before.Members() {
@@ -197,9 +201,10 @@ func DroppedMembers(before, after ring.View) []kv.NodeID {
 	return ids
 }
 
-// MergeHeads returns one layout that succeeds all heads of v (its layouts without a successor). A node is a
-// member if it is in every head or if one head added it. A node that any head dropped stays out, because it
-// is gone once the layout that contained it has been retired.
+// MergeHeads reconciles ring layouts that were changed concurrently. It returns one layout that succeeds all
+// heads of v (its layouts without a successor). A node is a member if it is in every head or if one head
+// added it. A node that any head dropped stays out, because retiring the layout that contained it removes it
+// permanently.
 func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	heads, roots := v.Heads(), v.Roots()
 	was := func(id kv.NodeID) bool {
@@ -223,9 +228,9 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	return v.Succeed(members)
 }
 
-// amendPlan returns a plan that withdraws a stale proposal, because the records that its new nodes copied may
-// since have been deleted everywhere else. If there is no proposal, the plan proposes the current layout
-// without the members that are gone.
+// amendPlan returns a plan that withdraws a stale proposed layout, because the records that its new nodes
+// copied may since have been deleted everywhere else. If nothing is proposed, the plan instead proposes the
+// current layout without its permanently removed members.
 func (s Situation) amendPlan() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)
@@ -235,11 +240,11 @@ func (s Situation) amendPlan() (Plan, error) {
 	return Plan{View: s.View, Prospect: ring.Prospect{Proposed: next, Gone: s.Prospect.Gone}, from: s.View}, err
 }
 
-// errViewChanged aborts a step or plan that was computed from an outdated view.
+// errViewChanged aborts a step or plan that was computed from outdated ring layouts.
 var errViewChanged = errors.New("the layout changed in the meantime: check starling cluster and try again")
 
-// applyStep returns the view that results from a step. It fails if now differs from the view in which the
-// step was chosen.
+// applyStep returns the ring layouts that result from a step. It fails if the argument now, the current
+// layouts, differs from those for which the step was chosen.
 func (s Situation) applyStep(step Step, now ring.View) (ring.View, error) {
 	if now.Digest() != s.View.Digest() {
 		return now, errViewChanged

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// allReady returns a situation in which every member of the pending view has replied and is ready.
+// allReady returns a Situation in which every current and joining member has replied and is ready for the
+// next step.
 func allReady(k ClusterState) Situation {
 	s := Situation{View: k.View, Prospect: k.Prospect, Statuses: make(map[kv.NodeID]Status)}
 	pending := k.View.Ahead(k.Prospect)
@@ -18,7 +19,7 @@ func allReady(k ClusterState) Situation {
 	return s
 }
 
-// withStatus returns the situation with one node's status modified by differ.
+// withStatus returns a Situation in which the function differ has modified one node's status.
 func (s Situation) withStatus(node string, differ func(*Status)) Situation {
 	said := s.Statuses[idOf(node)]
 	differ(&said)
@@ -113,7 +114,8 @@ func TestApply(t *testing.T) {
 	}
 }
 
-// Both sides of a network partition changed the layout: one added n5, and the other added n6 and dropped n2.
+// Both sides of a network partition changed the ring layout: one added n5, and the other added n6 and dropped
+// n2. The merged layout must contain all these changes.
 func TestJoinOfTwoHeads(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "n5 n6")
 	one := k.afterRequest(t, newRequest(KindJoin, "n5")).afterAdoption(t)
@@ -150,7 +152,8 @@ func TestJoinOfTwoHeads(t *testing.T) {
 	}
 }
 
-// A change is canceled concurrently with its last step, in which n4 leaves.
+// An operator cancels the departure of n4 concurrently with its last step. The cancel comes too late, so n4
+// must stay out.
 func TestCancelComesTooLate(t *testing.T) {
 	left := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(KindLeave, "n4")).afterAdoption(t)
 	retired, err := RetireOlder(left.View)
@@ -178,7 +181,8 @@ func TestCancelComesTooLate(t *testing.T) {
 	}
 }
 
-// If half of the members are gone, only the remaining ones have to agree on a layout without them.
+// If half of the members are permanently removed, only the remaining ones have to agree on a ring layout
+// without them.
 func TestHalfOfTheMembersAreGone(t *testing.T) {
 	gone := []kv.NodeID{idOf("n1"), idOf("n2")}
 	s := Situation{View: newState(t, "n1 n2 n3 n4", "").View, Prospect: ring.Prospect{Gone: gone}}
@@ -211,7 +215,8 @@ func TestCancelKeepsLeavingMember(t *testing.T) {
 	}
 }
 
-// A plan that withdraws a proposal fails if that proposal has meanwhile become the only layout.
+// A plan that withdraws a proposed ring layout must fail if that layout has meanwhile become the only active
+// one.
 func TestWithdrawnTooLate(t *testing.T) {
 	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	plan, err := newRequest(KindCancel).Plan(joining)

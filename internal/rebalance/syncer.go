@@ -14,7 +14,7 @@ import (
 // LocalNode gives a [Syncer] access to the layouts and status of this node. Implementations must be safe for
 // concurrent use.
 type LocalNode interface {
-	// KnownLayouts returns the view and the pending layout that the node has stored on disk.
+	// Known returns the active and proposed ring layouts that the node has stored on disk.
 	Known() (ring.View, ring.Prospect)
 	// Learn merges v and p into the node's state, and stores the result on disk before it returns.
 	Learn(v ring.View, p ring.Prospect) error
@@ -25,12 +25,13 @@ type LocalNode interface {
 }
 
 const (
-	// layoutRequestTimeout is how long a node waits for a requested layout before it requests the layout
-	// again.
+	// layoutRequestTimeout is how long a node waits for a ring layout that it has requested from a peer
+	// before it requests the layout again.
 	layoutRequestTimeout = 500 * time.Millisecond
 	// maxSyncRounds limits the number of messages that one call of Sync sends.
 	maxSyncRounds = 16
-	// initialBackoff is the first wait for a layout that is in transit. Each later wait is twice as long.
+	// initialBackoff is the first wait for a ring layout that another peer is already sending. Each later
+	// wait is twice as long.
 	initialBackoff = 5 * time.Millisecond
 )
 
@@ -114,8 +115,8 @@ func (c *Syncer) mergeMessage(w SyncMessage) error {
 	return c.Learn(received.view, received.prospect)
 }
 
-// shouldRequest reports whether to request the state of the peer that sent theirs, and returns the layouts to
-// request.
+// shouldRequest reports whether to ask a peer for its topology state, given the peer's message (theirs). It
+// also returns the ring layouts to request.
 func (c *Syncer) shouldRequest(own layoutState, theirs SyncMessage) (bool, []ring.Hash) {
 	lacks := own.missingLayouts(theirs)
 	c.mu.Lock()
@@ -126,7 +127,7 @@ func (c *Syncer) shouldRequest(own layoutState, theirs SyncMessage) (bool, []rin
 	return true, lacks
 }
 
-// layoutRequest records the layout that this node requested most recently.
+// layoutRequest records the ring layout that this node most recently requested from a peer.
 type layoutRequest struct {
 	layout ring.Hash
 	at     time.Time
@@ -142,7 +143,7 @@ func (c *layoutRequest) tryStart(layout ring.Hash, now time.Time) bool {
 	return true
 }
 
-// layoutState holds the layouts that a node knows: its view and its pending layout.
+// layoutState holds the active and proposed ring layouts that a node knows.
 type layoutState struct {
 	view     ring.View
 	prospect ring.Prospect
@@ -163,14 +164,15 @@ func (k layoutState) matchesDigests(w SyncMessage) bool {
 	return k.view.Digest() == w.ViewDigest && k.prospect.Digest() == w.ProspectDigest
 }
 
-// missingLayouts returns the layouts that the sender of w has and this node lacks.
+// missingLayouts returns the hashes of the ring layouts that the sender of w has and this node lacks.
 func (k layoutState) missingLayouts(w SyncMessage) []ring.Hash {
 	return slices.DeleteFunc(append(slices.Clone(w.Active), w.Proposed), func(h ring.Hash) bool {
 		return h == ring.Hash{} || h == k.proposalHash() || k.view.Knows(h)
 	})
 }
 
-// summary returns a message with the digests and hashes of the state, but no layouts.
+// summary returns a message with only the digests and hashes of the node's ring layouts, not the layouts
+// themselves.
 func (k layoutState) summary() SyncMessage {
 	w := SyncMessage{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposalHash()}
 	for _, l := range k.view.Active() {
@@ -179,8 +181,8 @@ func (k layoutState) summary() SyncMessage {
 	return w
 }
 
-// deltaFor returns a message with the parts of the state that the sender of theirs lacks, including the
-// layouts that it requested.
+// deltaFor takes a peer's message (theirs), and returns a message with the topology state that the peer
+// lacks, including the ring layouts that it requested.
 func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 	w := k.summary()
 	has := func(h ring.Hash) bool { return !slices.Contains(theirs.Missing, h) }
@@ -205,8 +207,8 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 	return w
 }
 
-// decodeMessage returns the state that w carries. If w refers to this node's proposal by hash, the result
-// includes that proposal.
+// decodeMessage returns the ring layouts that w carries. If w refers to this node's proposed layout by hash
+// only, the result includes that layout.
 func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err error) {
 	if received.view, err = w.DecodeView(); err != nil {
 		return layoutState{}, err

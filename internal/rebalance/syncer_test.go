@@ -33,8 +33,8 @@ func TestSyncMessageRoundTrip(t *testing.T) {
 	}
 }
 
-// When a proposal is adopted or paused, nodes that already hold it receive its hash instead of the whole
-// layout.
+// When a proposed ring layout is activated or paused, nodes that already hold it must receive only its hash,
+// not the whole layout.
 func TestProposalUpdates(t *testing.T) {
 	w := newFakeCluster(t, 3, 4)
 	before, _ := w.nodes[1].Known()

@@ -15,9 +15,10 @@ import (
 )
 
 const (
-	// announceTimeout limits one announcement, including the receiver's disk sync.
+	// announceTimeout limits one call that tells a member of this node's start or checkpoint, including the
+	// member's disk sync.
 	announceTimeout = 2 * time.Second
-	// maxAnnouncing limits the number of concurrent announcements.
+	// maxAnnouncing limits the number of members to which the [Announcer] sends concurrently.
 	maxAnnouncing = 16
 	// minRetryDelay and maxRetryDelay bound the delay after a failed attempt. The delay doubles with each
 	// failure, and jitter shortens it by up to half.
@@ -41,8 +42,9 @@ var (
 // AnnouncerConfig configures an [Announcer]. All fields are required.
 type AnnouncerConfig struct {
 	Tracker *Tracker
-	// Announce sends an announcement to a member and returns the reply. It is called concurrently, but never
-	// twice at once for the same member. It must return soon after ctx is canceled.
+	// Announce sends this node's history of starts and checkpoints to a member, and returns the reply. It is
+	// called concurrently, but never twice at once for the same member. It must return soon after ctx is
+	// canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
 	// Connected reports whether there is an open connection to a member. It must not block. A disconnected
 	// member gets a new announcement, because it may have accepted another process with this node's ID.
@@ -50,9 +52,9 @@ type AnnouncerConfig struct {
 	// Quit is called if this process must exit, because its data directory was replaced or another process
 	// has its node ID. It may be called repeatedly, and must not block.
 	Quit func(why error)
-	// OnRollback is called when a disk rollback is detected, while the node is unregistered. It must move all
-	// records to quarantine, durably raise the start number above beyond, and return the new number. If it
-	// fails or the process exits, it is called again, even after a restart.
+	// OnRollback is called when a disk rollback is detected, while the node takes no part in the cluster. It
+	// must move all records to quarantine, durably raise the node's start counter above the argument beyond,
+	// and return the new count. If it fails or the process exits, it is called again, even after a restart.
 	OnRollback func(ctx context.Context, beyond uint64) (starts uint64, err error)
 	// CheckpointInterval is the minimum time between two checkpoints. A rollback by less than about this long
 	// may go undetected. So may a longer one, if all members that stored the lost checkpoints are down when
@@ -71,38 +73,39 @@ type AnnouncerConfig struct {
 	Log    *zap.Logger
 }
 
-// Announcer announces this node's starts and checkpoints to the other members. It registers the node once
-// enough members have stored its start, and handles a rollback if a member detects one. Only the goroutine in
-// Run uses its state.
+// Announcer tells the other members of each start of this node's process, and of checkpoints in between, so
+// that they can detect a rollback of its disk. It lets the node take part in the cluster (registers it) once
+// enough members have stored its start, and handles any rollback that they detect. Only the goroutine in Run
+// uses its state.
 type Announcer struct {
 	AnnouncerConfig
 
 	salt     uint64
-	digest   uint64 // digest of the view from which ids was taken
+	digest   uint64 // digest of the ring layouts from which the member list ids was taken
 	ids      []kv.NodeID
 	members  map[kv.NodeID]*member // the state of each member in ids
 	inFlight int
 	results  chan announceResult // buffered for all announcements in flight
 	calls    sync.WaitGroup
 
-	lost               Position // the latest position that the disk is known to have lost
+	lost               Position // the latest start or checkpoint that the disk is known to have lost
 	quarantineFailures int      // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
-	began        time.Time // when the Announcer began to announce the current start
+	began        time.Time // when the Announcer began to tell members that this process has started
 	checkpointAt time.Time // time of the latest checkpoint
 	acknowledged uint64    // value of Acknowledged at the latest checkpoint
-	failing      bool      // the last write of the history failed
-	rivalErr     error     // a member's error, once it has reported a rival process for rivalTimeout
+	failing      bool      // the last attempt to store the start history on disk failed
+	rivalErr     error     // set once a member has reported another process with this node's ID for rivalTimeout
 }
 
 // member is the Announcer's state for one other node.
 type member struct {
-	stored Position // the latest position that the member has confirmed storing
-	by     Start    // the member's own start at the time of that confirmation
-	// remembers is set if the member knew an earlier position of this node, either a registered or a lost
-	// one. Otherwise the member cannot detect a rollback: it has never seen this node, or its own disk was
-	// wiped.
+	stored Position // this node's latest start or checkpoint that the member has confirmed storing
+	by     Start    // identifies the run of the member's process that sent that confirmation
+	// remembers is set if the member already knew an earlier start of this node, either a registered one or
+	// one lost in a rollback. Otherwise the member cannot detect a rollback: it has never seen this node, or
+	// its own disk was wiped.
 	remembers bool
 	// rivalSince is the time since which the member has continuously reported another process with this
 	// node's ID. It is zero if the member reports none.
@@ -160,8 +163,8 @@ func (an *Announcer) Run(ctx context.Context) {
 	}
 }
 
-// wakeDelay is how long the Announcer waits after it is woken, so that the waker can finish its related
-// writes to the store first.
+// wakeDelay is how long the Announcer waits after it is woken, so that the goroutine that woke it can finish
+// its writes to the store first.
 const wakeDelay = 500 * time.Microsecond
 
 // ensureQuarantined reports whether the node may continue with its disk. After a rollback it first tries to
@@ -193,13 +196,14 @@ func (an *Announcer) quarantineDisk(ctx context.Context) error {
 	return an.Tracker.resumeAfterRollback(an.lost, starts)
 }
 
-// updateRegistration refreshes the member list, decides whether the node is registered, and takes a
-// checkpoint if one is due.
+// updateRegistration refreshes the member list, and decides whether enough members have stored this node's
+// start for it to take part in the cluster. It also takes a checkpoint if one is due.
 func (an *Announcer) updateRegistration(now time.Time) {
 	view, pendingView := an.Tracker.config.View(), an.Tracker.config.PendingView()
 	if pendingView.Digest() != an.digest {
 		an.digest = pendingView.Digest()
-		// includes joining nodes, which must know of this start before they count
+		// Joining nodes are included: they must know that this process has started before they count toward
+		// quorums.
 		an.setMembers(otherMembers(pendingView, an.Tracker.config.Self))
 	}
 	start, wasRegistered := an.Tracker.Start(), an.Tracker.Registered()
@@ -217,9 +221,9 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress stores a change of the registration, or else takes a checkpoint if one is due. wasRegistered
-// and registered are the old and the new state. byQuorum is false if the node is registered only because an
-// operator confirmed its start.
+// recordProgress stores a change in whether the node is registered (allowed to take part in the cluster), or
+// else takes a checkpoint if one is due. wasRegistered and registered are the old and the new state. byQuorum
+// is false if the node is registered only because an operator vouched for its disk.
 func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
@@ -239,7 +243,8 @@ func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, r
 	}
 }
 
-// storedBy returns a predicate that reports whether a member has confirmed storing start.
+// storedBy returns a predicate that reports whether a member has confirmed storing the given start of this
+// node's process.
 func (an *Announcer) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
 		m := an.members[id]
@@ -247,7 +252,8 @@ func (an *Announcer) storedBy(start Start) func(kv.NodeID) bool {
 	}
 }
 
-// hasQuorum reports whether enough members have stored start for the node to be registered.
+// hasQuorum reports whether enough members have stored the given start of this node's process for the node to
+// take part in the cluster.
 func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool {
 	self, wasRegistered, stored := an.Tracker.config.Self, an.Tracker.Registered(), an.storedBy(start)
 	vouched := func(id kv.NodeID) bool { return stored(id) && an.members[id].remembers }
@@ -256,7 +262,7 @@ func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool 
 		return true
 	}
 	if wasRegistered && KeepsStartQuorum(view, self, stored) {
-		return true // a rollback has already been ruled out for this start
+		return true // a disk rollback has already been ruled out since this process started
 	}
 	if an.hasRival() || an.RegisterTimeout == 0 || now.Sub(an.began) < an.RegisterTimeout || !HasMajority(view, self, stored) {
 		return false
@@ -267,8 +273,9 @@ func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool 
 	return true
 }
 
-// isConfirmed reports whether the node may take part because an operator confirmed this start. The
-// confirmation replaces only the unreachable members. All other members must have stored the start.
+// isConfirmed reports whether the node may take part without a quorum, because an operator has confirmed that
+// its disk was not rolled back. The confirmation stands in only for unreachable members. All others must have
+// stored the given start.
 func (an *Announcer) isConfirmed(start Start) bool {
 	if an.Tracker.confirmed.Load() != start.Number || an.hasRival() {
 		return false
@@ -320,8 +327,9 @@ func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	}
 }
 
-// needsAnnouncement reports whether a member must be sent the history. That is the case if it has not stored
-// the latest position, if it is disconnected, or if it has restarted and so may have an empty disk.
+// needsAnnouncement reports whether a member must be sent this node's history of starts. It must if it has
+// not stored the latest start or checkpoint, if it is disconnected, or if it has restarted and so may have an
+// empty disk.
 func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 	m := an.members[id]
 	return m.stored != an.Tracker.currentHistory().Tip() || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
@@ -342,7 +350,7 @@ func (an *Announcer) handleResult(a announceResult) {
 	an.inFlight--
 	m := an.members[a.from]
 	if m == nil {
-		return // the node has left the cluster
+		return // the member that replied has since left the cluster
 	}
 	m.inFlight = false
 	an.trackRival(m, a)
@@ -362,9 +370,10 @@ func (an *Announcer) handleResult(a announceResult) {
 	m.failures++
 }
 
-// trackRival records whether a member reports another process with this node's ID. Any two registration
-// quorums share a member, and a member accepts only one process at a time, so at most one process is
-// registered. The other exits after rivalTimeout, which rules out a stale connection from a dead process.
+// trackRival records whether a member reports another process with this node's ID. At most one of the two can
+// take part in the cluster: each needs a quorum, any two quorums share a member, and a member accepts only
+// one process at a time. The other process exits after rivalTimeout, which rules out a stale connection from
+// a dead process.
 func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
@@ -378,7 +387,8 @@ func (an *Announcer) trackRival(m *member, a announceResult) {
 	}
 }
 
-// handleRollback records a rollback, after a member reported a position that the local history lacks.
+// handleRollback records that this node's disk was rolled back, after a member reported a start or checkpoint
+// that the disk does not remember.
 func (an *Announcer) handleRollback(a announceResult) {
 	if a.reply.Remembered.compare(an.lost) > 0 {
 		an.lost = a.reply.Remembered

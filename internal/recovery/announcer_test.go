@@ -31,7 +31,7 @@ const (
 type cluster struct {
 	t     *testing.T
 	view  atomic.Pointer[ring.View]
-	ahead atomic.Pointer[ring.View] // the pending view; nil means that it equals view
+	ahead atomic.Pointer[ring.View] // the ring layouts including a proposed one; nil if the same as view
 	nodes map[kv.NodeID]*machine
 
 	mu          sync.Mutex
@@ -39,7 +39,7 @@ type cluster struct {
 	trace       []string
 	busy        map[kv.NodeID]int // announcements in flight, per sender
 	maxInFlight int
-	accepts     map[kv.NodeID]*machine // the process of node 1 that each member accepts; nil accepts any
+	accepts     map[kv.NodeID]*machine // by member, which of two processes with node ID 1 it accepts; nil accepts any
 }
 
 // machine is one fake node. It persists across the node's restarts.
@@ -66,7 +66,8 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func (c *cluster) learn(v ring.View) { c.view.Store(&v) }
 
-// pendingView returns the pending view if a layout change is in progress, and otherwise the current view.
+// pendingView returns the cluster's ring layouts, including the proposed one if a topology change is in
+// progress.
 func (c *cluster) pendingView() ring.View {
 	if ahead := c.ahead.Load(); ahead != nil {
 		return *ahead
@@ -129,7 +130,8 @@ func (c *cluster) startOne(m *machine) {
 	}
 }
 
-// raiseStarts is the OnRollback handler of a node without records. It only raises the start number.
+// raiseStarts is the OnRollback handler of a node without records. It only raises the node's count of process
+// starts.
 func (m *machine) raiseStarts(beyond uint64) (uint64, error) {
 	m.disk.raiseStarts(beyond + 1)
 	return beyond + 1, nil
@@ -225,7 +227,7 @@ func (c *cluster) expectRegistered(want ...kv.NodeID) {
 	}
 }
 
-// expectAgreement checks that every node has stored the latest position of every other node.
+// expectAgreement checks that every node has stored the latest start and checkpoint of every other node.
 func (c *cluster) expectAgreement() {
 	c.t.Helper()
 	for _, id := range upTo(len(c.nodes)) {
@@ -292,7 +294,7 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 				keep(c, true)
 				c.kill(1)
 				c.start(1)
-				time.Sleep(time.Minute) // the witness, node 2, is unreachable, and node 3 is not a quorum
+				time.Sleep(time.Minute) // no quorum: node 3 is reachable, but the tie-breaker, node 2, is not
 				if c.nodes[1].up.Load().Registered() {
 					t.Fatal("registered with one of two")
 				}
@@ -305,7 +307,8 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 	}
 }
 
-// TestTheWitnessIsEnough checks that one of three nodes can register with only its witness.
+// TestTheWitnessIsEnough checks that one of three nodes can rejoin after a restart if it reaches only its
+// witness, the member that breaks ties in its quorum.
 func TestTheWitnessIsEnough(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 3)
@@ -315,8 +318,8 @@ func TestTheWitnessIsEnough(t *testing.T) {
 	})
 }
 
-// TestLayouts checks that a node registers once it learns its first layout. In a layout that does not descend
-// from the first, it needs a quorum again, and announces itself to the new members.
+// TestLayouts checks that a node registers with the other members once it learns its first ring layout. If it
+// then learns an unrelated layout, it must announce itself to the new members and reach a quorum again.
 func TestLayouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -332,7 +335,7 @@ func TestLayouts(t *testing.T) {
 		c.add(6)
 		c.learn(viewOf(t, upTo(3), upTo(6)))
 		time.Sleep(2 * reviewInterval)
-		c.expectRegistered() // only two of the five other members have stored each start
+		c.expectRegistered() // none registers: each has reached only two of the five other members
 		c.start(4, 5, 6)
 		time.Sleep(soon)
 		c.expectRegistered(upTo(6)...)
@@ -340,9 +343,9 @@ func TestLayouts(t *testing.T) {
 	})
 }
 
-// TestDeadNewcomers checks that new members which are down do not unregister a healthy node, whether their
-// layout is proposed or active. The node is not settled, so no older layout may retire, until they have
-// stored its start.
+// TestDeadNewcomers checks that a healthy node stays registered when new members are down, whether their ring
+// layout is proposed or active. Until they have stored the node's start, [Tracker.Settled] must be false,
+// which keeps older layouts from retiring.
 func TestDeadNewcomers(t *testing.T) {
 	withCluster(t, 1, func(c *cluster) {
 		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
@@ -372,7 +375,7 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		c.expectRegistered(1) // node 2 is the witness of node 1, but node 1 is not the witness of node 2
+		c.expectRegistered(1) // node 2 breaks the tie in node 1's quorum, but not the other way around
 		c.kill(2)
 		time.Sleep(time.Minute)
 		c.expectRegistered(1)
@@ -494,7 +497,7 @@ func TestRollbackSinceLastCheckpoint(t *testing.T) {
 	})
 }
 
-// TestUnannouncedStartsHideNoRollback checks that a rollback is detected even if the node then restarts
+// TestUnannouncedStartsHideNoRollback checks that a disk rollback is detected even if the node then restarts
 // several times without reaching any member.
 func TestUnannouncedStartsHideNoRollback(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
@@ -538,7 +541,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 			if early := c.traced(" 1->")[before:]; len(early) > 0 {
 				t.Errorf("announced before the quarantine was complete: %q", early)
 			}
-			m.onRollback = m.raiseStarts // the handler runs again when the members report the lost position again
+			m.onRollback = m.raiseStarts // called when the members report the rollback a second time
 			return m.raiseStarts(beyond)
 		}
 		c.start(1)
@@ -563,8 +566,9 @@ func TestAMemberThatForgot(t *testing.T) {
 	})
 }
 
-// TestAWitnessThatForgot checks that a witness whose own disk was wiped does not count toward a start quorum.
-// The node must wait for the other member, which then detects its rollback.
+// TestAWitnessThatForgot checks that a member whose own disk was wiped cannot vouch for a restarting node,
+// even as the tie-breaker (witness). The node must wait for the other member, which then detects its
+// rollback.
 func TestAWitnessThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 2)
@@ -618,7 +622,7 @@ func TestADiskThatFails(t *testing.T) {
 		c.nodes[1].disk.failUpdates("history")
 		c.nodes[3].disk.failUpdates("lives")
 		time.Sleep(time.Minute)
-		c.expectRegistered(3) // node 2 cannot register, because its witness, node 3, cannot store its start
+		c.expectRegistered(3) // node 2 cannot register: it needs node 3, its tie-breaker, whose disk fails
 		c.nodes[1].disk.failUpdates("")
 		c.nodes[3].disk.failUpdates("")
 		time.Sleep(soon)
@@ -652,8 +656,9 @@ func TestAnnouncersAreDeterministic(t *testing.T) {
 	}
 }
 
-// TestOperatorConfirmsAStart checks that, with half of the members down, a restarted node registers only
-// after an operator confirms its start. The members that return must not report a rollback.
+// TestOperatorConfirmsAStart checks that, with half of the members down, a restarted node takes part only
+// after an operator confirms that its disk was not rolled back. The members that return must not report a
+// rollback.
 func TestOperatorConfirmsAStart(t *testing.T) {
 	withCluster(t, 6, func(c *cluster) {
 		c.kill(4, 5, 6)
@@ -678,8 +683,9 @@ func TestOperatorConfirmsAStart(t *testing.T) {
 	})
 }
 
-// TestConfirmationHidesNoRollback lets an operator confirm a start although the disk was rolled back. A
-// member that stored the lost start must still detect the rollback, immediately or when it returns.
+// TestConfirmationHidesNoRollback lets an operator wrongly confirm that a node's disk was not rolled back. A
+// member that remembers a start which the disk has lost must still detect the rollback, immediately or when
+// it returns.
 func TestConfirmationHidesNoRollback(t *testing.T) {
 	for name, knownNearby := range map[string]bool{"a reachable member knows": true, "only the other zone knows": false} {
 		t.Run(name, func(t *testing.T) {

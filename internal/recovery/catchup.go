@@ -10,9 +10,9 @@ import (
 // catchup records the replicas from which one partition has been merged since the node's last data loss. It
 // is a value type: its operations return modified copies.
 type catchup struct {
-	epoch uint64 // number of the data loss that these merges make up for
-	// complete is set once the partition has been merged from all of its owners in every active layout.
-	// Owners that are added later need not be merged, and merged is cleared.
+	epoch uint64 // sequence number of the data loss that is being repaired
+	// complete is set once the partition has been merged from all of its replicas in every active ring
+	// layout. The field merged is then cleared, and replicas that are added later need not be merged.
 	complete bool
 	merged   []source // sorted by node ID
 }
@@ -20,13 +20,14 @@ type catchup struct {
 // source is a replica from which the partition has been merged.
 type source struct {
 	id     kv.NodeID
-	starts uint64 // the source's start number at the time of the merge
-	// final is set once this merge has helped to bring the partition in sync for some replication factor.
-	// From then on, a restart of the source does not invalidate the merge.
+	starts uint64 // how often that replica had been started at the time of the merge
+	// final is set once this merge and others have sufficed to bring the partition in sync for some
+	// replication factor. From then on, the merge stays valid even if the source replica restarts.
 	final bool
 }
 
-// withSource returns a copy of c that includes a merge from node id at the given start number.
+// withSource returns a copy of c that records a merge from node id. starts is how often that node had been
+// started at the time.
 func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	c.merged = slices.Clone(c.merged)
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
@@ -39,9 +40,9 @@ func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	return c
 }
 
-// pendingSources returns the owners, other than self, that must still be merged. An owner is pending if it
-// was never merged, or if it has restarted since the merge and so may have a different disk. starts returns a
-// node's latest known start number.
+// pendingSources returns the replicas in owners, other than self, from which the partition must still be
+// merged. These were never merged, or have restarted since the merge and so may have a different disk. The
+// function starts returns a node's latest known restart count.
 func (c catchup) pendingSources(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
 	var out []kv.NodeID
 	for _, id := range owners {
@@ -60,9 +61,9 @@ func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
 	return found && (c.merged[i].final || c.merged[i].starts >= starts(id))
 }
 
-// markFinal returns a copy of c in which sources are marked final. The partition is in sync for a replication
-// factor n once the first n owners of every active layout are merged, and those owners are then final. owners
-// holds the partition's owner list for each active layout.
+// markFinal returns a copy of c in which completed merges are marked final, so that a later restart of their
+// source cannot invalidate them. If, for some n, the first n replicas in every active ring layout have been
+// merged, those merges become final. owners holds the partition's replica list for each active layout.
 func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.NodeID) uint64) catchup {
 	most := 0
 	for _, list := range owners {

@@ -30,17 +30,17 @@ func TestCatchup(t *testing.T) {
 	}
 	merge := func(id kv.NodeID, at uint64) { c = c.withSource(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
 
-	counts(1) // with n=1 there is no other replica
+	counts(1) // in sync for n=1 from the start, because there is no other replica to merge
 	merge(3, 1)
 	counts(1)
-	heard[3] = 2 // node 3 restarts before its merge became final
+	heard[3] = 2 // node 3 restarts before the partition is in sync, which invalidates its merge
 	merge(2, 1)
 	counts(1, 2)
 	merge(3, 1)
-	counts(1, 2) // this merge is from before node 3 restarted
+	counts(1, 2) // a merge from before node 3 restarted must not count
 	merge(3, 2)
 	counts(1, 2, 3)
-	heard[2], heard[3] = 5, 5 // these restarts do not matter, because both merges are final
+	heard[2], heard[3] = 5, 5 // these restarts do not matter, because the partition is already in sync
 	counts(1, 2, 3)
 	merge(5, 0)
 	counts(1, 2, 3)
@@ -51,8 +51,8 @@ func TestCatchup(t *testing.T) {
 	}
 }
 
-// TestCatchupNeedsAllLayouts checks that merges become final only when the first n owners of every active
-// layout are merged.
+// TestCatchupNeedsAllLayouts checks that merges become final (immune to restarts of their source) only when
+// the first n replicas in every active ring layout have been merged.
 func TestCatchupNeedsAllLayouts(t *testing.T) {
 	none := func(kv.NodeID) uint64 { return 0 }
 	layouts := [][]kv.NodeID{{1, 2, 3}, {4, 1, 2}}
@@ -69,9 +69,9 @@ func TestCatchupNeedsAllLayouts(t *testing.T) {
 	}
 }
 
-// TestCatchupIsLatched compares catchup with a simple model. In the model, a source is valid if it was merged
-// after its latest start. It stays valid forever once the first n owners, including it, were all valid at the
-// same time.
+// TestCatchupIsLatched compares catchup with a simple model. In the model, a merge from a replica is valid if
+// it happened after that replica's latest restart. Once the merges from the first n replicas are all valid at
+// the same time, they stay valid forever.
 func TestCatchupIsLatched(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		owners := rapid.Permutation(upTo(rapid.IntRange(1, 5).Draw(t, "owners"))).Draw(t, "order")

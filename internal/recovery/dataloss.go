@@ -63,7 +63,7 @@ func (tr *Tracker) storeDataLoss(next dataLoss) error {
 	err := tr.config.Metadata.Update(keyDataLoss, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
-			return old, err // a later data loss has already been stored
+			return old, err // keep the stored entry, which is for a later data loss
 		}
 		return encodeDataLoss(next), err
 	})
@@ -85,7 +85,8 @@ func (tr *Tracker) InSync(partition uint16, owners []kv.NodeID) bool {
 	return tr.inSyncLocked(partition, owners)
 }
 
-// inSyncLocked reports whether no merge of the partition from owners is pending. The caller must hold mu.
+// inSyncLocked reports whether the partition has been merged from all replicas in owners since the node's
+// latest data loss. The caller must hold mu.
 func (tr *Tracker) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
 	return len(tr.pendingSourcesLocked(partition, owners)) == 0
 }
@@ -112,13 +113,13 @@ func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing
 	return tr.pendingSourcesLocked(partition, owners), tr.lastLoss.epoch
 }
 
-// RecordMerge durably records that a partition was merged completely from the node from. starts is that
-// node's start number, and epoch the result of PendingSources, both from when the merge began. Once the
-// merges suffice for some replication factor, the partition stays in sync for it even if the sources restart.
-// If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
+// RecordMerge durably records that a partition was merged completely from another node. starts is that node's
+// restart count, and epoch the result of PendingSources, both as of the beginning of the merge. Once the
+// merges suffice for some replication factor, the partition stays in sync for it even if the other nodes
+// restart. If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
 func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
-		return nil // the node had no data loss to make up for
+		return nil // nothing to record: there was no data loss to repair
 	}
 	name := partitionKey(prefixMerged, partition)
 	owners := tr.ownersByLayout(partition)
@@ -151,7 +152,7 @@ func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch u
 	return nil
 }
 
-// ownersByLayout returns the partition's owner list for each active layout.
+// ownersByLayout returns the partition's list of replicas in each active ring layout.
 func (tr *Tracker) ownersByLayout(partition uint16) [][]kv.NodeID {
 	v := tr.config.View()
 	if int(partition) >= v.Partitions() {
@@ -175,8 +176,8 @@ func (tr *Tracker) isQuarantinePending() bool {
 }
 
 // resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
-// quarantine. It adds the lost position to the history, followed by a new start numbered starts. That number
-// must be higher than any earlier or lost start.
+// quarantine. It extends the node's history with the start or checkpoint that the disk lost, followed by a
+// new start. The argument starts numbers that new start, and must be higher than any earlier or lost one.
 func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {

@@ -10,12 +10,13 @@ import (
 )
 
 // Generation orders the successive data directories of one node. The first directory has generation 0. A
-// replacement uses the start number that it continues with, which is higher than any start that other members
-// know from the previous directory. A member that has seen a generation rejects all lower ones.
+// replacement directory takes the node's start count as its generation, and that count is higher than any
+// that other members know from the previous directory. A member that has seen a generation rejects all lower
+// ones.
 type Generation uint64
 
-// PendingGeneration is the generation of a replacement directory until it has registered. It is higher than
-// any other generation.
+// PendingGeneration is the generation of a replacement data directory until enough members have recorded the
+// node's first start on it. It is higher than any other generation.
 const PendingGeneration Generation = math.MaxUint64
 
 // ReplaceDirectory records that this empty data directory replaces the node's previous one. The data of the
@@ -42,8 +43,9 @@ func (tr *Tracker) storeGeneration(gen Generation) error {
 	return nil
 }
 
-// loadGeneration loads the directory's generation. If it is still pending although an earlier start has
-// registered, it is set to the latest start number that other members can know.
+// loadGeneration loads the data directory's generation. If that is still [PendingGeneration] although an
+// earlier run of the process has registered with the cluster, it is set to the highest start count that other
+// members can know.
 func (tr *Tracker) loadGeneration() (err error) {
 	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err
@@ -66,7 +68,7 @@ func (tr *Tracker) Generation() Generation {
 	return PendingGeneration
 }
 
-// IsReplaced reports whether node id is known to have a newer data directory than generation t.
+// IsReplaced reports whether node id is known to have a newer data directory than generation gen.
 func (tr *Tracker) IsReplaced(id kv.NodeID, gen Generation) bool {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
@@ -112,7 +114,7 @@ func (tr *Tracker) loadGenerations() error {
 	})
 }
 
-// encodeGeneration encodes t as the version byte followed by 8 bytes.
+// encodeGeneration encodes gen as the version byte followed by 8 bytes.
 func encodeGeneration(gen Generation) []byte {
 	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(gen))
 }

@@ -15,8 +15,8 @@ func announceTo(t *testing.T, to, from *Tracker) (AnnounceReply, error) {
 	return to.HandleAnnouncement(Announcement{From: from.config.Self, History: from.currentHistory(), Generation: from.Generation()})
 }
 
-// replaceDirectory starts node 1 on the empty replacement disk d, and registers it with others. The node
-// continues with a start number above those of its previous directory.
+// replaceDirectory starts node 1 on the empty replacement disk d, and announces it to the Trackers in others.
+// The node's start count continues above that of its previous data directory.
 func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Tracker) *Tracker {
 	t.Helper()
 	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
@@ -154,7 +154,7 @@ func TestOneOfTwoStays(t *testing.T) {
 			defer c.stop()
 			c.start(1, 2, 3)
 			time.Sleep(soon)
-			first := kv.NodeID(2) // node 2 is the witness of node 1
+			first := kv.NodeID(2) // node 2 breaks ties in the quorum of node 1
 			if !witness {
 				first = 3
 			}

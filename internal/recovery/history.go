@@ -7,8 +7,8 @@ import (
 
 // Start identifies one run of a node's process. The zero value means no start.
 type Start struct {
-	// Number counts the starts on this disk, including this one. It is durable before it is announced to
-	// other nodes.
+	// Number counts how often the process has started on this disk, including this time. It is durable before
+	// it is announced to other nodes.
 	Number uint64
 	// Nonce is chosen randomly by each process. A rolled-back disk reuses start numbers, and the nonce tells
 	// those starts apart.
@@ -20,9 +20,9 @@ func (s Start) compare(t Start) int {
 	return cmp.Or(cmp.Compare(s.Number, t.Number), cmp.Compare(s.Nonce, t.Nonce))
 }
 
-// Position is a point in a node's history: a start, and a checkpoint number within that start, counted from
-// 0. Checkpoints make it possible to detect a rollback to an earlier time of the same start. The zero
-// Position means that the node has never announced itself.
+// Position is a point in a node's history: one run of its process, and a checkpoint within that run, counted
+// from 0. Checkpoints make it possible to detect that the disk was rolled back to an earlier time of the same
+// run. The zero Position means that the node has never announced itself.
 type Position struct {
 	Start      Start
 	Checkpoint uint64
@@ -33,8 +33,9 @@ func (p Position) compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxRecent limits the length of [History.Recent]. Beyond it, the oldest position is dropped. If another node
-// still remembers that position, it reports a false rollback, which costs this node a catch-up.
+// maxRecent limits the length of [History.Recent]. Beyond it, the oldest entry is dropped. If another node
+// still remembers that entry, it wrongly reports a disk rollback, and this node must then resynchronize its
+// data.
 const maxRecent = 64
 
 // History is the sequence of starts and checkpoints that a disk remembers. Every position is durable on the
@@ -43,16 +44,17 @@ const maxRecent = 64
 //
 // History is a value type: its operations return modified copies.
 type History struct {
-	// Base is the last position of the latest registered start. All earlier positions count as part of the
-	// history: if a registered one had been lost, the quorum that registered Base would have detected it.
+	// Base is the last checkpoint of the latest process start that a quorum of members has stored. All
+	// earlier positions count as part of the history: had the disk lost one that a quorum knew, the quorum
+	// that stored Base would have detected it.
 	Base Position
-	// Recent holds the starts after Base, which are not known to have been registered, and the lost positions
-	// for which a data loss has been recorded. It is sorted by start, and its last element is the current
-	// start.
+	// Recent holds the process starts after Base, which a quorum may not have stored yet. It also holds the
+	// positions that were lost in a rollback that has already been handled. It is sorted, and its last
+	// element is the current start.
 	Recent []Position
 }
 
-// Tip returns the latest position, which belongs to the current start.
+// Tip returns the latest position in the history: the current run of the process and its latest checkpoint.
 func (h History) Tip() Position {
 	if n := len(h.Recent); n > 0 {
 		return h.Recent[n-1]
@@ -69,13 +71,14 @@ func (h History) Contains(p Position) bool {
 // InBase reports whether p is a non-zero position at or before h.Base.
 func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Base) <= 0 }
 
-// withStart returns a copy of h with the new start s.
+// withStart returns a copy of h with s appended as a new run of the process.
 func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
 
-// withRegistration returns the history after its latest start has been registered: the tip becomes the base.
+// withRegistration returns the history after a quorum has stored its latest process start. That start becomes
+// Base, and Recent is emptied.
 func (h History) withRegistration() History { return History{Base: h.Tip()} }
 
-// withCheckpoint returns a copy of h with a new checkpoint in its latest start.
+// withCheckpoint returns a copy of h in which the current run of the process has one more checkpoint.
 func (h History) withCheckpoint() History {
 	if n := len(h.Recent); n > 0 {
 		h.Recent = slices.Clone(h.Recent)
@@ -86,9 +89,9 @@ func (h History) withCheckpoint() History {
 	return h
 }
 
-// withRollback returns the history after a rollback has been handled. It adds the position lost, and the new
-// start s, whose number must be higher. Only that exact position is added. Lower positions may come from
-// another copy of the disk, and their loss must still be detected.
+// withRollback returns the history after a disk rollback has been handled. It adds the position that the disk
+// lost, and the new process start s, whose number must be higher. Only that exact position is added. Lower
+// positions may come from another copy of the disk, and their loss must still be detected.
 func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)

@@ -96,7 +96,7 @@ func (d *disk) Scan(prefix string, fn func(string, []byte) error) error {
 	return nil
 }
 
-// starts returns the start number, which a real node keeps in its store.
+// starts returns how often the node has started on this disk. A real node keeps that count in its store.
 func (d *disk) starts() uint64 {
 	b, _ := d.Get("starts")
 	n, _ := strconv.ParseUint(string(b), 10, 64)
@@ -109,7 +109,7 @@ func (d *disk) raiseStarts(to uint64) {
 
 const partitions = 8
 
-// viewOf returns the view with one active layout for each list of members.
+// viewOf returns a ring.View with one active ring layout for each list of members.
 func viewOf(t rapid.TB, layouts ...[]kv.NodeID) ring.View {
 	t.Helper()
 	var v ring.View

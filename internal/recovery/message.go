@@ -13,7 +13,7 @@ import (
 // checkpoint.
 type Announcement struct {
 	From    kv.NodeID
-	History History // the sender's history; never empty
+	History History // the sender's process starts and checkpoints; never empty
 	// Generation identifies the sender's data directory. It is not encoded in the message: the receiver takes
 	// it from the connection.
 	Generation Generation
@@ -21,13 +21,14 @@ type Announcement struct {
 
 // AnnounceReply is a member's reply to an [Announcement].
 type AnnounceReply struct {
-	// Stored is true if the member has durably stored the tip of the announced history. It is false if the
-	// history lacks the position that the member remembers.
+	// Stored is true if the member has durably stored the sender's latest start and checkpoint. It is false
+	// if the member remembers one that the announced history lacks, which means that the sender has lost
+	// data.
 	Stored bool
-	// Remembered is the position that the member had stored before this announcement.
+	// Remembered is the sender's start and checkpoint that the member had stored before this announcement.
 	Remembered Position
-	// By is the member's own current start. The sender announces again when the member restarts, because its
-	// disk may then be empty.
+	// By identifies the current run of the replying member's process. The sender announces again when the
+	// member restarts, because the member's disk may then be empty.
 	By Start
 }
 
@@ -115,7 +116,7 @@ func readHistory(r *wire.Reader) History {
 	return h
 }
 
-// appendPosition appends the start, and then the checkpoint number as a varint.
+// appendPosition encodes p as its Start, followed by its checkpoint number as a varint.
 func appendPosition(dst []byte, p Position) []byte {
 	return binary.AppendUvarint(appendStart(dst, p.Start), p.Checkpoint)
 }
@@ -131,7 +132,7 @@ func readPosition(r *wire.Reader) Position {
 // positionBytes is the minimum size of an encoded position.
 const positionBytes = 10
 
-// appendStart appends the number as a varint, and then the nonce in 8 bytes.
+// appendStart encodes s as its Number (a varint), followed by its Nonce (8 bytes).
 func appendStart(dst []byte, s Start) []byte {
 	return binary.BigEndian.AppendUint64(binary.AppendUvarint(dst, s.Number), s.Nonce)
 }

@@ -30,12 +30,12 @@ type MetadataStore interface {
 const (
 	keyHistory    = "history"  // this node's History
 	keyDataLoss   = "fall"     // this node's latest data loss
-	keyUnsynced   = "unsynced" // the OS boot in which unsynced writes were acknowledged
+	keyUnsynced   = "unsynced" // ID of the OS boot during which the node acknowledged unsynced writes
 	keyBoot       = "boot"     // the OS boot in which the node last started
 	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory
 
 	prefixMerged      = "merged/"  // followed by a partition: its catch-up progress since the last data loss
-	prefixOthers      = "lives/"   // followed by a node ID: that node's last announced position
+	prefixOthers      = "lives/"   // followed by a node ID: that node's last announced start and checkpoint
 	prefixGenerations = "tenures/" // followed by a node ID: that node's latest known directory generation
 )
 

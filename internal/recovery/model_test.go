@@ -17,25 +17,25 @@ import (
 type model struct {
 	*rapid.T
 
-	view   ring.View               // the view of the current members
-	known  ring.View               // the view of the node under test
-	former map[kv.NodeID]ring.View // the last view of each former member
-	alone  bool                    // the node has been registered ever since it believed it was the only member
+	view   ring.View               // the ring layouts that the current members know
+	known  ring.View               // the ring layouts that the node under test knows
+	former map[kv.NodeID]ring.View // the ring layouts that each former member knew when it left
+	alone  bool                    // the node registered while it believed it was the only member, and still is registered
 	clock  int
 	nonces uint64
 
 	ledger *Tracker
 	disk   *disk
-	lost   bool                   // the disk lacks a position that a quorum had stored, and no data loss is recorded yet
-	stored map[kv.NodeID]Position // the position that each member has confirmed during this start
+	lost   bool                   // the disk lost a start or checkpoint that a quorum had stored, and has not noticed yet
+	stored map[kv.NodeID]Position // the latest start and checkpoint that each member has confirmed to this process
 
 	others    map[kv.NodeID]*Tracker
 	disks     map[kv.NodeID]*disk
 	sent      []Announcement
 	snapshots []snapshot
 
-	enough   Position // the latest position that a quorum has stored
-	enoughAt int      // the value of clock when a quorum stored that position
+	enough   Position // the node's latest start and checkpoint that a quorum has stored
+	enoughAt int      // the value of the field clock when the field enough was last set
 }
 
 type snapshot struct {
@@ -44,9 +44,9 @@ type snapshot struct {
 	lost bool
 }
 
-// TestNoRollbackGoesUnnoticed checks two properties. If a disk loses a position that a quorum had stored, the
-// node does not register until it has recorded a data loss. And the node never records a data loss for a
-// position that its disk did reach.
+// TestNoRollbackGoesUnnoticed checks two properties. If a disk loses a start or checkpoint that a quorum had
+// stored, the node must record a data loss before it takes part again. And the node must never record a data
+// loss for a start or checkpoint that its disk did not lose.
 func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, rapid.IntRange(1, 6).Draw(t, "members"))
@@ -72,9 +72,9 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	})
 }
 
-// TestLastMemberIsAlone checks that a node does not wait for former members to rule out a rollback once all
-// other members have left. This holds even if it announced a start to a member without knowing that it had
-// left.
+// TestLastMemberIsAlone checks that the last remaining member can restart without waiting for former members
+// to rule out a rollback of its disk. This must hold even if it announced an earlier start to a member that
+// had already left.
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
@@ -92,7 +92,8 @@ func TestLastMemberIsAlone(t *testing.T) {
 	})
 }
 
-// newModel returns a model in which the nodes 1 to members form the cluster. Node 1 is the node under test.
+// newModel returns a model of a cluster with the given number of members, whose IDs start at 1. Node 1 is the
+// node under test.
 func newModel(t *rapid.T, members int) *model {
 	m := &model{
 		T: t, disk: newDisk(), stored: make(map[kv.NodeID]Position), snapshots: []snapshot{{disk: newDisk()}},
@@ -127,7 +128,8 @@ func (m *model) start() {
 	m.alone = false
 	b, err := m.disk.Get("view")
 	m.check(err)
-	if m.known, err = ring.DecodeView(b); err != nil { // without a stored view, the node learns one from a random other node
+	// if its disk has no ring layouts, the node learns them from a random other node
+	if m.known, err = ring.DecodeView(b); err != nil {
 		m.known = ring.View{}
 		m.learn(m.viewOf(m.drawOther()))
 	}
@@ -138,12 +140,13 @@ func (m *model) start() {
 	m.register()
 }
 
-// recordPosition appends the tip of the history to a test-only list on the disk.
+// recordPosition appends the node's latest start and checkpoint to a test-only list on the disk.
 func (m *model) recordPosition() {
 	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
 
-// pastPositions returns every position that the disk has reached, including those that a History drops.
+// pastPositions returns every start and checkpoint that the disk has recorded, including those that a History
+// has dropped.
 func (m *model) pastPositions() (all []Position) {
 	b, err := m.disk.Get("been")
 	m.check(err)
@@ -158,7 +161,7 @@ func (m *model) drawOther() kv.NodeID {
 	return kv.NodeID(rapid.IntRange(2, modelNodes).Draw(m.T, "whom"))
 }
 
-// viewOf returns another node's view of the layouts.
+// viewOf returns the ring layouts that another node knows.
 func (m *model) viewOf(id kv.NodeID) ring.View {
 	if v, left := m.former[id]; left {
 		return v
@@ -166,7 +169,7 @@ func (m *model) viewOf(id kv.NodeID) ring.View {
 	return m.view
 }
 
-// learn merges v into the view of the node under test, and stores the result on its disk.
+// learn merges the ring layouts in v into those of the node under test, and stores the result on its disk.
 func (m *model) learn(v ring.View) {
 	var err error
 	m.known, err = m.known.Merge(v)
@@ -192,8 +195,8 @@ func (m *model) addLayout(members []kv.NodeID) {
 	m.view = withLayout(m, m.view, nextLayout(m, m.view, members))
 }
 
-// retire retires all layouts except the newest, provided that the node's start has a quorum in all of them.
-// Members that leave keep their old view.
+// retire retires all ring layouts except the newest, provided that a quorum in each has stored the node's
+// latest start. Members that leave keep the layouts that they knew.
 func (m *model) retire() {
 	start := m.ledger.Start()
 	if m.known.Digest() != m.view.Digest() || !m.ledger.Registered() || !HasStartQuorum(m.view, 1, m.hasStored(start)) {
@@ -214,16 +217,18 @@ func (m *model) retire() {
 	case len(m.view.Members()) == 1:
 		m.enough, m.enoughAt = Position{}, 0 // no member is left that could detect a rollback
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
-		m.enough.Checkpoint = 0 // retiring waits only for starts to be stored, not for checkpoints
+		m.enough.Checkpoint = 0 // a layout may retire before its successor has stored the node's checkpoints
 	}
 }
 
-// hasStored returns a predicate that reports whether a member has confirmed storing start.
+// hasStored returns a predicate that reports whether a member has confirmed storing the given start of the
+// node's process.
 func (m *model) hasStored(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.stored[id].Start == start }
 }
 
-// remembers returns a predicate that reports whether a member has stored p as the position of node 1.
+// remembers returns a predicate that reports whether a member has stored p as the latest start and checkpoint
+// of node 1.
 func (m *model) remembers(p Position) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.others[id].others[1] == p }
 }
@@ -240,7 +245,7 @@ func (m *model) announce() {
 	m.announceTo(to, rapid.IntRange(0, 3).Draw(m.T, "reply lost if 0") > 0)
 }
 
-// announceTo sends the node's history to a member. If hears is false, the reply is lost.
+// announceTo sends the node's history of starts to a member. If replyArrives is false, the reply is lost.
 func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	a := Announcement{From: 1, History: m.ledger.currentHistory()}
 	m.sent = append(m.sent, a)
@@ -258,9 +263,9 @@ func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	}
 }
 
-// noteEnough updates m.enough if a quorum has stored the node's latest position, even if the replies were
-// lost. It uses the view that the node would have after receiving those replies. Former members do not count,
-// because later starts do not announce to them.
+// noteEnough updates m.enough if a quorum has stored the node's latest start and checkpoint, even if the
+// replies were lost. It uses the ring layouts that the node would know after receiving those replies. Former
+// members do not count, because the node does not contact them after a restart.
 func (m *model) noteEnough() {
 	tip := m.ledger.currentHistory().Tip()
 	view := m.known
@@ -300,8 +305,8 @@ func (m *model) register() {
 	}
 }
 
-// handleRollback does what the Announcer does when a member reports a lost position. The node may crash
-// before it has added that position to its history.
+// handleRollback does what the Announcer does when a member reports a start or checkpoint that the disk has
+// lost. The node may crash before it has added that entry to its history.
 func (m *model) handleRollback(lost Position) {
 	if m.ledger.currentHistory().Contains(lost) {
 		return
@@ -325,8 +330,9 @@ func (m *model) resume(lost Position) {
 	m.recordPosition()
 }
 
-// checkpointConfirmed takes a checkpoint without being registered, as a node does after an operator confirms
-// its start, rightly or wrongly. That must neither hide a rollback nor cause a false one.
+// checkpointConfirmed takes a checkpoint although no quorum has stored the node's start. A real node does so
+// after an operator has vouched for its disk, rightly or wrongly. That must neither hide a rollback nor cause
+// a false report of one.
 func (m *model) checkpointConfirmed() {
 	m.check(m.ledger.addCheckpoint())
 	m.recordPosition()

@@ -19,16 +19,16 @@ func HasStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bo
 	return inEachLayout(v, v.Active(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// KeepsStartQuorum reports whether a start that is already registered stays registered. It requires a quorum
-// only in the root layouts, from which the other active layouts descend. A newer layout may name members that
-// are down, and that must not unregister a healthy node.
+// KeepsStartQuorum reports whether a node that has already registered since its restart may stay registered.
+// It requires a quorum only in the oldest active ring layouts (the roots), from which the others descend. A
+// newer layout may name members that are down, and that must not take a healthy node out of service.
 func KeepsStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// HasMajority reports whether self and the members that have stored its current start form a majority in
-// every root layout of v. A node falls back on this rule if [HasStartQuorum] times out. The rule is weaker,
-// because all members that could detect a rollback may be unreachable.
+// HasMajority reports whether self and the members that have stored its latest restart form a majority in
+// each of the oldest active ring layouts (the roots of v). A node falls back on this rule if [HasStartQuorum]
+// times out. The rule is weaker, because all members that could detect a disk rollback may be unreachable.
 func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool {
 		know := 0
@@ -41,8 +41,8 @@ func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool 
 	})
 }
 
-// inEachLayout reports whether holds is true for the members of every given layout. It passes the members
-// sorted by ID, without permanently removed nodes. It returns false if there are no layouts.
+// inEachLayout reports whether the predicate holds is true for the member list of every given ring layout.
+// Each list is sorted by ID, and omits permanently removed nodes. It returns false if there are no layouts.
 func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) bool {
 	for _, l := range layouts {
 		var members []kv.NodeID
@@ -73,8 +73,9 @@ func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) boo
 	return 2*yes > others || 2*yes == others && (others == 0 || stored(witnessOf(members, self)))
 }
 
-// witnessOf returns the member that breaks a tie in the start quorum of self. It is the member with the next
-// higher ID, wrapping around to the lowest. IDs are random, so no node is the witness of many others.
+// witnessOf returns the member that breaks the tie when exactly half of the other members have stored the
+// restart of self. It is the member with the next higher ID, wrapping around to the lowest. IDs are random,
+// so no node is the witness of many others.
 func witnessOf(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	i, found := slices.BinarySearch(members, self)
 	if found {

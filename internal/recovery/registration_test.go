@@ -38,8 +38,8 @@ func TestHasMajority(t *testing.T) {
 }
 
 func TestHasStartQuorum(t *testing.T) {
-	// The witness of node 1 is node 2, the witness of node 2 is node 3, and the witness of the highest ID is
-	// node 1.
+	// A node's witness, which breaks ties in its quorum, is the node with the next higher ID: node 2 for node
+	// 1, node 3 for node 2, and node 1 for the highest ID.
 	for _, c := range []struct {
 		name    string
 		layouts [][]kv.NodeID
@@ -79,8 +79,8 @@ func TestHasStartQuorum(t *testing.T) {
 	}
 }
 
-// TestKeepsStartQuorum checks that a registered node needs a quorum only in the root layouts, and that
-// permanently removed nodes do not count.
+// TestKeepsStartQuorum checks that a node that has already registered needs a quorum only in the oldest
+// active ring layouts, and that permanently removed nodes do not count.
 func TestKeepsStartQuorum(t *testing.T) {
 	alone := viewOf(t, []kv.NodeID{1})
 	joined := withLayout(t, alone, nextLayout(t, alone, upTo(3)))
@@ -114,8 +114,8 @@ func TestKeepsStartQuorum(t *testing.T) {
 	}
 }
 
-// TestStartQuorumsIntersect checks that any two start quorums share a member other than the node itself, and
-// that all other members together form a quorum.
+// TestStartQuorumsIntersect checks that any two sets of members that satisfy [HasStartQuorum] share a member
+// other than the node itself, and that the set of all other members satisfies it.
 func TestStartQuorumsIntersect(t *testing.T) {
 	for size := 1; size <= 8; size++ {
 		members := upTo(size)

@@ -20,14 +20,14 @@ import (
 type TrackerConfig struct {
 	Self     kv.NodeID
 	Metadata MetadataStore
-	// Start identifies the current process. Its number must already be durable.
+	// Start identifies this run of the process. Start.Number must already be stored on disk.
 	Start Start
 	// OSBoot identifies the current boot of the operating system. If it is empty, every start is assumed to
 	// follow a reboot.
 	OSBoot string
-	// View returns the layouts that requests currently use. PendingView returns the layouts that repairs use,
-	// which include a proposed layout. Neither lists permanently removed nodes as members. Both must be safe
-	// for concurrent use and must not block.
+	// View returns the ring layouts that requests currently use. PendingView returns the layouts that replica
+	// repair uses, which include a proposed layout. Neither lists permanently removed nodes as members. Both
+	// must be safe for concurrent use and must not block.
 	View, PendingView func() ring.View
 	// Now returns the wall-clock time. It must be safe for concurrent use.
 	Now func() time.Time
@@ -43,19 +43,19 @@ type Tracker struct {
 	config TrackerConfig
 
 	registered   atomic.Bool
-	confirmed    atomic.Uint64 // the start number that an operator confirmed
-	settled      atomic.Uint64 // digest of the pending view in which this start has a quorum; 0 if there is none
+	confirmed    atomic.Uint64 // the run (Start.Number) for which an operator has ruled out a disk rollback
+	settled      atomic.Uint64 // digest of the ring layouts in which a quorum has stored this start; 0 if none
 	hasLostData  atomic.Bool   // true if the node has ever lost data
 	suspectCount atomic.Int64  // len(suspects), readable without the lock
-	unsynced     atomic.Bool   // the marker for unsynced writes is on disk
+	unsynced     atomic.Bool   // the disk has a marker saying that unsynced writes may have been acknowledged
 	wake         chan struct{}
-	generation   Generation // the stored generation; changes only before the Tracker is shared
+	generation   Generation // generation of the data directory; changes only before the Tracker is shared
 
 	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
 	lastLoss    dataLoss
-	catchup     map[uint16]catchup       // per partition, the progress since the latest data loss
-	others      map[kv.NodeID]Position   // the latest stored position of each other node
+	catchup     map[uint16]catchup       // per partition, the replicas merged since the latest data loss
+	others      map[kv.NodeID]Position   // the latest start and checkpoint that each other node has announced
 	generations map[kv.NodeID]Generation // the latest known data directory generation of each other node
 	suspects    map[leaf]struct{}
 }
@@ -148,29 +148,30 @@ func (tr *Tracker) updateHistory(change func(History) (History, error)) error {
 	return nil
 }
 
-// Start returns the node's current start.
+// Start returns the identifier of the current run of the node's process.
 func (tr *Tracker) Start() Start { return tr.currentHistory().Tip().Start }
 
-// Registered reports whether enough members have stored the current start: see [HasStartQuorum]. Until then,
-// the node must not accept records or confirm anything.
+// Registered reports whether enough members have recorded that this process has started: see
+// [HasStartQuorum]. Until then, the node must not accept records or confirm anything.
 func (tr *Tracker) Registered() bool { return tr.registered.Load() }
 
-// Settled reports whether the current start has a quorum in every layout of the pending view with the given
-// digest. Only then may an older layout retire, because the members of the newer layout can now detect a
-// rollback.
+// Settled reports whether a quorum in every active and proposed ring layout has recorded this node's latest
+// start. digest identifies that set of layouts. Only then may an older layout retire, because the members of
+// the newer one can now detect a rollback of this node's disk.
 func (tr *Tracker) Settled(digest uint64) bool {
 	return digest != 0 && tr.Registered() && tr.settled.Load() == digest
 }
 
-// currentHistory returns the node's history.
+// currentHistory returns the node's history of process starts and checkpoints.
 func (tr *Tracker) currentHistory() History {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.history
 }
 
-// setRegistered sets whether the node is registered. The first registration of each start is stored before it
-// becomes visible. That collapses the history to its tip, which keeps it from growing.
+// setRegistered sets whether enough members have stored this process's start for the node to take part. The
+// first registration after each start is written to disk before it takes effect. That write drops all older
+// entries from the history, which keeps it from growing.
 func (tr *Tracker) setRegistered(enough bool) error {
 	if enough && len(tr.currentHistory().Recent) > 0 {
 		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
@@ -181,7 +182,7 @@ func (tr *Tracker) setRegistered(enough bool) error {
 	return nil
 }
 
-// addCheckpoint durably adds a checkpoint to the current start.
+// addCheckpoint durably advances the checkpoint number of the current run of the process.
 func (tr *Tracker) addCheckpoint() error {
 	return tr.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
@@ -211,16 +212,16 @@ func (tr *Tracker) StartsDigest(ids []kv.NodeID) uint64 {
 	return xxhash.Sum64(b)
 }
 
-// startsOf returns the latest known start number of another node.
+// startsOf returns how often another node is known to have started.
 func (tr *Tracker) startsOf(id kv.NodeID) uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.startsOfLocked(id)
 }
 
-// HandleAnnouncement checks another node's history, durably stores its latest position, and replies with the
-// position stored before. It works even while this node is unregistered or out of sync, so that a whole
-// cluster can start.
+// HandleAnnouncement checks another node's history of starts for signs of data loss, and durably stores its
+// latest start and checkpoint. The reply has the ones stored before. It works even while this node is
+// unregistered or out of sync, so that a whole cluster can start.
 func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	if a.From == tr.config.Self {
 		return AnnounceReply{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
@@ -251,8 +252,8 @@ func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	return AnnounceReply{Stored: stored, Remembered: before, By: tr.Start()}, nil
 }
 
-// cachePosition updates the in-memory copy of a node's stored position. It wakes the Announcer if that node
-// has restarted.
+// cachePosition updates the in-memory copy of another node's latest start and checkpoint. It wakes the
+// Announcer if that node has restarted.
 func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 	tr.mu.Lock()
 	old := tr.others[id]
@@ -269,7 +270,7 @@ func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 // have changed.
 func (tr *Tracker) WakeAnnouncer() { notify.Set(tr.wake) }
 
-// startsOfLocked returns the latest known start number of another node. The caller must hold mu.
+// startsOfLocked returns how often another node is known to have started. The caller must hold mu.
 func (tr *Tracker) startsOfLocked(id kv.NodeID) uint64 { return tr.others[id].Start.Number }
 
 // BeforeUnsynced must return nil before the node acknowledges a write that is not synced. The first call
@@ -315,10 +316,11 @@ func (tr *Tracker) checkUnsynced() error {
 	case b[0] != encodingVersion:
 		return fmt.Errorf("metadata entry %q has version %d, expected %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
 	case tr.config.OSBoot != "" && string(b[1:]) == tr.config.OSBoot:
-		tr.unsynced.Store(true) // the earlier writes may still be unsynced
+		tr.unsynced.Store(true) // the OS has not rebooted, so the previous process's writes may still be unsynced
 		return nil
 	}
-	// Record the data loss before removing the marker, so that a crash in between cannot hide it.
+	// Record the data loss before removing the marker of unsynced writes, so that a crash in between cannot
+	// hide the loss.
 	return errors.Join(tr.RecordDataLoss(CauseUnsynced), tr.forgetUnsynced())
 }
 

@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestAnnouncedIsRemembered checks that the positions a member has stored survive its restart.
+// TestAnnouncedIsRemembered checks that a member still remembers the other nodes' starts and checkpoints
+// after it restarts.
 func TestAnnouncedIsRemembered(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -31,8 +32,8 @@ func TestAnnouncedIsRemembered(t *testing.T) {
 	announced(History{Recent: []Position{at(1, 21, 3), at(2, 22, 0)}}, AnnounceReply{Stored: true, Remembered: at(1, 21, 3)})
 }
 
-// TestStartsDigest checks that two nodes have the same digest only after each has received the other's
-// announcement.
+// TestStartsDigest checks that two nodes compute the same digest of restart counts only after each has
+// received the other's announcement.
 func TestStartsDigest(t *testing.T) {
 	v, ids := viewOf(t, upTo(2)), []kv.NodeID{1, 2}
 	one, two := openTracker(t, newDisk(), 1, v, 11, ""), openTracker(t, newDisk(), 2, v, 21, "")
@@ -153,12 +154,12 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 	}
 }
 
-// TestSourcesThatStartAgain checks that a source must be merged again if it restarts before the partition is
-// in sync, but not if it restarts afterwards.
+// TestSourcesThatStartAgain checks that a node which is catching up must merge from a replica again if that
+// replica restarts before the partition is in sync, but not if it restarts afterwards.
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
-	var p uint16 // a partition in which node 3 precedes node 2, so a merge from node 2 is not final without node 3
+	var p uint16 // find a partition where node 3 precedes node 2, so that merging from node 2 alone is not enough
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++
 	}

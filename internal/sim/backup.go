@@ -39,7 +39,7 @@ func (w *world) takePartitionBackup(k int) {
 			if err != nil || slices.ContainsFunc(snapshots[0].Preceding, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
-				continue // an error, or an earlier replica is up: the backup command tries another node
+				continue // on an error, or if a preferred replica is up, the backup command tries another node
 			}
 			unreachable := slices.Concat(snapshots[0].Unreachable, snapshots[0].Preceding)
 			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
@@ -55,9 +55,9 @@ func (w *world) takePartitionBackup(k int) {
 	})
 }
 
-// checkBackup checks that the backed-up record r contains the acknowledged writes in due. A write may be
-// missing if the backup lists as unreachable every node that acknowledged it, or the replica for which that
-// node was a fallback.
+// checkBackup checks that the backed-up record r contains the acknowledged writes listed in due. A write may
+// be missing only if the backup reports every node that acknowledged it as unreachable. For a fallback node,
+// the replica that it stood in for counts too.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
@@ -74,8 +74,8 @@ func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unr
 const saveEvery = 5
 
 // saveRecord copies the record of an operation's key from its first replica, as a backup would. It does so
-// only in aging plans, and only for every saveEvery-th operation. restoreSaved restores the copies at the end
-// of the run.
+// only in runs with tombstone garbage collection (Plan.Aging), and only for one in saveEvery operations.
+// restoreSaved restores the copies at the end of the run.
 func (w *world) saveRecord(r *check.Operation) {
 	if !w.plan.Aging || r.ID%saveEvery != 0 || w.isTypedKey(r.Key) {
 		return
@@ -86,7 +86,8 @@ func (w *world) saveRecord(r *check.Operation) {
 		if m.process == nil || !m.process.IsAdmitted() || !m.isInSync() {
 			continue
 		}
-		number := m.process.Replica().StoredReapNumber(partition) // the garbage collection round must be read before the record
+		// as in a real backup, read the garbage collection round's number before the record
+		number := m.process.Replica().StoredReapNumber(partition)
 		late := admin.BackupRecord{Key: key, Reap: number}
 		var err error
 		if late.Record, err = m.process.Store().Get(kv.Slot{Partition: partition, Key: key}); err != nil || late.Record.Absent() {

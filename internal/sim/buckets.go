@@ -11,7 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// enableHomes turns on homes for [plan.HomedBucket]. It retries until all members have the change.
+// enableHomes makes [plan.HomedBucket] linearizable, by giving each key a home: one replica that orders its
+// writes. It retries until all members have the change.
 func (w *world) enableHomes(f plan.Fault) {
 	retry := func() {
 		w.sched.Schedule(w.sched.Now()+200*time.Millisecond, "homes once more", func() { w.enableHomes(f) })

@@ -51,7 +51,7 @@ type result struct {
 	read      coordinator.GetResult
 	write     coordinator.PutResult
 	query     coordinator.QueryResult
-	procedure string // return value of a procedure
+	procedure string // return value of a procedure (a function that runs atomically at one replica)
 	err       error
 }
 
@@ -78,8 +78,8 @@ func (c *client) scheduleNext() {
 	c.scheduleAttempt(&attempt{client: c, op: c.w.history.Ops[o.ID]}, c.w.zero+o.At, o.Node)
 }
 
-// startSlots is the number of distinct start times, 2 ns apart, that operations get within a period of about
-// 2 microseconds.
+// startSlots is the number of distinct offsets, 2 ns apart, that keep operations from starting at the same
+// instant. They span about 2 microseconds.
 const startSlots = 1024
 
 // scheduleAttempt schedules an attempt at a node. It gives each operation a distinct start time, so that the
@@ -125,7 +125,7 @@ func (a *attempt) send(m *machine) {
 	p, tries := a.process, a.tries
 	run := a.buildRequest(token)
 	ends := func(res result) {
-		if p.endpoint.IsDead() { // the client already has an error, and the timing of a dead process is arbitrary
+		if p.endpoint.IsDead() { // the crash has already failed the request; a late reply would be nondeterministic
 			return
 		}
 		w.sched.Post(fmt.Sprintf("end of #%d try %d", r.ID, tries), func(uint64) { a.deliverResult(m, p, res) })
@@ -318,10 +318,11 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 		r.WriteID = done.WriteID // the node that forwarded the write has generated the ID
 	}
 	t := clientToken{etag: done.ETag, must: r.Must, may: r.May, floor: r.Floor.With(r.ID)}
-	// In aging plans, a sibling may expire after the write got its dot. The reply then lists no other value,
-	// but the token still does not cover the write.
+	// In runs with TTLs, a sibling may expire while the write is in progress. The reply then lists no other
+	// value, yet its context token does not cover the write, so that is checked too.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
-		// The token covers the write and all siblings that it found, and those can only have been tombstones.
+		// The write left no other value, so the returned context token covers the write and all siblings that
+		// it found. Those can only have been tombstones.
 		_, may := w.history.TokenBounds(r.Key, check.NewIDSet(r.ID), true)
 		t.must, t.may = r.Must.With(r.ID), may.Union(r.May)
 	}

@@ -103,7 +103,7 @@ func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 // crashMachine crashes a machine's process, and damages its disk as the fault requires.
 func (w *world) crashMachine(f plan.Fault, m *machine) {
 	if slices.Contains([]plan.FaultKind{plan.Wipe, plan.ReplaceDisk, plan.Rollback}, f.Kind) && w.isLastMember(m) {
-		f.Kind = plan.Kill // a node that forgot having removed all others would wait for them forever
+		f.Kind = plan.Kill // spare the disk: a node that forgot it removed all others would wait for them forever
 	}
 	switch f.Kind {
 	case plan.Kill:
@@ -116,10 +116,10 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		m.newDirectory = m.replaced != nil // a wiped directory must declare itself newer than a replaced one
+		m.newDirectory = m.replaced != nil // the wiped directory must claim to be newer than any directory that it replaced
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
-	default: // Rollback
+	default: // plan.Rollback: restore an older snapshot of the disk
 		if m.snapshot == nil {
 			m.crash(memory.LoseAll, true)
 			w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})
@@ -146,8 +146,9 @@ func (w *world) isLastMember(m *machine) bool {
 	return gone > 0
 }
 
-// maxProgressDelay is how long a node may take to report its write progress to the other nodes. It covers one
-// reporting interval, one periodic review of the node's recovery state, and one call.
+// maxProgressDelay is how long a node may take to announce a checkpoint, by which other nodes can detect a
+// rollback of its disk. It covers one checkpoint interval, one periodic wake-up of the announcer, and one
+// call.
 const maxProgressDelay = time.Second
 
 // isRollbackDetectable reports whether a node must detect the rollback f before it serves requests again.
@@ -166,7 +167,7 @@ func (w *world) restartMachine(m *machine) {
 	if m.downFaults > 0 || m.process != nil || m.notAdded {
 		return
 	}
-	m.writtenOff = false // the machine is back, whatever kept it down
+	m.writtenOff = false // the machine is restarting, so the operator expects it back again
 	slow := m.disk.CommitTime.Swap(0)
 	defer m.disk.CommitTime.Store(slow)
 	err := m.start()
@@ -289,7 +290,7 @@ func (w *world) replaceDisk(m *machine) {
 func (w *world) startReplaced(m *machine) func() {
 	old := m.replaced
 	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.IsAdmitted()) {
-		return nil // until the new directory has served, no other node needs to know of it
+		return nil // other nodes need not reject the old directory until its replacement has served
 	}
 	old.disk.EndFaults()
 	w.checkDiskError(old.start())
@@ -323,7 +324,8 @@ func (m *machine) handleQuit(start int, why error) {
 			m.w.sched.Tracef("%s: %v", m.name, why)
 			gone := m.isRemoved()
 			w := m.w
-			if gone && (m.removalRequested || w.history.SplitBrain) { // the node may have returned and accepted writes since
+			// counts as data loss: the removed node may have accepted writes before it exited
+			if gone && (m.removalRequested || w.history.SplitBrain) {
 				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 			}
 			if gone && w.history.SplitBrain {
@@ -333,7 +335,8 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone {
 				return
 			}
-			// A node whose disk has failed cannot record which of two data directories is the newer one.
+			// The exit is excused if any disk has failed, because such a node cannot record which of two data
+			// directories is the newer one.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
 				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}

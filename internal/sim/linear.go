@@ -25,9 +25,10 @@ import (
 
 // LinearConfig selects what [RunLinear] does. With the zero value, the seed decides everything.
 type LinearConfig struct {
-	// Scene is one of [LinearScenes]. If it is empty, consecutive seeds take the scenes in turn.
+	// Scene names the fault scenario to run, one of [LinearScenes]. If it is empty, consecutive seeds take
+	// the scenarios in turn.
 	Scene string
-	// NoFaults runs the scene's commands without faults and without forced repairs.
+	// NoFaults runs the scenario's commands without injecting faults or extra replica repairs.
 	NoFaults bool
 	// Log, if set, receives every event.
 	Log io.Writer
@@ -37,7 +38,7 @@ type LinearConfig struct {
 type LinearReport struct {
 	Scene    string
 	Trace    uint64                 // hash of all events; it depends only on the seed and the configuration
-	Outcomes map[linear.Outcome]int // the number of commands with each outcome
+	Outcomes map[linear.Outcome]int // how many commands succeeded, failed, or have an unknown outcome
 	// Failure describes the first violation, with the faults and the object's history. It is empty if there is none.
 	Failure string
 }
@@ -68,28 +69,28 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 	return report
 }
 
-// linearRun is one run of [RunLinear]. Only the scheduler's goroutine uses it. A scene is ordinary sequential
-// code on that goroutine: the cluster, the background clients and scheduled faults advance whenever the scene
-// waits.
+// linearRun is one run of [RunLinear]. Only the scheduler's goroutine uses it. A scene (fault scenario) is
+// ordinary sequential code on that goroutine: the cluster, the background clients and scheduled faults
+// advance whenever the scene waits.
 type linearRun struct {
 	injector
 	*world
 
 	cfg LinearConfig
 	rng *rand.Rand
-	// partition is the partition that holds all objects. All buckets and groups therefore share one home (the
-	// replica that orders writes) and its epochs.
+	// partition is the partition that holds all keys of the run. They therefore share one home (the replica
+	// that orders writes), and fail over together.
 	partition uint16
-	// owners lists all machines in the partition's preference order. The first is the home while it is
-	// reachable.
+	// owners lists all machines in the partition's preference order. While the first is reachable, it is the
+	// home: the replica that orders writes.
 	owners  []*machine
 	objects []*object
-	homed   map[int]bool // by Redis database: whether homes are on and all nodes know it
+	homed   map[int]bool // by Redis database: whether all nodes know that it is linearizable
 	lastID  int
 	running int // number of commands and background clients that have not finished
 	backups []*linearBackup
 
-	logKeyTaken bool // an object already uses the key of its group's log record: see chooseKey
+	logKeyTaken bool // a test object already uses the key that stores the commit log: see chooseKey
 }
 
 // object is a key, or a few keys of one group (keys that can change atomically). Its history is checked on
@@ -104,11 +105,11 @@ type object struct {
 
 // The Redis databases of a run. Each is stored in a bucket with different settings.
 const (
-	ungroupedDB = iota // a bucket with homes but without groups of keys
-	taggedDB           // keys are grouped by {tag}; the seed chooses tag groups or hash-slot groups
-	wholeDB            // the whole bucket is one group
-	wideDB             // keys are grouped by {tag}, and the bucket has n=5
-	switchedDB         // the bucket has no homes until the scene turns them on
+	ungroupedDB = iota // a linearizable bucket without multi-key atomicity
+	taggedDB           // keys with the same {tag} change atomically; the seed chooses grouping by tag or hash slot
+	wholeDB            // any keys of the bucket can change together atomically
+	wideDB             // keys with the same {tag} change atomically, and the bucket has n=5
+	switchedDB         // the bucket is not linearizable until the scenario makes it so
 )
 
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
@@ -152,9 +153,9 @@ func (r *linearRun) findKey(database int, label string) kv.Key {
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
 }
 
-// chooseKey returns the key for a new object. In taggedDB, one single-key object may get the key whose record
-// is also the group's log record. That tests a value, items and a TTL that share a record with the logged
-// writes of other objects.
+// chooseKey returns the key for a new test object. In taggedDB, one single-key object may get the key whose
+// record also holds the commit log of all keys with that tag. That tests a value, collection items and a TTL
+// that share a record with the logged writes of other objects.
 func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
 	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
 	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
@@ -205,7 +206,8 @@ func (r *linearRun) runRequest(name string, request func(context.Context) error)
 	return err
 }
 
-// putBucket changes the bucket of a database, and retries until all nodes know the change.
+// putBucket configures the bucket of a Redis database, making it linearizable if homes is true. It retries
+// until all nodes know the change.
 func (r *linearRun) putBucket(database int, homes bool) {
 	change := bucket.Change{Policy: bucket.LWW, Home: homes}
 	if database == wideDB {
@@ -235,14 +237,15 @@ type objectKind string
 const (
 	counterObject  objectKind = "counter"
 	registerObject objectKind = "register"
-	bankObject     objectKind = "bank" // uses three keys, and so needs a database with groups
+	bankObject     objectKind = "bank" // uses three keys, and so needs a database with multi-key atomicity
 	hashObject     objectKind = "hash"
 	queueObject    objectKind = "queue"
 	streamObject   objectKind = "stream"
 )
 
-// addObject adds an object, and creates its bucket if necessary. Call it before the faults begin.
-// Objects in the same database share a group if the database has groups.
+// addObject adds a test object (one or a few keys with a workload), and creates its bucket if necessary. Call
+// it before the faults begin. If the database supports multi-key atomicity, all its objects share one commit
+// log.
 func (r *linearRun) addObject(kind objectKind, database int) *object {
 	if _, exists := r.homed[database]; !exists {
 		r.putBucket(database, database != switchedDB)
@@ -282,7 +285,7 @@ func (r *linearRun) addRandomObject(databases ...int) *object {
 	return r.addObject(pickOne(r.rng, kinds...), database)
 }
 
-// sendCommand starts a command at a node, and calls the function then when the command has ended.
+// sendCommand starts a command at a node. The callback named then runs when the command has ended.
 func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
 	op := &linear.Operation{Command: c, Node: m.index}
 	name := "command " + strconv.Itoa(r.nextID())
@@ -324,8 +327,8 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	return op
 }
 
-// isLogKey reports whether a key's value is stored in a group's log record, where a plain read may see it
-// before it is committed.
+// isLogKey reports whether a key's record doubles as the commit log of a group of keys that change
+// atomically. A plain read may see such a key's value before it is committed.
 func isLogKey(bucket, name string) bool {
 	key := kv.Key{Bucket: bucket, Name: name}
 	return key == key.Log()
@@ -402,8 +405,8 @@ func (o *object) countUnknownWrites() (n int) {
 func (r *linearRun) waitForClients() { r.sched.Run(func() bool { return r.running == 0 }) }
 
 // auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have
-// been repaired, and after killing the home. Each read may reveal another record that only some replicas
-// have.
+// been repaired, and after killing the replica that orders writes. Each read may reveal another record that
+// only some replicas have.
 func (r *linearRun) auditAfterRecovery() {
 	r.waitForClients()
 	r.endFaults()

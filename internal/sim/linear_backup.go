@@ -21,8 +21,8 @@ type linearBackup struct {
 	records    []admin.BackupRecord
 }
 
-// playBackup takes two backups while clients write: one from the home replica without faults, and one from
-// any replica with faults.
+// playBackup takes two backups while clients write. The first is from the replica that orders writes, without
+// faults. The second is from any replica, with faults.
 func (r *linearRun) playBackup() {
 	for range 2 {
 		o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
@@ -49,7 +49,7 @@ func (r *linearRun) playBackup() {
 			r.repairOne(r.pickOther(source), source)
 		}
 		r.waitForRepairs()
-	case 1: // the home fails, and the backup starts before the next home has taken over
+	case 1: // the replica that orders writes fails, and the backup starts before failover
 		r.startFault(pickOne(r.rng, plan.Kill, plan.Isolate), r.owners[0], nil, healTimeout)
 		source = r.owners[1]
 	}
@@ -113,8 +113,8 @@ func (r *linearRun) auditBackups() {
 		}
 		for _, o := range r.objects {
 			audit := fresh.runCommand(&object{database: o.database}, fresh.owners[0], o.Audit())
-			// Treat every reply as successful, so that the model rejects an error reply. The read is weak
-			// because a backup may contain a write that has not been acknowledged yet.
+			// Treat every reply as successful, so that the checker rejects an error reply. Set Weak because a
+			// backup may contain a write that has not been acknowledged yet.
 			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
 			audit.Label = "backup, restored and read by " + audit.Label
 			o.history = append(o.history, audit)

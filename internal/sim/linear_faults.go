@@ -18,11 +18,11 @@ import (
 type injector struct {
 	timeline []timelineEntry
 	triggers []*stepTrigger
-	// repairOdds makes one in repairOdds disk writes start the repair of a single record. Zero turns these
-	// repairs off.
+	// repairOdds sets how often a disk write triggers the copying of one record between replicas: once in
+	// repairOdds writes. Zero turns this off.
 	repairOdds int
 	writes     int  // number of writes to all disks so far
-	repairs    int  // number of forced repairs in progress
+	repairs    int  // number of injected record repairs in progress
 	wiped      bool // a disk has been wiped; linearizability is guaranteed for only one lost disk
 	round      int  // incremented by endFaults, which cancels the faults scheduled before it
 }
@@ -33,7 +33,8 @@ type timelineEntry struct {
 	text string
 }
 
-// stepTrigger calls fire after a machine has taken left more steps (disk writes or requests).
+// stepTrigger calls fire after a machine has made a given number of further disk writes or requests. The
+// field left counts them down.
 type stepTrigger struct {
 	machine *machine
 	left    int
@@ -118,8 +119,8 @@ func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration 
 	return ending.do
 }
 
-// scheduleFaults schedules count random faults within a period. Most of them hit the home. Half of them are
-// delayed until one of the victim's next disk writes or requests.
+// scheduleFaults schedules count random faults within a period. Most of them hit the replica that orders
+// writes. Half of them are delayed until one of the victim's next disk writes or requests.
 func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {
@@ -169,8 +170,8 @@ func (r *linearRun) recordDigestsOf(m *machine) map[kv.Key]uint64 {
 	return found
 }
 
-// differingKeys returns the keys of the records on the machine from that the machine to should hold, but
-// lacks or holds in another version.
+// differingKeys compares two replicas. It returns the keys that the first holds and the second should hold,
+// but lacks or holds in another version.
 func (r *linearRun) differingKeys(from, to *machine) []kv.Key {
 	if r.cfg.NoFaults || from.process == nil || to.process == nil {
 		return nil

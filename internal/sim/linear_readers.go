@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// playAcknowledged stops the home right after it has acknowledged a write, when a quorum has the write only
-// in the group's log record. It then checks a kind of reader that the other scenes do not use: a key listing,
-// a monotonic read, or a watcher.
+// playAcknowledged stops the home (the replica that orders writes) right after it has acknowledged a write,
+// when a quorum has the write only in the commit log. The write must still be visible to a key listing, a
+// monotonic read or a watcher, which other scenarios do not use.
 func (r *linearRun) playAcknowledged() {
 	database := pickOne(r.rng, ungroupedDB, taggedDB, wholeDB, wholeDB)
 	neighbor := r.addObject(queueObject, database)
@@ -27,7 +27,7 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		r.runWrite(neighbor, home) // this write makes the home take an epoch and learn that it may reply early
+		r.runWrite(neighbor, home) // warm-up, so that the home replica may acknowledge the next write once it is logged
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}
 		if creates {
@@ -98,7 +98,7 @@ func (r *linearRun) watchKey(m *machine, key kv.Key) *keyWatcher {
 	ctx, cancel := context.WithCancel(context.Background())
 	w, p := &keyWatcher{stop: cancel}, m.process
 	r.requests.Go(func() {
-		// The error can be ignored, because the scene then reports a missing event.
+		// The error can be ignored, because a failed watch shows up as a missing event, which fails the run.
 		_ = p.Watch(ctx, watch.Query{Bucket: key.Bucket, Prefix: key.Name}, watch.Cursor{}, func(events []*watch.Event, _ watch.Cursor) error {
 			w.mu.Lock()
 			defer w.mu.Unlock()

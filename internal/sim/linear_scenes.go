@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// linearScene is a family of schedules. Purely random faults rarely produce the schedules that break a
-// replication protocol, so most scenes fix the outline of such a schedule and let the seed choose the
-// details.
+// linearScene is a scenario of commands and faults. Purely random faults rarely produce the event orders that
+// break a replication protocol, so most scenarios fix the outline of such an order and let the seed choose
+// the details.
 type linearScene struct {
 	name  string
 	nodes []int // the cluster sizes to choose from
@@ -31,7 +31,7 @@ func allLinearScenes() []linearScene {
 	}
 }
 
-// LinearScenes returns the names of the scenes that [RunLinear] takes in turn.
+// LinearScenes returns the names of the fault scenarios that [RunLinear] takes in turn.
 func LinearScenes() []string {
 	scenes := allLinearScenes()
 	names := make([]string, 0, len(scenes))
@@ -57,7 +57,8 @@ func (r *linearRun) runWrite(o *object, m *machine) {
 	r.retryCommand(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
 }
 
-// callRandom runs between zero and most random commands, each at a random one of the given machines.
+// callRandom runs a random number of random commands, up to the argument most, each at one of the given
+// machines.
 func (r *linearRun) callRandom(o *object, most int, machines ...*machine) {
 	for range r.rng.IntN(most + 1) {
 		r.runCommand(o, pickOne(r.rng, machines...), o.Random(r.rng, r.nextID()))
@@ -89,9 +90,9 @@ func (r *linearRun) runRandomLoad(commandsPerClient int) {
 	r.waitForClients()
 }
 
-// playInterrupted stops the home in the middle of a write, after any of its disk writes or requests. Repairs
-// then copy single records of that write to other replicas, and the next home takes over from that partial
-// state. The next home may be stopped as well.
+// playInterrupted stops the home (the replica that orders writes) in the middle of a write, after any of its
+// disk writes or requests. Repairs then copy single records of that write to other replicas, and the next
+// home takes over from that partial state. The next home may be stopped as well.
 func (r *linearRun) playInterrupted() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, others := r.owners[0], r.owners[1:]
@@ -124,8 +125,8 @@ func (r *linearRun) playInterrupted() {
 	}
 }
 
-// interruptWrite starts a write at a node, and injects a fault at the home after the home has taken the given
-// number of steps. The fault lasts until endFaults.
+// interruptWrite starts a write at a node. It injects a fault at the replica that orders writes, once that
+// replica has made the given number of disk writes or requests (steps). The fault lasts until endFaults.
 func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.FaultKind) {
 	struck := false
 	strike := func() {
@@ -134,15 +135,15 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.
 	}
 	trigger := r.afterSteps(r.owners[0], steps, strike)
 	r.startCommand(o, at, o.Change(r.rng, r.nextID()))
-	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write finished before the trigger
+	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write finished before the fault was triggered
 		r.triggers = without(r.triggers, trigger)
 		strike()
 	}
-	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // let an isolated home finish its disk write
+	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // if the replica is only partitioned, let it finish its disk write
 }
 
-// interruptTakeover stops the second replica a few steps into its takeover as the home, and lets the first
-// home return at that time.
+// interruptTakeover stops the second replica while it is taking over as the home (the replica that orders
+// writes), and lets the first home return at that moment.
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
@@ -155,9 +156,9 @@ func (r *linearRun) interruptTakeover() {
 	})
 }
 
-// playOrphan leaves a write only on the disk of a dead home. The next home begins with a read, sometimes
-// while the third replica is paused, and accepts small writes. Then the old home returns, and its write must
-// not undo the newer ones.
+// playOrphan leaves a write only on the disk of a dead home (the replica that orders writes). The next home
+// begins with a read, sometimes while the third replica is paused, and accepts small writes. Then the old
+// home returns, and its write must not undo the newer ones.
 func (r *linearRun) playOrphan() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, second, third := r.owners[0], r.owners[1], r.owners[2]
@@ -182,8 +183,8 @@ func (r *linearRun) playOrphan() {
 	}
 }
 
-// playSwitch makes a bucket linearizable, by turning on homes, while clients increment its counters. The
-// future home already serves another bucket in the partition, and may miss some of the increments.
+// playSwitch makes a bucket linearizable while clients increment its counters. The replica that will order
+// its writes already does so for another bucket in the partition, and may miss some of the increments.
 func (r *linearRun) playSwitch() {
 	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
 	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
@@ -207,8 +208,8 @@ func (r *linearRun) playSwitch() {
 	r.waitForClients()
 }
 
-// playOtherN lets the home replica miss writes to one bucket. After the home returns, its first command is
-// for a bucket with a different n.
+// playOtherN lets the replica that normally orders writes miss some writes to one bucket. After it returns,
+// its first command is for a bucket with a different replication factor.
 func (r *linearRun) playOtherN() {
 	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
 	if r.oneIn(4) {
@@ -258,8 +259,8 @@ func (r *linearRun) playReaped() {
 	r.runCommand(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
-// waitForReaping waits until garbage collection changes a record; no client may be writing. It returns a
-// replica other than the home that has not applied the change yet, or nil.
+// waitForReaping waits until garbage collection changes a record. No client may be writing. It returns a
+// replica that has not applied the change yet, or nil. It never returns the replica that orders writes.
 func (r *linearRun) waitForReaping() *machine {
 	r.wait(100 * time.Millisecond) // let the previous round of garbage collection finish
 	before, seen := r.recordDigestsOf(r.owners[0]), r.writes

@@ -18,8 +18,8 @@ var (
 	linearListFlag     = flag.Bool("linear.list", false, "print one line for each failing seed, and continue")
 )
 
-// TestLinearizable checks that buckets with homes reply to Redis clients as a single server would.
-// The flags -sim.seed, -sim.from, -sim.seeds, -sim.for and -sim.log work as for TestSim.
+// TestLinearizable checks that linearizable buckets reply to Redis clients as a single server would. The
+// flags -sim.seed, -sim.from, -sim.seeds, -sim.for and -sim.log work as for TestSim.
 func TestLinearizable(t *testing.T) {
 	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag}
 	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(32, 600))
@@ -59,8 +59,8 @@ func linearReplayCommand(seed uint64) string {
 }
 
 // A failure can be replayed only if the seed fully determines the commands and faults. However, requests that
-// a home unblocks at the same instant race with each other, which changes a few runs. The test therefore only
-// requires that some trace recurs within five runs of a seed.
+// a replica unblocks at the same instant race with each other, which changes a few runs. The test therefore
+// only requires that two of five runs of a seed produce the same event trace.
 func TestLinearSeedRepeatsItsTrace(t *testing.T) {
 	scenes := uint64(len(LinearScenes()))
 	for seed := range runCount(scenes, 10*scenes) {

@@ -22,7 +22,7 @@ import (
 // nodes. One machine's clock is wrong by minutes from the start and keeps jumping, and its node restarts. No
 // client may get the lock while another still holds it.
 func TestLocksWithWrongClocks(t *testing.T) {
-	const ttl, tolerance = 3 * time.Second, time.Second // see plan.Plan.ExpiryTolerance
+	const ttl, tolerance = 3 * time.Second, time.Second // tolerance is how early the lock may expire; see plan.Plan.ExpiryTolerance
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			repairs := core.RepairOptions{Exchange: 10 * time.Second}
@@ -114,7 +114,7 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	running := 0
 	w.net.Heal()
-	for range len(w.machines) { // slow links let one attempt win while another is still losing
+	for range len(w.machines) { // slow down some links, so that one attempt wins while a losing one is still running
 		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
 		w.net.AddLag(virtual.Link{From: from.id, To: to.id}, 30*time.Millisecond)
 	}

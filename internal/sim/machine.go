@@ -54,7 +54,7 @@ type machine struct {
 
 	process          *process // nil while the node is down
 	downFaults       int      // number of active faults that keep the process from starting
-	notAdded         bool     // no layout change or scene has added this machine yet, so it must not start
+	notAdded         bool     // the machine has not been added to the cluster yet, so it must not start
 	writtenOff       bool     // the operator does not expect the machine to return
 	removalRequested bool     // the operator has requested the node's removal, accepting the loss of its data
 }
@@ -78,7 +78,7 @@ type clock struct {
 }
 
 func (c *clock) now() time.Time {
-	if c.randomYields && rand.IntN(2) == 0 { // deliberately independent of the seed
+	if c.randomYields && rand.IntN(2) == 0 { // unseeded on purpose: the trace must not depend on when goroutines yield
 		runtime.Gosched()
 	}
 	elapsed := time.Since(c.start)
@@ -162,9 +162,9 @@ func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net
 // KnownNodes implements [core.Discovery].
 func (m *machine) KnownNodes(ring.View) []ring.Member { return nil }
 
-// crash ends the machine's process immediately. forgets decides which unsynced writes the disk loses. If
-// reset is true, peers see their connections reset, as they do when the operating system survives. The
-// goroutines of the process finish on their own, without access to the disk or the network.
+// crash ends the machine's process immediately. The argument forgets decides which unsynced writes the disk
+// loses. If reset is true, peers see their connections reset, as they do when the operating system survives.
+// The goroutines of the process finish on their own, without access to the disk or the network.
 func (m *machine) crash(forgets memory.Loss, reset bool) {
 	if m.syncFailed {
 		m.w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})

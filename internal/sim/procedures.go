@@ -19,7 +19,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// procedureRunner runs the simulation's procedures on every node. The request body selects the procedure.
+// procedureRunner runs the simulation's procedures (functions that execute atomically at one replica) on
+// every node. The request body selects the procedure.
 type procedureRunner struct{}
 
 // Run implements [coordinator.Runner].
@@ -34,8 +35,8 @@ func (procedureRunner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]b
 	return [][]byte{answer}, err
 }
 
-// takeNumber is the procedure of [plan.TakeNumber]. It reads a number, and stores and returns the next one.
-// Two concurrent runs would return the same number.
+// takeNumber implements [plan.TakeNumber]. It reads a number, and stores and returns the next one. If the
+// cluster failed to run it atomically, two calls could return the same number.
 func takeNumber(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	got, err := t.Open(ctx)
 	if err != nil {
@@ -64,8 +65,9 @@ func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result 
 	}
 }
 
-// copyField is the procedure of [plan.CopyField]. It returns the time at which it finished, before its
-// commit, and the value that it read. If listing is true, it reads the field by listing the whole hash.
+// copyField implements [plan.CopyField], which copies one hash field to another. It returns the time at which
+// it finished, before its commit, and the value that it read. If listing is true, it reads the field by
+// listing the whole hash.
 func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	look := coordinator.Query{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
@@ -95,7 +97,7 @@ func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, e
 	return answer, d.Commit(ctx)
 }
 
-// acceptCopy parses and checks the reply of a copyField procedure.
+// acceptCopy parses and checks the reply of [copyField].
 func (a *attempt) acceptCopy(answer string) {
 	w, r := a.client.w, a.op
 	var at int64
@@ -143,12 +145,14 @@ func listAfter(changes uint64) (list [][]byte) {
 	return list
 }
 
-// listItem returns the item that stores the list's chunk with the given number. Number 0 is the list's head.
+// listItem returns the collection item that stores the list's chunk with the given number. Number 0 is the
+// list's header record.
 func listItem(number uint64) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemList, Name: strconv.FormatUint(number, 16)}
 }
 
-// changeCount returns the number of changes made to a list, which changeList stores in the list's head.
+// changeCount returns the number of changes made to a list, which changeList stores in the list's header
+// record.
 func changeCount(c *chunklist.List) uint64 {
 	changes, _ := binary.Uvarint(c.Note)
 	return changes
@@ -176,8 +180,8 @@ func openList(ctx context.Context, d *txn.WriteBuffer, key kv.Key) (*chunklist.L
 // tornList is the reply of changeList if the list is not the result of the changes so far.
 const tornList = "torn"
 
-// changeList is the procedure of [plan.ChangeList]. It verifies the whole list, applies the next change, and
-// returns the number of that change.
+// changeList implements [plan.ChangeList]. It verifies the whole list, applies the next push or pop, and
+// returns the sequence number of that change.
 func changeList(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	c, err := openList(ctx, d, t.Key)
@@ -228,8 +232,8 @@ func (w *world) isListKey(key int) bool {
 	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == key && o.Kind == plan.ChangeList })
 }
 
-// listHeadAsNumber converts the result of a query for a list's head into a result whose value is the list's
-// number of changes.
+// listHeadAsNumber takes the result of reading a list's header record, and converts it into a result whose
+// value is the number of changes made to the list.
 func listHeadAsNumber(got coordinator.QueryResult) (coordinator.QueryResult, error) {
 	c, err := chunklist.Open(got.Items[0].Data, nil)
 	return coordinator.QueryResult{Own: coordinator.Entry{Exists: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err

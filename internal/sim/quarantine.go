@@ -42,7 +42,7 @@ func (w *world) restoreQuarantine() {
 	after, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	for k := range w.plan.Keys {
-		if key := w.key(k); !resolved[key] && !w.isTypedKey(k) { // values of typed keys do not identify an operation
+		if key := w.key(k); !resolved[key] && !w.isTypedKey(k) { // skip counters and hashes, whose values cannot be traced to one write
 			w.checkRestored(k, mergeAll(before[key], nil), restored[key], mergeAll(after[key], nil))
 		}
 	}
@@ -66,8 +66,9 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	return all
 }
 
-// restoreQuarantined restores one record and adds its values to restored. It discards the record if the
-// restore leaves it in quarantine. It reports whether the node had already resolved the record on its own.
+// restoreQuarantined restores one quarantined record and adds its values to the map restored. It discards the
+// record if the restore leaves it in quarantine. It reports whether the node had already released the record
+// on its own.
 func (w *world) restoreQuarantined(q quarantinedRecord, restored map[kv.Key]kv.Record) (resolved bool) {
 	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {

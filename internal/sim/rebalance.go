@@ -49,7 +49,7 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 		o.Kind, o.Weight = rebalance.KindSet, &weight
 	case plan.CancelChange:
 		o = rebalance.ChangeRequest{Kind: rebalance.KindCancel}
-	default: // PauseChange
+	default: // plan.PauseChange: pause the topology change, and resume it later
 		o = rebalance.ChangeRequest{Kind: rebalance.KindPause}
 		heal = func() { w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindResume}, f, changeAttempts) }
 	}
@@ -57,8 +57,8 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	return heal
 }
 
-// isLastRemaining reports whether no machine other than m is both expected to run and a member after the
-// pending changes.
+// isLastRemaining reports whether m is the only machine that is expected to be running and to be a member
+// once the pending topology changes finish.
 func (w *world) isLastRemaining(m *machine) bool {
 	view, prospect := w.newestView()
 	return !slices.ContainsFunc(w.machines, func(o *machine) bool {
@@ -66,7 +66,8 @@ func (w *world) isLastRemaining(m *machine) bool {
 	})
 }
 
-// startNewMachine starts a machine that is not a member yet. The machine is given the cluster's initial view.
+// startNewMachine starts a machine that is not a member yet. The machine is given the cluster's initial ring
+// layout.
 func (w *world) startNewMachine(m *machine) {
 	m.notAdded = false
 	w.restartMachine(m)
@@ -94,7 +95,8 @@ func (w *world) submitChange(o rebalance.ChangeRequest, f plan.Fault, tries int)
 	var candidates []*machine
 	for _, m := range w.machines {
 		if m.process != nil {
-			if view, prospect := m.process.KnownLayouts(); isMember(view, m.id) && !prospect.IsGone(m.id) { // non-members refuse some changes
+			// only members qualify, because non-members refuse some topology changes
+			if view, prospect := m.process.KnownLayouts(); isMember(view, m.id) && !prospect.IsGone(m.id) {
 				candidates = append(candidates, m)
 			}
 		}
@@ -150,7 +152,7 @@ func (w *world) clusterStateAt(m *machine) rebalance.ClusterState {
 	return k
 }
 
-// newestView returns the view and the pending layout of the running member that has the newest layout.
+// newestView returns the active and proposed ring layouts of the running member that knows the newest layout.
 func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 	view = w.view
 	for _, m := range w.machines {
@@ -165,8 +167,8 @@ func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 	return view, prospect
 }
 
-// isLayoutStable reports whether no layout change is in progress, and all members are up and have the same
-// view.
+// isLayoutStable reports whether no topology change is in progress, and all members are up and know the same
+// ring layouts.
 func (w *world) isLayoutStable() bool {
 	view, _ := w.newestView()
 	if len(view.Active()) != 1 || w.history.SplitBrain && w.hasRemovedNodeRunning() {

@@ -141,8 +141,8 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 	}
 }
 
-// splitBrainPlan returns a plan that partitions the machines with an index below first from the rest. Each
-// entry of orders is the index of a node and the bit mask of the nodes that it then removes.
+// splitBrainPlan returns a plan with a network partition. The argument first is the number of machines on the
+// first side. Each entry of orders is the index of a node and the bit mask of the nodes that it then removes.
 func splitBrainPlan(nodes, first int, orders ...[2]int) plan.Plan {
 	p := plan.Draw(1, plan.Config{Ops: 1, Faults: []plan.FaultKind{}, Scenes: []plan.Scene{}})
 	p.Nodes, p.Ops, p.Keys, p.Length = nodes, nil, 1, 45*time.Second
@@ -158,7 +158,7 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		plan   plan.Plan
-		remain int // bit mask of the expected members at the end
+		remain int // bit mask of the nodes that should be members at the end
 	}{
 		{"three against two", splitBrainPlan(5, 3, [2]int{0, 0b11000}, [2]int{3, 0b00111}), 0b00111},
 		{"two against three", splitBrainPlan(5, 2, [2]int{0, 0b11100}, [2]int{3, 0b00011}), 0b11100},
@@ -178,8 +178,8 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 	}
 }
 
-// In this seed, a leaving node holds a record for a node that was removed, and a replica refuses that record
-// on the first try. The leave must still finish quickly.
+// In this seed, a leaving node holds a hint for a node that was removed, and a replica refuses that record on
+// the first try. The leave must still finish quickly.
 func TestLeaveFinishesWithinAMinute(t *testing.T) {
 	if r := Run(t, 832107, plan.Config{}); r.Failed() || r.Changed > time.Minute {
 		t.Errorf("the layout change took %v on a healed cluster\n%s", r.Changed, Explain(t, r))
@@ -195,8 +195,8 @@ func (w *world) addNodes(nodes int) {
 	}
 }
 
-// proposeLayout makes the node by propose a layout of the first members machines. It returns when the
-// proposal has been accepted or refused.
+// proposeLayout makes the given machine propose a ring layout of the machines with index 0 to members-1. It
+// returns when the proposal has been accepted or refused.
 func (w *world) proposeLayout(by *machine, members int) error {
 	next, err := by.process.Views().Current().Succeed(plan.Members(members))
 	if err != nil {
@@ -220,7 +220,7 @@ func (w *world) runCall(name string, do func(context.Context) error) (err error)
 	return err
 }
 
-// hasSingleLayout reports whether every machine has exactly one active layout, with the given number of
+// hasSingleLayout reports whether every machine has exactly one active ring layout, with the given number of
 // members. It also updates w.view.
 func (w *world) hasSingleLayout(members int) bool {
 	for _, m := range w.machines {

@@ -7,9 +7,9 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// TestRegressionSeeds runs seeds that have exposed a bug, each listed with that bug. The first group runs
-// without scenes. A seed guards against its bug only as long as it draws the same plan and the same message
-// delays.
+// TestRegressionSeeds runs seeds that have exposed a bug, each listed with that bug. The first group of seeds
+// runs without scripted scenarios. A seed guards against its bug only as long as it generates the same plan
+// and the same message delays.
 func TestRegressionSeeds(t *testing.T) {
 	isSkipped := func(i int) bool { return os.Getenv("TRIALS") == "" && i%5 != 0 } // a quick run takes every fifth seed
 	for i, tt := range []struct {

@@ -33,7 +33,7 @@ type Report struct {
 	Converged  time.Duration
 	Changed    time.Duration // time that the last layout change took to finish after the faults ended
 	Restored   int           // number of values restored from quarantine at the end of the run
-	Layouts    int           // number of layouts after the initial one
+	Layouts    int           // number of ring layouts created after the initial one
 	Members    int           // bit mask of the machines that are members at the end
 	Operations []string      // one line for each operation, with its outcome
 }
@@ -97,8 +97,8 @@ func Explain(t *testing.T, r Report) string {
 	return b.String() + small.String()
 }
 
-// shrinkFailure shrinks the plan of a failed run, and returns the report of the smallest plan that still
-// fails.
+// shrinkFailure removes operations and faults from the plan of a failed run, and returns the report of the
+// smallest plan that still fails.
 func shrinkFailure(t *testing.T, r Report) Report {
 	t.Helper()
 	started := time.Now()

@@ -52,14 +52,14 @@ func TestSim(t *testing.T) {
 			printProgress(&sum, started)
 		}
 	}
-	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos scorecard reads lines with this prefix
+	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos test report collects output lines with this prefix
 	printProgress(&sum, started)
 	if ops := sum.outcomes[check.OK] + sum.outcomes[check.Failed] + sum.outcomes[check.Unknown]; *forFlag > 0 && ops < targetOps {
 		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(started).Hours()*targetOps/float64(ops))
 	}
 }
 
-// targetOps is the number of operations that row 1 of the chaos scorecard aims for.
+// targetOps is the goal for the total number of simulated operations, as stated in the chaos test report.
 const targetOps = 100_000_000
 
 func configFromFlags() plan.Config {
@@ -77,7 +77,8 @@ func hasMoreSeeds(seed uint64, started time.Time) bool {
 	return seed < *fromFlag+cmp.Or(*seedsFlag, runCount(8, 300))
 }
 
-// runCount returns how many runs a slow test makes: quick if TRIALS is not set, and otherwise the share of full that it selects.
+// runCount returns how many runs a slow test makes. It returns quick if the environment variable TRIALS is
+// not set. Otherwise TRIALS selects a fraction of the count full.
 func runCount(quick, full uint64) uint64 {
 	if os.Getenv("TRIALS") == "" {
 		return quick

@@ -60,8 +60,8 @@ func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 	}
 }
 
-// isBatched reports whether an operation goes through the coordinator's batch path. Every second operation
-// does.
+// isBatched reports whether an operation uses the coordinator's API for batched requests. Every second
+// operation does.
 func isBatched(r *check.Operation) bool { return r.ID%2 == 1 }
 
 func hashField(i int) coordinator.Item {
@@ -104,12 +104,14 @@ func (a *attempt) acceptTyped(res result) {
 	r.Acked = res.write.Acked
 }
 
-// isTypedKey reports whether the plan runs typed operations (counters, hash fields or procedures) on key k.
+// isTypedKey reports whether the plan uses key k for counters, hash fields or atomic read-modify-writes,
+// rather than for plain values.
 func (w *world) isTypedKey(k int) bool {
 	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == k && o.Kind.IsTyped() })
 }
 
-// checkTypedKey queries key k through every member of a healed cluster, and checks the results.
+// checkTypedKey reads the counter and hash fields of key k through every member, after all faults have ended,
+// and checks the results.
 func (w *world) checkTypedKey(k int) {
 	for _, m := range w.members() {
 		var got coordinator.QueryResult
@@ -166,7 +168,8 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.QueryResult
 	w.violations = append(w.violations, h.CheckQuery(r)...)
 }
 
-// typedKeys maps each key of the plan to whether its operations are typed.
+// typedKeys reports for each key of the plan whether it holds counters, hash fields or lists, rather than
+// plain values.
 func (w *world) typedKeys() map[kv.Key]bool {
 	typed := make(map[kv.Key]bool)
 	for k := range w.plan.Keys {

@@ -133,10 +133,10 @@ func (w *world) checkFinalState() {
 	w.filterFalseSiblings()
 }
 
-// filterFalseSiblings removes false siblings from the violations, and counts them. A write that was attempted
-// at two nodes has two dots (version IDs). A later write that has seen one dot replaces both, but a replica
-// that has only the other dot cannot know that until it merges a record that links the two. In the final
-// state, a false sibling is excused only if a disk has lost data.
+// filterFalseSiblings removes false siblings (temporary duplicates of a retried write) from the violations,
+// and counts them. A write that was attempted at two nodes has two version IDs (dots). A later write that has
+// seen one dot replaces both, but a replica that has only the other dot cannot know that until it merges a
+// record that links the two. In the final state, a false sibling is excused only if a disk has lost data.
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
 		isFalseSibling := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
@@ -257,7 +257,8 @@ func (w *world) unreadableValues(m *machine) []externalValue {
 	return slices.DeleteFunc(w.externalValues(m), m.canRead)
 }
 
-// noteAttempts adds to the dot log the dots that the record r lists for each write ID.
+// noteAttempts records which version IDs (dots) belong to each write, according to the record r. A retried
+// write can have several.
 func (w *world) noteAttempts(k int, r kv.Record) {
 	for _, i := range r.IDs {
 		for _, rec := range w.history.Ops {
@@ -325,7 +326,7 @@ func (w *world) writerOf(k int, s kv.Sibling) (int, bool) {
 	return i, i >= 0
 }
 
-// ownersOf returns the first n replicas of a key in the newest layout of w.view.
+// ownersOf returns the first n replicas of a key in the newest ring layout.
 func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	layout := w.view.Newest()
 	all := layout.Owners(layout.Partition(k.Hash()))
@@ -338,9 +339,9 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 
 // checkAgreement checks that all replicas of a key hold identical records.
 //
-// The members may be applying a round of tombstone garbage collection, one after the other, while the check
-// reads them. If the replicas differ, it therefore waits and compares them again, and then accepts a common
-// record that is smaller than merged. checkFinalReads detects whether that record has lost a value.
+// They may differ briefly while the members apply a round of tombstone garbage collection one after the
+// other. If they differ, it waits and compares again, and then accepts a common record that is smaller than
+// the argument merged. checkFinalReads detects whether that record has lost a value.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return
@@ -371,8 +372,8 @@ func (w *world) ownRecord(k int, m *machine) kv.Record {
 	return own
 }
 
-// checkFinalReads checks that reads of key k return the values of the record live. It reads once with r=n
-// through a random member, and once with r=1 through each replica.
+// checkFinalReads checks that reads of key k return the values in the expected record (live). It reads once
+// with r=n through a random member, and once with r=1 through each replica.
 func (w *world) checkFinalReads(k int, owners []*machine, live kv.Record) {
 	n := len(owners)
 	members := w.members()
@@ -383,8 +384,8 @@ func (w *world) checkFinalReads(k int, owners []*machine, live kv.Record) {
 	}
 }
 
-// checkGet checks that a read through m returns the values of the record live. A value that expires during
-// the read may be present or absent.
+// checkGet checks that a read through m returns the values in the expected record (live). A value that
+// expires during the read may be present or absent.
 func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	before := w.visibleWrites(k, live)
 	shown, err := w.readKey(k, m, n, r)
@@ -490,7 +491,7 @@ func formatItems(kind kv.ItemKind, i kv.Items) string {
 // with the value that it identified.
 type dotLog struct {
 	byDot    map[keyDot]seenValue
-	dotsByOp map[int]map[vclock.Dot]bool // the dots of each operation's attempts, by operation ID
+	dotsByOp map[int]map[vclock.Dot]bool // by operation ID, the version IDs (dots) that the attempts of a write got
 
 	falseSiblings   int
 	valuesCorrupted bool // bit rot has corrupted an externally stored value
@@ -519,7 +520,7 @@ func (s *dotLog) addDot(r *check.Operation, d vclock.Dot) {
 	s.dotsByOp[r.ID][d] = true
 }
 
-// checkDot checks that a dot identifies the same value wherever and whenever it is seen.
+// checkDot checks that a dot (version ID) identifies the same value wherever and whenever it is seen.
 func (w *world) checkDot(key int, d vclock.Dot, s kv.Sibling, where string) {
 	now := seenValue{checksum: s.Checksum, id: s.WriteID, kind: s.Kind, where: where}
 	if id, ok := w.writerOf(key, s); ok {

@@ -33,7 +33,8 @@ func (w *world) startWatcher() *watcher {
 	return v
 }
 
-// drawNumber returns a random number that depends on the current connection and on about.
+// drawNumber returns a pseudo-random number derived from the seed, the watcher's connection count and the
+// argument.
 func (v *watcher) drawNumber(about uint64) uint64 {
 	return random.Mix(v.w.plan.Seed, random.SaltWatch, uint64(v.connections), about)
 }

@@ -63,8 +63,8 @@ func (h *faultEnd) do() {
 	}
 }
 
-// Run draws the plan of a seed and executes it in virtual time. The report's trace depends only on the seed
-// and the configuration, not on the host or its load.
+// Run generates the operations and faults for a seed, and executes them in virtual time. The report's trace
+// depends only on the seed and the configuration, not on the host or its load.
 func Run(t *testing.T, seed uint64, cfg plan.Config) Report {
 	t.Helper()
 	return Execute(t, plan.Draw(seed, cfg))

@@ -107,9 +107,10 @@ func (s *Conns[C]) acceptWithRetry(ln net.Listener) (net.Conn, error) {
 	}
 }
 
-// Add registers a connection until [Conns.Remove], and returns its entry in the port's pre-auth pool. If the
-// port is full, or lowOnFiles is set because the process has too many open files, Add first evicts an
-// unauthenticated connection. It returns nil if there is none to evict, or if the server is closing.
+// Add tracks a connection until [Conns.Remove] is called, and returns its entry in the port's pool of
+// unauthenticated connections. If the port is full, or lowOnFiles is set because the process has too many
+// open files, Add first evicts an unauthenticated connection. It returns nil if there is none to evict, or if
+// the server is closing.
 func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, lowOnFiles bool) *preauth.Entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -32,7 +32,7 @@ type Pool struct {
 type sourceGroup struct {
 	from  source
 	size  int
-	known bool // whether a client from this source had authenticated before the group was created
+	known bool // a client from this address had authenticated before this struct was created
 }
 
 // New returns a pool for up to capacity connections.

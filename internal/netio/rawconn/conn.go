@@ -71,7 +71,7 @@ var transfers = sync.Pool{New: func() any {
 }}
 
 func newTransfer(b []byte) *transfer {
-	t, _ := transfers.Get().(*transfer) // the pool holds only transfers
+	t, _ := transfers.Get().(*transfer) // cannot fail: the pool holds only *transfer values
 	t.bytes = b
 	return t
 }

@@ -27,8 +27,8 @@ type Port struct {
 	handshakes *preauth.Pool
 }
 
-// NewPool returns a pre-auth pool for up to capacity connections, which shares the known addresses of p. p
-// may be nil for a server without TLS.
+// NewPool returns a pool for up to capacity unauthenticated connections. The pool uses p.Known to favor
+// addresses from which clients have authenticated. p may be nil for a server without TLS.
 func (p *Port) NewPool(capacity int) *preauth.Pool {
 	if p == nil {
 		return preauth.New(capacity, new(preauth.KnownSources))
@@ -87,7 +87,7 @@ func (p *Port) Handshake(c net.Conn, early []byte, timeout time.Duration) (*tls.
 	inner := &handshakeConn{Conn: c, early: early, handshaking: true}
 	secured := tls.Server(inner, p.config)
 	cpuSlots <- struct{}{}
-	err := c.SetDeadline(deadline) // fails if c was evicted while it waited for a slot, which saves the computation
+	err := c.SetDeadline(deadline) // fails if c was evicted while waiting for the CPU, so the handshake is skipped
 	if err == nil {
 		err = secured.Handshake() //nolint:noctx // limited by the deadline, or by closing c
 	}
@@ -127,7 +127,8 @@ func (h *handshakeConn) Write(b []byte) (int, error) {
 	return h.Conn.Write(b)
 }
 
-// yieldSlot releases the handshake's CPU slot, and returns a function that reacquires it.
+// yieldSlot releases the handshake's hold on the cpuSlots semaphore, and returns a function that reacquires
+// it.
 func (h *handshakeConn) yieldSlot() (reacquire func()) {
 	if !h.handshaking {
 		return func() {}

@@ -21,12 +21,12 @@ type Local interface {
 	// Count returns the number of records in a partition whose NMax (highest replication factor) is less than
 	// below. It does not read the disk.
 	Count(partition uint16, below uint8) uint64
-	// Scan calls fn for each regular record of a partition and its digest, in a stable order, starting after
-	// the given key, or at the beginning if the key is zero. It skips unreadable records, and stops when fn
-	// returns an error.
+	// Scan calls fn for each record of a partition and its digest, excluding hints and quarantined records.
+	// The order is stable. It starts after the given key, or at the beginning if the key is zero. It skips
+	// unreadable records, and stops when fn returns an error.
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Remove deletes the records whose digests are unchanged, provided that the node's view still has the
-	// given digest. It returns the number of deleted records.
+	// Remove deletes those of the records that are unchanged, provided that the digest of the node's ring
+	// layouts still equals view. It returns the number of deleted records.
 	Remove(ctx context.Context, view uint64, records []Record) (int, error)
 }
 
@@ -34,8 +34,8 @@ type Local interface {
 type Peers interface {
 	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
-	// Holds asks a node which of the records it stores with the same digest. The node's view must have the
-	// given digest. The records may not have been synced to its disk yet.
+	// Holds asks a node which of the records it stores with the same digest. The digest of that node's ring
+	// layouts must equal view. The records may not have been synced to its disk yet.
 	Holds(ctx context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error)
 	// Take asks a node to fetch the records of the keys from this node. It reports for each key whether the
 	// node has merged the record and synced it to disk, along with all earlier writes.
@@ -45,7 +45,8 @@ type Peers interface {
 // Config configures a [Cleaner]. Zero numbers and durations take their defaults.
 type Config struct {
 	Self kv.NodeID
-	// View returns the pending view, which anti-entropy also uses; see [ring.View.Ahead].
+	// View returns the active ring layouts plus any proposed one, as anti-entropy sees them; see
+	// [ring.View.Ahead].
 	View  func() ring.View
 	Local Local
 	Peers Peers
@@ -56,8 +57,8 @@ type Config struct {
 	SchedulerLag func() time.Duration
 	Log          *zap.Logger
 
-	// Interval is the longest time between two passes. Passes are more frequent right after a topology
-	// change. Default 10 s.
+	// Interval is the longest time between two cleanup passes over the store. Passes are more frequent right
+	// after a topology change. Default 10 s.
 	Interval time.Duration
 	// Rate is the maximum number of records removed per second. Default 5,000.
 	Rate int
@@ -69,7 +70,7 @@ type Config struct {
 type Cleaner struct {
 	Config
 
-	woken           chan struct{} // signaled when the layouts have changed
+	woken           chan struct{} // signaled when the ring layouts have changed
 	dropped, failed atomic.Uint64
 }
 
@@ -84,7 +85,7 @@ func New(c Config) *Cleaner {
 	return &Cleaner{Config: c, woken: make(chan struct{}, 1)}
 }
 
-// Wake notifies the cleaner that the layouts have changed.
+// Wake notifies the cleaner that the ring layouts have changed.
 func (h *Cleaner) Wake() { notify.Set(h.woken) }
 
 // Stats holds a cleaner's statistics. Dropped and Failed count from the start of the process.
@@ -125,8 +126,8 @@ func (h *Cleaner) Run(ctx context.Context) {
 }
 
 const (
-	// initialInterval is the wait before the second pass after a topology change. During the first pass, the
-	// replicas may not know of the change yet.
+	// initialInterval is the wait before the second cleanup pass after a topology change. It is short because
+	// the first pass may fail if the replicas do not know of the change yet.
 	initialInterval = 500 * time.Millisecond
 	// batchLen is the number of records removed together. A batch blocks writes to the store for a few
 	// milliseconds.
@@ -138,7 +139,8 @@ const (
 	maxAttempts = 10
 )
 
-// runPass cleans up every partition once. It stops early if the view changes from v.
+// runPass removes unowned records from every partition once. It stops early if the ring layouts change from
+// those in v.
 func (h *Cleaner) runPass(ctx context.Context, v ring.View) {
 	batch := make([]Record, 0, batchLen)
 	for p := range v.Partitions() {
@@ -163,8 +165,9 @@ func (h *Cleaner) runPass(ctx context.Context, v ring.View) {
 
 var errFull = errors.New("the batch is full")
 
-// fillBatch appends the partition's next records with an NMax below least to the batch. If the batch fills
-// up, more is true and the scan can resume after the key last.
+// fillBatch appends to the batch the partition's next unowned records: those whose highest replication factor
+// is below the argument least. If the batch fills up, more is true and the scan can resume after the returned
+// key.
 func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -213,11 +216,11 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 		backoffAfter(time.Since(began), h.SchedulerLag())))
 }
 
-// backoffAfter returns how long to sleep after a batch, given the batch's duration and the scheduler lag.
-// Cleanup is not urgent, and must not slow down clients.
+// backoffAfter returns how long to sleep after a batch, given how long the batch took and how late the node's
+// timers are firing (lag). Cleanup is not urgent, and must not slow down clients.
 func backoffAfter(took, lag time.Duration) time.Duration {
 	switch {
-	case lag == 0: // the node has no clients
+	case lag == 0: // a timer lag of 0 means that the node has no clients
 		return 0
 	case lag < highLag:
 		return min(3*took, maxBackoff)
@@ -226,7 +229,7 @@ func backoffAfter(took, lag time.Duration) time.Duration {
 }
 
 const (
-	// highLag is the scheduler lag at which clients notice that the node is busy.
+	// highLag is the lateness of the node's timers at which clients notice that the node is busy.
 	highLag = time.Millisecond
 	// maxBackoff caps the sleep between batches, so that a slow replica does not drag out the cleanup.
 	maxBackoff = time.Second
@@ -244,8 +247,9 @@ var (
 	errReplyLength  = errors.New("reply has the wrong number of results")
 )
 
-// confirmRecords has a replica fetch the records that it lacks, and returns which records it then has on
-// disk. The replica always fetches at least one record, because that makes it sync the others too.
+// confirmRecords makes a replica fetch the records that it lacks, and returns which records it then has on
+// disk. It always makes the replica fetch at least one, because the resulting disk sync also covers the
+// records that the replica already had.
 func (h *Cleaner) confirmRecords(ctx context.Context, v ring.View, a replicaQuery, batch []Record) ([]bool, error) {
 	if !h.Peers.Connected(a.to) {
 		return nil, errNotConnected
@@ -311,15 +315,15 @@ type Record struct {
 	NMax      uint8
 }
 
-// isStableMember reports whether self is a member and no topology change is pending: no layout is proposed or
-// waiting to be retired, and no member is gone.
+// isStableMember reports whether self is a member and no topology change is pending: no ring layout is
+// proposed or waiting to be retired, and none names a permanently removed node.
 func isStableMember(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	return member && len(v.Active()) == 1 && len(v.Members()) == len(v.Newest().Members())
 }
 
-// IsLeaving reports whether a node is a member of v but not of its newest layout. The topology change waits
-// until a leaving node has handed off its records, because it may have the last copy of some.
+// IsLeaving reports whether a node is in one of the ring layouts of v, but not in the newest. The topology
+// change waits until a leaving node has handed off its records, because it may have the last copy of some.
 func IsLeaving(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	newest := v.Newest()
@@ -374,7 +378,7 @@ func newBallot(all []replicaQuery, records int) ballot {
 	}
 	for i, owners := range b {
 		if owners == 0 {
-			b[i] = 1 // keep a record that has no replicas
+			b[i] = 1 // no replica can confirm this record, so it is never removed
 		}
 	}
 	return b

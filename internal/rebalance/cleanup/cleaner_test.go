@@ -115,7 +115,7 @@ func (w *fakeCluster) countRecords() (owned, unowned int) {
 // Unowned records are removed once all replicas hold them, and owned records stay.
 func TestUnownedRecordsAreRemoved(t *testing.T) {
 	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
-		owned, _ := w.countRecords() // the cleaner may already have removed unowned records
+		owned, _ := w.countRecords() // ignore the unowned count: the cleaner may already have removed some
 		time.Sleep(5 * time.Second)
 		if left, still := w.countRecords(); left != owned || still != 0 {
 			t.Errorf("%d of %d owned records remain, and %d unowned ones", left, owned, still)
@@ -131,7 +131,7 @@ func TestUnownedRecordsAreRemoved(t *testing.T) {
 	})
 }
 
-// A replica first fetches the records that it lacks, even if this node is busy.
+// A replica that lacks some records must fetch them before this node removes them, even if this node is busy.
 func TestReplicaLacksRecords(t *testing.T) {
 	withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
 		w.update(func() {
@@ -172,7 +172,7 @@ func TestReplicaUnavailable(t *testing.T) {
 	}
 }
 
-// Nothing is removed if the view changes after the replicas have confirmed.
+// No record may be removed if the ring layout changes after the replicas have confirmed that they hold it.
 func TestViewChanges(t *testing.T) {
 	withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
 		next := addLayout(t, w.view, 1, 2, 3)
@@ -307,7 +307,7 @@ func TestBackoffAfter(t *testing.T) {
 
 const partitions = 64
 
-// addLayout returns v with a new layout of the given members. The older layouts stay active.
+// addLayout returns v with a new ring layout of the given members. The older layouts stay active.
 func addLayout(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 	t.Helper()
 	members := make([]ring.Member, len(ids))
@@ -327,7 +327,7 @@ func addLayout(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 	return v
 }
 
-// retireOlder retires all layouts except the newest.
+// retireOlder returns v with only its newest ring layout still active.
 func retireOlder(t *testing.T, v ring.View) ring.View {
 	t.Helper()
 	for _, l := range v.Active()[1:] {

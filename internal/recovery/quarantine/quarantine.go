@@ -17,27 +17,27 @@ import (
 // Records gives access to the records on the node's disk. Methods that change records return after the change
 // is synced.
 type Records interface {
-	// ScanActive calls fn for the slot of every record outside quarantine, including fallback records and
-	// damaged records. fn may move them to quarantine.
+	// ScanActive calls fn with the storage address of every record outside quarantine, including hints for
+	// other replicas and damaged records. fn may move them to quarantine.
 	ScanActive(fn func(kv.Slot) error) error
-	// MoveToQuarantine moves the record in each slot to the quarantine slot of its key, atomically per
-	// record, and merges it with any record already there. Empty slots are skipped. Damaged records are
-	// deleted, because the other replicas have them.
+	// MoveToQuarantine moves the records at the given storage addresses to quarantine, atomically per record.
+	// It merges each with any quarantined record of the same key. Addresses without a record are skipped.
+	// Damaged records are deleted, because the other replicas have them.
 	MoveToQuarantine(ctx context.Context, slots []kv.Slot) error
-	// Get returns the record in a slot.
+	// Get returns the record at a storage address.
 	Get(slot kv.Slot) (kv.Record, error)
-	// Value returns the bytes of the sibling v of the record in a slot. The error matches [ErrDamaged] if the
-	// disk has lost them.
+	// Value returns the bytes of v, a sibling of the record at the given storage address. The error matches
+	// [ErrDamaged] if the disk has lost them.
 	Value(slot kv.Slot, v kv.Version) ([]byte, error)
 	// Scan calls fn for every quarantined record of a partition. fn may modify the quarantine.
 	Scan(partition uint16, fn func(kv.Key, kv.Record) error) error
-	// ScanAfter calls fn for every quarantined record that follows the slot after, ordered by partition and
-	// key. If the slot's key is zero, it starts at the first record.
+	// ScanAfter calls fn for every quarantined record beyond the given storage address, ordered by partition
+	// and key. If the address has a zero key, it starts at the first record.
 	ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error) error
-	// Decide calls decide for the quarantined record of each key and applies the verdicts, several per
-	// commit. decide receives the index in keys, the quarantined record, the node's current record, and the
-	// partition's reap number. It may be called again if a commit is retried. Decide returns the verdicts
-	// that it applied. Unreadable records are kept.
+	// Decide calls decide for the quarantined record of each key, and keeps, drops or merges the record
+	// accordingly, several per commit. decide receives the index in keys, the quarantined record, the node's
+	// current record, and the number of the partition's latest garbage collection round. It may be called
+	// again if a commit is retried. Decide returns the verdicts that it applied. Unreadable records are kept.
 	Decide(
 		ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, quarantined, present kv.Record, number uint64) Verdict,
 	) ([]Verdict, error)
@@ -56,11 +56,11 @@ var (
 
 // SyncTracker reports the node's progress in catching up after a disk rollback.
 type SyncTracker interface {
-	// Registered reports whether enough members have stored the node's start for it to take part in the
-	// cluster.
+	// Registered reports whether enough members have recorded the node's latest restart for it to take part
+	// in the cluster.
 	Registered() bool
-	// PendingSources returns the owners from which a partition must still be merged, and the number of the
-	// node's latest data loss.
+	// PendingSources returns the replicas from which the node must still merge a partition, and the sequence
+	// number of the node's latest data loss.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 }
 
@@ -79,8 +79,8 @@ type Config struct {
 	Metadata MetadataStore
 	Tracker  SyncTracker
 	Requests Requests
-	// Partition returns the partition of a key. Owners returns the first n owners of a partition in every
-	// active layout.
+	// Partition returns the partition of a key. Owners returns the first n replicas of a partition in every
+	// active ring layout.
 	Partition func(kv.Key) uint16
 	Owners    func(partition uint16, n int) []kv.NodeID
 	// LastWriteWins reports whether a bucket shows only the latest value of each key, instead of all
@@ -126,9 +126,9 @@ func (q *Quarantine) Len() uint64 { return q.held.Load() }
 // batchLen is the number of records that are quarantined or reviewed in one call to the store.
 const batchLen = 256
 
-// QuarantineAll moves all records on the disk to quarantine, including fallback records, and returns their
-// number. It stores each partition's reap number before it moves the partition's first record. If it fails or
-// is interrupted, it must be called again.
+// QuarantineAll moves all records on the disk to quarantine, including hints for other replicas, and returns
+// how many it moved. Before it moves a partition's first record, it stores the number of the partition's
+// latest garbage collection round. If it fails or is interrupted, it must be called again.
 func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	noted := make(map[uint16]bool)
 	batch := make([]kv.Slot, 0, batchLen)
@@ -166,9 +166,9 @@ func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	return moved, nil
 }
 
-// recordPartitionInfo stores a partition's current reap number and the time. If the partition already has an
-// entry, the earlier time and the lower reap number are kept. A lower number makes the quarantine keep more
-// records, never fewer.
+// recordPartitionInfo stores the time and the number of the partition's latest garbage collection round. If
+// the partition already has an entry, the earlier time and the lower number are kept. That is safe: a lower
+// number can only keep more records in quarantine.
 func (q *Quarantine) recordPartitionInfo(partition uint16) error {
 	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.ReapNumber(partition), since: q.Now()}
 	return q.Metadata.Update(name, func(old []byte) ([]byte, error) {
@@ -211,8 +211,8 @@ type Entry struct {
 // errPageFull stops the scan in List when the page is full.
 var errPageFull = errors.New("the page is full")
 
-// List returns up to limit quarantined records that follow the slot after, and reports whether there are
-// more. A zero slot starts at the first record.
+// List returns up to limit quarantined records beyond the storage address given as after, and reports whether
+// there are more. A zero address starts at the first record.
 func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page []Entry, more bool, err error) {
 	err = q.Records.ScanAfter(after, func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {

@@ -175,7 +175,8 @@ func (s *fakeRecords) put(target kv.NodeID, partition uint16, name string, count
 	s.records[kv.Slot{Target: target, Partition: partition, Key: kv.Key{Bucket: "b", Name: name}}] = record(count, n)
 }
 
-// expectSlots checks that the records of a key are stored for exactly the given targets.
+// expectSlots checks where a key is stored. Each target is the Slot.Target of one expected copy: 0 for the
+// node's own copy, kv.Quarantine, or the replica for which the copy is a hint.
 func (s *fakeRecords) expectSlots(t *testing.T, name string, targets ...kv.NodeID) {
 	t.Helper()
 	got := s.slots(func(slot kv.Slot) bool { return slot.Key.Name == name })
@@ -206,8 +207,8 @@ func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
 	}), f
 }
 
-// TestQuarantineAndRelease quarantines all records of a disk, including fallback records. It then reviews
-// partitions after simulating merges from other replicas.
+// TestQuarantineAndRelease quarantines all records of a disk, including hints. After simulated merges from
+// other replicas, it checks that each record is correctly dropped, merged back or kept.
 func TestQuarantineAndRelease(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -273,8 +274,9 @@ func TestReleaseEnds(t *testing.T) {
 	}
 }
 
-// TestQuarantineAllTwice checks that a second call finishes an interrupted one. The lower reap number must be
-// kept, so that values garbage-collected between the two calls are not resurrected.
+// TestQuarantineAllTwice checks that a second call of QuarantineAll finishes an interrupted one. It must keep
+// the garbage collection round number that the first call stored, so that values collected between the two
+// calls are not resurrected.
 func TestQuarantineAllTwice(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -452,8 +454,8 @@ func TestCheckWithOwners(t *testing.T) {
 	}
 }
 
-// TestKeyOwnedAfterReview checks that a record leaves quarantine normally if the node becomes its replica
-// after the partition was reviewed.
+// TestKeyOwnedAfterReview checks that a record which stayed in quarantine because the node did not own its
+// key is released once the node becomes a replica of the key.
 func TestKeyOwnedAfterReview(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)

@@ -107,7 +107,8 @@ func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 	return c, nil
 }
 
-// restoreRecord writes the values of c that are not live, and then removes c from quarantine if that is safe.
+// restoreRecord writes back the values of the quarantined record c that the cluster does not currently hold.
+// It then removes c from quarantine if that is safe.
 func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, error) {
 	out, id := Outcome{Record: c.Record}, q.writeIDFor(c)
 	var err error
@@ -142,8 +143,8 @@ func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	return kv.NewWriteID(now, q.Random)
 }
 
-// removeIfRestored removes c from quarantine if at least one of its values is live, and none is damaged or
-// conflicting.
+// removeIfRestored removes c from quarantine if the cluster now holds at least one of its values, and none is
+// damaged or conflicts with a current value.
 func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Outcome) error {
 	lives := slices.ContainsFunc(out.Results, func(f SiblingResult) bool { return f == Restored || f == AlreadyPresent })
 	if !lives || slices.Contains(out.Results, Damaged) || slices.Contains(out.Results, Conflicting) {

@@ -33,8 +33,8 @@ func (q *Quarantine) markForRecount(partition uint16) {
 type progress struct {
 	records       uint64
 	moves         uint64      // value of Quarantine.moves when the records were counted
-	reviewedEpoch uint64      // number of the data loss after which the records were reviewed; 0 if not yet reviewed
-	owners        []kv.NodeID // the partition's owners at that review; if they change, this node may own more keys
+	reviewedEpoch uint64      // sequence number of the data loss that the last review followed; 0 if not yet reviewed
+	owners        []kv.NodeID // the partition's replicas at the last review; if they change, this node may own more keys
 	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
 }
 
@@ -69,7 +69,8 @@ func (q *Quarantine) Run(ctx context.Context) {
 	}
 }
 
-// releaseAll reviews every partition that is ready for it, and records its progress in known.
+// releaseAll decides, in every partition that is ready, which quarantined records to drop, merge back or
+// keep. It records its progress in the map known.
 func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) error {
 	noted, err := listPartitions(q.Metadata)
 	if err != nil {
@@ -227,7 +228,7 @@ func (q *Quarantine) decideBatch(ctx context.Context, partition uint16, keys []k
 	return nil
 }
 
-// subtractHeld reduces the count of quarantined records.
+// subtractHeld reduces the count of quarantined records by the given amount.
 func (q *Quarantine) subtractHeld(records int) { q.held.Add(-uint64(records)) }
 
 // Verdict is the decision about a quarantined record: keep it, drop it, or merge it back.
@@ -240,8 +241,9 @@ const (
 	Restore = reap.Restore
 )
 
-// decideLocally returns the verdict of [reap.ClassifyOld], except that it keeps a record that this node does not
-// own, such as a fallback record. If that were merged back here, no read would find it.
+// decideLocally decides whether to keep, drop or merge back a quarantined record. It follows
+// [reap.ClassifyOld], but never merges back a record that this node does not own, such as a hint for another
+// replica, because no read would find it here.
 func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, present kv.Record, oldReapNumber, reapNumber uint64) Verdict {
 	verdict := reap.ClassifyOld(key, quarantined, present, oldReapNumber, reapNumber)
 	if verdict == Restore && !slices.Contains(q.Owners(partition, int(max(quarantined.NMax, present.NMax))), q.Self) {
@@ -261,7 +263,8 @@ const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop { // different reap numbers rule out the verdict Restore
+	// the unequal round numbers 0 and 1 keep ClassifyOld from returning Restore
+	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop {
 		return Drop
 	}
 	return Keep
@@ -319,8 +322,8 @@ func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progr
 	return asked, failed
 }
 
-// dropKnownToOwners drops the quarantined records of a partition that their replicas already know, and
-// returns their number.
+// dropKnownToOwners drops the quarantined records of a partition whose versions the replicas have already
+// seen, and returns how many it dropped.
 func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (dropped int, err error) {
 	err = q.forEachBatch(ctx, partition, func(keys []kv.Key, records []kv.Record) error {
 		present, err := q.readOwnerClocks(ctx, keys, records)
@@ -342,7 +345,7 @@ func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (d
 }
 
 // readOwnerClocks returns, for each key, a record that holds only the vector clock seen by a quorum of its
-// replicas. It uses a monotonic read, so that no later read can miss those writes.
+// replicas. It uses a monotonic read, so that no later read can miss the writes in that clock.
 func (q *Quarantine) readOwnerClocks(ctx context.Context, keys []kv.Key, records []kv.Record) ([]kv.Record, error) {
 	present := make([]kv.Record, len(keys))
 	var group errgroup.Group

@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestDecideByOwners checks that records which the replicas do not know are kept. Old receipts of increments
-// are the exception, because an operator cannot decide about them.
+// TestDecideByOwners checks that a quarantined record is kept if the replicas have not seen it. The exception
+// is an old receipt, which only deduplicates retries of an increment: an operator could not decide about it.
 func TestDecideByOwners(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	value := kv.Key{Bucket: "b", Name: "k"}

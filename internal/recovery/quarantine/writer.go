@@ -55,7 +55,7 @@ func classifySibling(old kv.Record, v kv.Version, got coordinator.GetResult, now
 		return NotRestorable
 	case slices.ContainsFunc(got.Values, lives):
 		return AlreadyPresent
-	// replacing one attempt at a write replaces all of its attempts
+	// a retried write has several versions; replacing one of them replaces all
 	case seen(v.Dot), slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen):
 		return Replaced
 	case v.Value.Expires != 0 && timeLeft(v.Value, now) < coordinator.MinTTL:
@@ -80,14 +80,14 @@ type Writer struct {
 	// LastWriteWins is set if the bucket shows only the latest value of each key. A value older than the
 	// current one is then not restored, because the new write would hide the current value.
 	LastWriteWins bool
-	// KeyRecord is the old record of the key itself, when one of its collection items is restored. It may
-	// hold the key's expiry.
+	// KeyRecord is set when a collection item is restored. It is the old record of the item's parent key,
+	// which may hold the key's expiry.
 	KeyRecord kv.Record
 }
 
-// Write restores the values of old that are not live, as writes without causal context. It returns one result
-// per sibling. value returns the bytes of a sibling. Calling Write again with the same id retries the same
-// writes.
+// Write restores the values of the record old that the cluster does not currently hold, as writes without
+// causal context. It returns one result per sibling. The function value returns the bytes of a sibling.
+// Calling Write again with the same id retries the same writes.
 func (w Writer) Write(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]SiblingResult, error) {
@@ -127,8 +127,8 @@ func (w Writer) Write(
 	return results, err
 }
 
-// applyKeyExpiry returns old with the key's expiry copied to each of its values, if an expiry was set on the
-// key.
+// applyKeyExpiry returns a copy of the record in which each value carries the expiry of the whole key, if one
+// was set.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	if old.Told() == 0 {
 		return old
@@ -143,8 +143,8 @@ func applyKeyExpiry(old kv.Record) kv.Record {
 	return old
 }
 
-// restoreValue writes a value that the replicas have never seen. It skips the write if the read result got
-// contains an equal value, or a newer value that the write would hide.
+// restoreValue writes a value that the replicas have never seen. It skips the write if the earlier quorum
+// read (got) found an equal value, or a newer value that the write would hide.
 func (w Writer) restoreValue(
 	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, got coordinator.GetResult,
 ) (SiblingResult, error) {
@@ -162,14 +162,15 @@ func (w Writer) restoreValue(
 	return Restored, err
 }
 
-// hasNewerValue reports whether old or the read result got contains a newer value than v.
+// hasNewerValue reports whether a value newer than v exists, either in the old record or in the result of the
+// quorum read (got).
 func hasNewerValue(old kv.Record, v kv.Version, got coordinator.GetResult) bool {
 	last, _ := old.Latest(0)
 	return last.Dot != v.Dot || slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return o.Value.Stamp >= v.Value.Stamp })
 }
 
-// writeCondition returns the precondition for restoring a value. In a last-write-wins bucket the key must be
-// unchanged since the read got, so that the restore cannot hide a newer value.
+// writeCondition returns the precondition for restoring a value. In a last-write-wins bucket, the key must be
+// unchanged since it was read (got), so that the restore cannot hide a newer value.
 func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition {
 	switch {
 	case !w.LastWriteWins:
@@ -180,13 +181,13 @@ func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition 
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// ensureOnQuorum returns once a quorum of replicas holds the values in got, which may come from a write that
-// was never acknowledged. It uses the replication factor of those values, because that of old may be larger
-// than the key's current one.
+// ensureOnQuorum returns once a quorum of replicas holds the values that a read returned (got). They may come
+// from a write that was never acknowledged. It uses the replication factor of those values, because that of
+// the old record may be larger than the key's current one.
 func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.GetResult) error {
 	o := optionsOf(old)
 	o.N = 1
-	if len(got.Values) == 0 { // a counter has no values, only totals
+	if len(got.Values) == 0 { // a read of a counter returns no sibling values, only its totals
 		o.N = int(old.NMax)
 	}
 	for _, v := range got.Values {
@@ -198,8 +199,8 @@ func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, g
 	return err
 }
 
-// optionsOf returns quorum options for the replication factor of old. Writes must be synced, because the
-// quarantined copy may be deleted afterwards.
+// optionsOf returns quorum options for the replication factor of the given record. They require synced
+// writes, because the quarantined copy may be deleted afterwards.
 func optionsOf(old kv.Record) coordinator.Options {
 	return coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 }
@@ -297,9 +298,10 @@ func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 	return seen(v.Dot) || slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen)
 }
 
-// containsValue reports whether the current state already includes v. It may be there as the same version,
-// from an earlier attempt at the restore, as an equal value, or within a counter that has advanced from it.
-// For a counter an equal number is not enough, because it may be the sum of other increments.
+// containsValue reports whether the item or counter already includes the old value v. It does if it holds the
+// same version, the result of an earlier attempt at this restore, an equal value, or a counter that has
+// advanced from v. For a counter, an equal number is not enough, because it may be the sum of other
+// increments.
 func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	if v.Value.Kind == kv.KindTotal {
 		if at.current.Exists && at.got.Token.Seen.Covers(v.Dot) {
@@ -341,8 +343,8 @@ func (w Writer) writeSingle(
 	return results, err
 }
 
-// siblingsToRestore returns old, reduced to the siblings whose result is Restored and the sibling that holds
-// the rest of a long item name.
+// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. If an
+// item's name is too long for its key, the sibling that stores the rest of the name is kept too.
 func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
@@ -350,8 +352,8 @@ func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	})
 }
 
-// writeIfAbsent writes the visible value of old, provided that no current value exists, and returns the
-// result. Restoring the first item of an empty key also restores the key's expiry.
+// writeIfAbsent restores the value of an old collection item or counter, provided that no current value
+// exists, and returns the result. Restoring the first item of an empty key also restores the key's expiry.
 func (w Writer) writeIfAbsent(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at targetState, value func(kv.Version) ([]byte, error),
 ) (SiblingResult, error) {
@@ -377,7 +379,8 @@ func (w Writer) writeIfAbsent(
 		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.expiredBefore); added {
-		if n, _, err := old.Number(at.expiredBefore); err == nil { // if the value is not a number, the increments are not visible
+		// on an error the base value is not a number, so readers never saw the increments
+		if n, _, err := old.Number(at.expiredBefore); err == nil {
 			op.Value = []byte(n.String())
 		}
 	}

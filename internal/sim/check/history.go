@@ -16,10 +16,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Outcome is what a client knows about the effect of an operation.
+// Outcome says whether, as far as its client knows, an operation succeeded, failed, or may have taken effect.
 type Outcome string
 
-// The outcomes. An Unknown outcome stays unknown, whatever later reads show.
+// These are the possible outcomes of an operation. An Unknown outcome stays unknown, even if later reads show
+// the write.
 const (
 	Pending Outcome = "pending" // the operation is in progress or has not begun
 	OK      Outcome = "ok"
@@ -38,18 +39,18 @@ type Operation struct {
 	Code       kv.Code
 
 	// Must and May are the lower and upper bound of a write's causal history. The cluster must treat the
-	// write as replacing the writes in Must, and may treat it as replacing those in May. For a read, they are
-	// the bounds of the token that it sent.
+	// write as replacing the writes in Must, and may treat it as replacing those in May. For a read, they
+	// bound the writes covered by the context token that it sent.
 	Must, May IDSet
 	// ReplacesAll is true for overwrites and conditional writes. They replace whatever their coordinator
-	// holds, so May is not an upper bound for them.
+	// holds, even writes that are not in the field May.
 	ReplacesAll bool
 
-	Number        uint64 // counter value that a query returned, or the number that the operation was given
+	Number        uint64 // counter value that a query read, or the unique number that a take-number operation got
 	Fields        [plan.HashFields]int
 	Result        IDSet // writes whose values a read returned
 	Deleted       bool  // the read reported a tombstone
-	Floor         IDSet // writes that the read had to reflect because of its token
+	Floor         IDSet // writes that the read must reflect, because its context token covers them
 	WriteID       kv.WriteID
 	Acked         []string
 	Fallbacks     map[string]string // maps each fallback node that acknowledged the write to the replica that it replaced
@@ -89,10 +90,10 @@ func (r *Operation) Describe() string {
 // History records the operations of a run as clients saw them, and the data that disks have lost. Only the
 // scheduler's goroutine may use it.
 type History struct {
-	Ops           []*Operation // indexed by operation ID; nil where shrinking has removed an operation
+	Ops           []*Operation // indexed by operation ID; nil where minimizing a failed plan removed the operation
 	lastSeq       int
 	losses        map[string][]DiskLoss
-	layoutChanges bool // the plan changes the layout, so records move between nodes
+	layoutChanges bool // the plan changes the ring layout, so records move between nodes
 	membersLeave  bool // a member may leave the cluster during the run
 	aging         bool // values expire and tombstones are garbage-collected during the run
 	plan          plan.Plan
@@ -100,7 +101,7 @@ type History struct {
 
 	SplitBrain     bool // one side of a network partition has tried to remove nodes of the other
 	ReunitedAt     int  // sequence number at which a removed node last exited after a split brain
-	HomesEnabledAt int  // sequence number at which all members knew that homes are on, or 0
+	HomesEnabledAt int  // sequence number at which all members knew that the bucket is linearizable, or 0
 }
 
 // NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.
@@ -142,8 +143,8 @@ func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 }
 
 // mayReplace returns the writes that r may have replaced by now. An overwrite may replace every write that
-// began before the overwrite ended for its client, or within one tick after the overwrite began. It must not
-// replace later writes, even if one of its attempts is still in flight.
+// began before the overwrite ended for its client, or within one [plan.Tick] (the timestamp resolution) after
+// the overwrite began. It must not replace later writes, even if one of its attempts is still in flight.
 func (h *History) mayReplace(r *Operation) IDSet {
 	if !r.ReplacesAll {
 		return r.May
@@ -157,9 +158,9 @@ func (h *History) mayReplace(r *Operation) IDSet {
 	return all
 }
 
-// TokenBounds returns the lower and upper bound of the writes that a context token covers, given the values
-// that were returned with it. The token must cover these values and their causal histories. It may also cover
-// any delete if deleted is true, and any write that may have vanished.
+// TokenBounds returns the writes that a context token must cover and those that it may cover, given the
+// values that were returned with it. It must cover these values and their causal histories. It may also cover
+// any write that may have expired or been garbage-collected and, if deleted is true, any delete.
 func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may IDSet) {
 	must, may = slices.Clone(values), slices.Clone(values)
 	values.forEach(func(id int) {
@@ -176,9 +177,9 @@ func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may ID
 	return must, may
 }
 
-// accountsFor reports whether a result with the given values, and a tombstone if deleted is true, accounts
-// for the write w. It does if it shows w, if w may have vanished, or if it shows a write that may have
-// replaced w directly or indirectly.
+// accountsFor reports whether a read result is consistent with the write w having happened. The result
+// consists of values, and a tombstone if deleted is true. It is consistent if it shows w, if w may have
+// expired or been garbage-collected, or if it shows a write that may have replaced w directly or indirectly.
 func (h *History) accountsFor(w *Operation, values IDSet, deleted bool) bool {
 	if values.Has(w.ID) || w.Kind == plan.Delete && deleted || h.MayHaveVanished(w) {
 		return true

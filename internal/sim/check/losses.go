@@ -33,7 +33,8 @@ func (h *History) applyLosses(r *Operation) {
 				losers++
 			}
 		}
-		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W // a departed member may have held one of the copies beyond w
+		// if a member has left, it may have held an extra copy, so r.W disk losses suffice
+		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W
 	}
 }
 
@@ -52,9 +53,9 @@ func (h *History) MayHaveLostWrites(k int) (loses bool) {
 	return loses
 }
 
-// mayReappear reports whether a value that the write r replaced may become visible again. That is allowed in
-// aging plans after an undetectable rollback to a snapshot that contains the value, because all evidence of
-// the replacement may have been garbage-collected.
+// mayReappear reports whether a value that the write r replaced may become visible again. That is allowed
+// only in runs with garbage collection, after a disk was undetectably rolled back to a snapshot that contains
+// the value. All evidence of the replacement may have been collected by then.
 func (h *History) mayReappear(replaced int, r *Operation) bool {
 	if !h.aging {
 		return false

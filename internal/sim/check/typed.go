@@ -50,9 +50,9 @@ func (h *History) checkCounter(r *Operation) []Violation {
 	return out
 }
 
-// mayIncludeBase reports whether the counter that the query r returned may have started from the value of a
-// PutNumber. That is impossible if an increment was acknowledged before the first PutNumber, and every other
-// increment either was also acknowledged by then or began after that increment had ended.
+// mayIncludeBase reports whether the counter that the query r returned may include the base value that a
+// PutNumber operation wrote. That is impossible if an increment was acknowledged before the first PutNumber,
+// and every other increment either was also acknowledged by then or began after that increment had ended.
 func (h *History) mayIncludeBase(r *Operation) bool {
 	first, counts := h.firstPutNumber(r.Key)
 	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
@@ -106,8 +106,9 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	return nil
 }
 
-// mayPrecedeValue reports whether a write with a write ID may correctly have left an earlier value in place.
-// That happens if a fast clock gave the value a timestamp later than the time at which the ID was issued.
+// mayPrecedeValue reports whether the write w may be ordered before a value that was really written earlier,
+// and so fail to replace it. That can happen if w has a write ID and a fast clock gave the value a timestamp
+// later than that ID.
 func (h *History) mayPrecedeValue(w *Operation) bool {
 	return w.HasWriteID && h.plan.HasClockFaults()
 }
@@ -126,8 +127,9 @@ func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) [
 	return nil
 }
 
-// CheckCopy checks a procedure that read the value of write id (-1 for no value) and finished at the given virtual time.
-// No write that replaced this value may have been acknowledged before that time.
+// CheckCopy checks that an atomic operation which copied a hash field did not read a stale value. It read the
+// value of write id (-1 for no value), and finished at the given virtual time. No write that replaced this
+// value may have been acknowledged before then.
 func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Violation {
 	for _, n := range h.fieldWrites(r.Key, 0) {
 		if n.Kind != plan.SetField || n.Outcome != OK || n.EndTime >= finished || n.ID == id || h.MayBeLost(n) {
@@ -140,9 +142,9 @@ func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Viol
 	return nil
 }
 
-// CheckNumber checks a number that an operation was given, or that the final query returned. Numbers must be
-// unique and increasing, and must not exceed the count of requests. For a key without a home, it checks
-// nothing once a disk has lost data, because numbers may then repeat.
+// CheckNumber checks a key that hands out sequence numbers. r either took a number or is the final query.
+// Numbers must be unique and increasing, and must not exceed the count of requests. For a key that is not
+// linearizable, it checks nothing once a disk has lost data, because numbers may then repeat.
 func (h *History) CheckNumber(r *Operation) []Violation {
 	switch {
 	case h.SplitBrain:
@@ -157,7 +159,7 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		if w.Outcome != OK || w.Number <= r.Number { // a request that got a larger number cannot have contributed to this one
+		if w.Outcome != OK || w.Number <= r.Number { // count the requests that may have taken a sequence number no later than r
 			possible++
 		}
 		if out := r.checkNumberOrder(w); out != nil {
@@ -170,8 +172,8 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 	return nil
 }
 
-// checkNumberAtHome is CheckNumber for a key that has a home. Numbers must be unique and increasing, and a
-// number must be at least the count of requests that were acknowledged earlier.
+// checkNumberAtHome is CheckNumber for a linearizable key. The sequence numbers that the key hands out must
+// be unique and increasing, and each must be at least the count of requests that were acknowledged earlier.
 func (h *History) checkNumberAtHome(r *Operation) []Violation {
 	if h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
 		return nil
@@ -194,8 +196,8 @@ func (h *History) checkNumberAtHome(r *Operation) []Violation {
 	return nil
 }
 
-// CheckTornList returns a violation for a procedure that found its list inconsistent, unless a split brain,
-// disk losses or the absence of homes excuse that.
+// CheckTornList returns a violation for an atomic list operation that found its list inconsistent. It returns
+// none after a split brain or disk losses, or if the bucket was not linearizable.
 func (h *History) CheckTornList(r *Operation) []Violation {
 	if h.SplitBrain || h.HomesEnabledAt == 0 || slices.ContainsFunc(h.numberRequests(r.Key), h.mayBeForgotten) {
 		return nil
@@ -203,8 +205,8 @@ func (h *History) CheckTornList(r *Operation) []Violation {
 	return []Violation{NewViolation("turns", "#%d found a list that is not the result of the earlier changes", r.ID)}
 }
 
-// checkNumberOrder checks that r's number is consistent with w's: the two must not have been given the same
-// number, and r's must not be smaller if w ended before r began.
+// checkNumberOrder compares the sequence numbers that the operations r and w took from a key. They must
+// differ, and r's must not be smaller if w ended before r began.
 func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	switch {
 	case w == r || w.Outcome != OK:
@@ -216,17 +218,17 @@ func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	return nil
 }
 
-// mayHaveTaken reports whether the operation may have been given a number.
+// mayHaveTaken reports whether the operation may have taken a sequence number from its key.
 func (r *Operation) mayHaveTaken() bool {
 	return r.Kind.TakesNumber() && r.Begin != 0 && r.Outcome != Failed
 }
 
-// numberRequests returns the operations that may have been given a number from the key.
+// numberRequests returns the operations that may have taken a sequence number from the key.
 func (h *History) numberRequests(key int) []*Operation {
 	return slices.DeleteFunc(slices.Clone(h.Ops), func(w *Operation) bool { return w == nil || w.Key != key || !w.mayHaveTaken() })
 }
 
-// HasNumberRequests reports whether any operation takes numbers from the key.
+// HasNumberRequests reports whether any operation uses the key as a generator of sequence numbers.
 func (h *History) HasNumberRequests(key int) bool {
 	return slices.ContainsFunc(h.Ops, func(r *Operation) bool { return r != nil && r.Key == key && r.Kind.TakesNumber() })
 }

@@ -12,8 +12,8 @@ type Violation struct {
 	Checker string
 	Text    string
 	// Reappeared is set if the violation is a value that is visible although a later write replaced it. If
-	// the value's write was attempted twice, it is only a false sibling, which disappears without
-	// intervention.
+	// the value's write was retried, this may be only a harmless duplicate sibling, which disappears on its
+	// own.
 	Reappeared *Operation
 }
 
@@ -64,9 +64,9 @@ func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	return out
 }
 
-// checkSession checks that a read reflects the floor of its token, which is the set of writes that the
-// session has already seen. In aging plans it skips writes that disks may have lost, because nodes cannot
-// tell a lost write from one that was garbage-collected.
+// checkSession checks that a read reflects all writes that its client has already seen, according to the
+// context token that it sent. In runs with garbage collection it skips writes that disks may have lost,
+// because nodes cannot tell a lost write from a collected one.
 func (h *History) checkSession(r *Operation) []Violation {
 	var out []Violation
 	r.Floor.forEach(func(id int) {
@@ -117,8 +117,8 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			// No false sibling is excused here: unless a disk lost an attempt, the replicas know all attempts
-			// by now.
+			// Do not excuse the value as a temporary duplicate of a retried write: no disk has lost data, so
+			// the replicas know all retries by now.
 			out[i].Reappeared = nil
 		}
 	}

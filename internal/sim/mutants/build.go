@@ -22,8 +22,8 @@ const bugVariable = "STARLING_PLANTED_BUG"
 // build compiles test binaries from the production code with some files replaced.
 type build struct {
 	dir      string            // holds the overlay and the binaries
-	files    map[string][]byte // the replacements, by path from the module's root
-	binaries map[string]string // by package
+	files    map[string][]byte // contents of the replaced files, by path from the module's root
+	binaries map[string]string // paths of the compiled test binaries, by package
 }
 
 func newBuild(parent string, files map[string][]byte) (*build, error) {
@@ -31,7 +31,8 @@ func newBuild(parent string, files map[string][]byte) (*build, error) {
 	return &build{dir: dir, files: files, binaries: make(map[string]string)}, err
 }
 
-// writeOverlay writes the file that makes the go command read the replacements, and returns its path.
+// writeOverlay writes the file for go build -overlay, which substitutes the edited source files, and returns
+// its path.
 func (b *build) writeOverlay() (string, error) {
 	replace := make(map[string]string)
 	for file, source := range b.files {
@@ -95,7 +96,8 @@ func planBuilds(dir string, bugs []plantedBug) ([]*build, error) {
 		}
 		all = append(all, switches...)
 	}
-	slices.SortStableFunc(all, func(a, b bugSwitch) int { return b.offset - a.offset }) // an insertion moves the later offsets
+	// last offset first, because an insertion shifts the text after it
+	slices.SortStableFunc(all, func(a, b bugSwitch) int { return b.offset - a.offset })
 	for _, s := range all {
 		if shared.files[s.file.name] == nil {
 			shared.files[s.file.name] = s.file.text
@@ -108,14 +110,16 @@ func planBuilds(dir string, bugs []plantedBug) ([]*build, error) {
 	return builds, nil
 }
 
-// bugSwitch is code for the start of a function. If its bug is switched on, it runs the function's edited body instead.
+// bugSwitch is code to insert at the start of a function. If its planted bug is switched on, the code runs an
+// edited copy of the function's body instead of the original.
 type bugSwitch struct {
 	file   *sourceFile
 	offset int
 	code   string
 }
 
-// makeSwitches returns a switch for each function that a bug edits. It reports false if the bug edits anything else.
+// makeSwitches returns a bugSwitch for each function whose body a planted bug edits. It reports false if the
+// bug edits anything else.
 func makeSwitches(bug string, edited map[string][]byte) (switches []bugSwitch, ok bool, err error) {
 	for _, name := range slices.Sorted(maps.Keys(edited)) {
 		text, err := os.ReadFile(name)

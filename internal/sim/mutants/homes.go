@@ -1,6 +1,7 @@
 package main
 
-// groupLogBugs lists bugs that each leave out one rule of coordinator/internal/home/DESIGN.md.
+// groupLogBugs lists bugs to plant in the commit log for atomic multi-key writes. Each leaves out one rule of
+// coordinator/internal/home/DESIGN.md.
 func groupLogBugs() []plantedBug {
 	const linearizable, sim, coordinator = "TestLinearizable", "./internal/sim", "./coordinator"
 	return []plantedBug{
@@ -161,7 +162,8 @@ func groupLogBugs() []plantedBug {
 	}
 }
 
-// homeBugs each leave out one rule by which a home orders the writes of a key.
+// homeBugs lists bugs to plant in linearizable buckets. Each leaves out one rule by which a key's home
+// replica orders its writes.
 func homeBugs() []plantedBug {
 	const answers, coordinator = "TestHomesAreLinearizable", "./coordinator"
 	return []plantedBug{
@@ -206,7 +208,8 @@ func homeBugs() []plantedBug {
 			new:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/internal/home/procedure.go", "	case !ok:\n", "	case !ok || true:\n"},
-				// A record with two replies under one ID would not decode, and the run would end before any checker.
+				// This edit removes duplicate stored replies. A record with two replies to one request ID
+				// would not decode, and the run would end before a checker could catch the bug.
 				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
 					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
 			},

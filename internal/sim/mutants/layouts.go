@@ -1,6 +1,6 @@
 package main
 
-// layoutBugs lists bugs in rebalancing, which moves the cluster from one layout to the next.
+// layoutBugs lists bugs to plant in rebalancing, which moves the cluster from one ring layout to the next.
 func layoutBugs() []plantedBug {
 	return []plantedBug{
 		{

@@ -66,7 +66,7 @@ func runPlanted(s settings, out io.Writer) error {
 	_, _ = fmt.Fprintln(out, "| bug | breaks | caught by | seeds |\n|---|---|---|---|")
 	for i, b := range chosen {
 		v, err := runBug(s, b, builds[i])
-		if err != nil { // the run is long, so one bug must not end it
+		if err != nil { // report and continue: an error with one bug must not abort the long run
 			_, _ = fmt.Fprintf(os.Stderr, "mutants: %s: %v\n", b.name, err)
 		}
 		if v.checkers == "" {

@@ -87,8 +87,8 @@ func testMutant(s settings, m mutant) (verdict, error) {
 	if err != nil {
 		return verdict{}, err
 	}
-	// A fixed seed gives every mutant the same tests. Failures need no shrinking, and a timeout counts as
-	// caught.
+	// A fixed seed gives every mutant the same random tests. Failing inputs are not minimized, and a timeout
+	// counts as catching the mutant.
 	out, err := exec.CommandContext(context.Background(), "go", "test", "-overlay", overlay, "-vet=off", "-timeout=20s", "-failfast",
 		"./"+filepath.Dir(m.file), "-rapid.seed=1", "-rapid.nofailfile", "-rapid.shrinktime=1ns").CombinedOutput()
 	switch {

@@ -15,7 +15,7 @@ import (
 // which should catch it exists. Otherwise only the long run of all bugs would notice a rename.
 func TestEveryEditApplies(t *testing.T) {
 	root := filepath.Join("..", "..", "..")
-	functions := make(map[string][]string) // by package
+	functions := make(map[string][]string) // names of the test functions, by package
 	checker := newTypeChecker(t, root, bugs())
 	for _, b := range bugs() {
 		edited, err := b.apply(root)
@@ -77,7 +77,8 @@ func TestMutate(t *testing.T) {
 	}
 }
 
-// In a shared build, each bug is active only when it is switched on, so a catch is never another bug's.
+// When several planted bugs are compiled into one binary, only the selected bug may be active. Otherwise a
+// failure could be credited to the wrong bug.
 func TestSharedBuildSwitchesOneBugOn(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for name, text := range map[string]string{

@@ -17,9 +17,9 @@ type plantedBug struct {
 	old    string // the text to replace, which must occur exactly once
 	new    string
 	and    []edit // further edits that the bug needs
-	scene  string // the scene that half of the plans play; if empty, each seed picks one
-	// watched adds a watcher to each run. Other bugs run without one, because its reads trigger read repair,
-	// which can hide a bug.
+	scene  string // the fault scenario added to half of the runs; if empty, each seed picks one
+	// watched adds a change-feed client to each run. Other bugs run without one, because its reads trigger
+	// read repair, which can hide a bug.
 	watched bool
 
 	// pkg and test name a test that catches the bug, if random runs of the simulation hit it too rarely.
@@ -162,7 +162,8 @@ func requestBugs() []plantedBug {
 			file: "coordinator/internal/home/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
-			// The commit would also fail, because it expects no receipt.
+			// Also disable the commit's check for a stored result of the first run, which would otherwise
+			// mask the bug.
 			and: []edit{{
 				"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {",
 			}},

@@ -1,6 +1,7 @@
 package main
 
-// earlyReplyBugs lists bugs in the rules that let a home acknowledge a step before a quorum has its data records.
+// earlyReplyBugs lists bugs to plant in the rules for early replies: a key's home replica may acknowledge a
+// write that a quorum has only in the commit log.
 func earlyReplyBugs() []plantedBug {
 	const linearizable, sim = "TestLinearizable", "./internal/sim"
 	const listed = "a listing shows every acknowledged write"

@@ -25,7 +25,7 @@ import (
 type typeChecker struct {
 	fset     *token.FileSet
 	importer types.Importer
-	packages map[string]map[string]*ast.File // by directory and file, both from the module's root; without function bodies
+	packages map[string]map[string]*ast.File // parsed files without function bodies, by directory and file path from the module's root
 }
 
 // newTypeChecker returns a checker for the packages that the bugs edit.

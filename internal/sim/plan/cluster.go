@@ -18,7 +18,7 @@ const Partitions = 8
 // traces readable.
 func NodeID(index int) kv.NodeID { return kv.NodeID(index + 1) }
 
-// Members returns the first nodes machines as members of a layout.
+// Members returns the ring members of a cluster with the given number of nodes.
 func Members(nodes int) []ring.Member {
 	members := make([]ring.Member, nodes)
 	for i := range members {
@@ -27,7 +27,7 @@ func Members(nodes int) []ring.Member {
 	return members
 }
 
-// initialView returns the view of a new cluster with the given number of nodes and no zones.
+// initialView returns the ring layout of a new cluster with the given number of nodes and no zones.
 func initialView(nodes int) ring.View {
 	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), Partitions, nil)
 	if err != nil {
@@ -35,12 +35,12 @@ func initialView(nodes int) ring.View {
 	}
 	view, err := ring.View{}.With(layout)
 	if err != nil {
-		panic(err) // unreachable: an empty view accepts any layout
+		panic(err) // unreachable: adding the first ring layout cannot fail
 	}
 	return view
 }
 
-// InitialView returns the view with which the cluster starts, including its zones.
+// InitialView returns the ring layout with which the cluster starts, including its zones.
 func (p Plan) InitialView() ring.View {
 	v := initialView(p.Nodes)
 	if p.Zones == 0 {
@@ -60,8 +60,8 @@ func (p Plan) InitialView() ring.View {
 	return v
 }
 
-// HomedBucket is the bucket for which scenes turn on homes, which makes one replica order all writes to a
-// key. It holds a single key.
+// HomedBucket is the bucket that some scenarios make linearizable, so that one replica (the home) orders all
+// writes to a key. It holds a single key.
 const HomedBucket = "homed"
 
 // Key returns the key with the number k, in the bucket where this plan stores it.

@@ -41,14 +41,14 @@ const (
 	SplitCluster    FaultKind = "part"    // the nodes in the bit mask Fault.Seed are partitioned from the rest
 	ForceRemove     FaultKind = "expel"   // the node removes the members in the bit mask Fault.Seed
 	StartGuest      FaultKind = "visit"   // a new machine starts, but does not become a member
-	ForceChange     FaultKind = "impose"  // the node changes the layout without a majority; Fault.Seed says how
+	ForceChange     FaultKind = "impose"  // the node changes the ring layout without a majority; Fault.Seed selects the change
 	ChangeN         FaultKind = "resize"  // the node sets the bucket's n to Fault.Other+1
 	Backup          FaultKind = "save"    // not a fault: the partition of Fault.Key is backed up
-	EnableHomes     FaultKind = "home"    // not a fault: a node turns on homes for HomedBucket
+	EnableHomes     FaultKind = "home"    // not a fault: a node makes HomedBucket linearizable
 )
 
 // FaultKinds returns the kinds of fault that are drawn at random. The kinds from Lag to EnableHomes occur
-// only in scenes.
+// only in scripted scenarios; see [Scene].
 func FaultKinds() []FaultKind {
 	return []FaultKind{
 		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet,
@@ -56,16 +56,16 @@ func FaultKinds() []FaultKind {
 	}
 }
 
-// The layout changes that an operator requests while clients run and faults occur. They are drawn, shrunk and
-// reported like faults.
+// These are the topology changes that an operator requests while clients run and faults occur. Plans and
+// failure reports treat them like faults.
 const (
 	Join          FaultKind = "join"       // a new machine starts and becomes a member
 	Leave         FaultKind = "leave"      // a member hands over its data and leaves
 	RemoveMember  FaultKind = "remove"     // a member is stopped and removed, and its data counts as lost
 	ReplaceMember FaultKind = "substitute" // a member is stopped, and a new machine takes its place
 	SetWeight     FaultKind = "reweigh"    // a member gets a different weight
-	CancelChange  FaultKind = "cancel"     // the layout change in progress is canceled
-	PauseChange   FaultKind = "hold"       // the layout change in progress is paused, and later resumed
+	CancelChange  FaultKind = "cancel"     // the topology change in progress is canceled
+	PauseChange   FaultKind = "hold"       // the topology change in progress is paused, and later resumed
 )
 
 // ChangeKinds returns the kinds of layout change that an operator requests at random.
@@ -169,8 +169,8 @@ func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration)
 	}
 }
 
-// drawWriteAndRead draws a write and a read of the same key that begins between least and most after the
-// write.
+// drawWriteAndRead picks a random write and a later read of the same key. The arguments least and most bound
+// the time between them.
 func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool) {
 	for range 50 {
 		w, r = ops[rng.IntN(len(ops))], ops[rng.IntN(len(ops))]
@@ -181,9 +181,9 @@ func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r
 	return w, r, false
 }
 
-// drawRoles assigns three replicas of the key to the roles of the targeted faults. It tries to avoid
-// isolating a node while it receives the write or the read. In a cluster of three, behind is the victim's
-// witness: the one node that the victim must reach in order to restart.
+// drawRoles picks three replicas of a key for [drawTargetedFaults]: victim loses its disk, behind misses the
+// write, and unreachable is cut off. It tries to avoid isolating a node while it receives the write or the
+// read. In a cluster of three, behind is the one node that victim must reach in order to restart.
 func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node
@@ -250,9 +250,9 @@ func (p Plan) withLayoutChanges(cfg Config) Plan {
 	return p
 }
 
-// drawChangeKind maps draw, from 0 to 19, to a layout change for a cluster with the given number of members.
-// It removes or replaces no member in plans with bit rot, because that member may hold the only intact copy
-// of a record.
+// drawChangeKind maps a random number from 0 to 19 to a topology change for a cluster with the given number
+// of members. It removes or replaces no member in plans with bit rot, because that member may hold the only
+// intact copy of a record.
 func drawChangeKind(draw, members int, bitRot bool) FaultKind {
 	switch {
 	case draw < 8, members <= 3 && draw < 14:

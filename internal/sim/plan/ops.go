@@ -25,29 +25,29 @@ const (
 
 // The operations on counters and hash fields, whose replicas merge without siblings.
 const (
-	AddToCounter OpKind = "add"          // adds an amount that identifies the operation to a counter
+	AddToCounter OpKind = "add"          // increments a counter by an amount that is unique to the operation
 	SetField     OpKind = "set field"    // sets a hash field to a value that identifies the operation
 	RemoveField  OpKind = "remove field" // removes a hash field
 	Query        OpKind = "query"        // reads the counter and the hash fields
-	PutNumber    OpKind = "put number"   // blindly puts BaseNumber as the value of the counter's key
+	PutNumber    OpKind = "put number"   // writes BaseNumber to the counter's key, without a causal context
 )
 
-// TakeNumber is a procedure that returns the next number from a key. No two calls may get the same number.
+// TakeNumber atomically takes the next sequence number from a key. No two calls may get the same number.
 const TakeNumber OpKind = "take number"
 
-// CopyField is a procedure that reads one hash field and writes its value to another.
+// CopyField atomically reads one hash field and writes its value to another.
 const CopyField OpKind = "copy field"
 
-// ChangeList is a procedure that pushes or pops at one end of a list, and returns the sequence number of that
-// change. The number determines the change, so each procedure can verify that the list is the result of all
-// earlier changes. The string is sent as the procedure's body, and so affects the trace.
+// ChangeList atomically pushes or pops at one end of a list, and returns the sequence number of that change.
+// The number determines the change, so each call can verify that the list is the result of all earlier
+// changes. The constant's text is sent to the nodes, so changing it changes the trace.
 const ChangeList OpKind = "shift"
 
 // Increment adds one to a number, and returns the new value.
 const Increment OpKind = "increment"
 
-// IsTyped reports whether operations of this kind work on counters, hash fields or lists, or run a procedure,
-// instead of reading or writing a plain value.
+// IsTyped reports whether operations of this kind work on counters, hash fields or lists, or run an atomic
+// read-modify-write, instead of reading or writing a plain value.
 func (k OpKind) IsTyped() bool {
 	return k == AddToCounter || k == SetField || k == RemoveField || k == Query || k == PutNumber || k == CopyField || k.TakesNumber()
 }
@@ -55,14 +55,15 @@ func (k OpKind) IsTyped() bool {
 // TakesNumber reports whether an operation of this kind returns a unique, increasing number.
 func (k OpKind) TakesNumber() bool { return k == TakeNumber || k == Increment || k == ChangeList }
 
-// HashFields is the number of hash fields under a key with typed operations.
+// HashFields is the number of hash fields that operations use under one key.
 const HashFields = 2
 
-// counterSlots is the number of increments that a counter's value can tell apart. Each increment has two bits
-// of the value to itself, so an increment that counts twice is visible.
+// counterSlots is the maximum number of increments on one counter. Each increment adds to its own two bits of
+// the counter's value, so an increment that counts twice is visible.
 const counterSlots = 29
 
-// BaseNumber is the value that PutNumber writes. Its bit lies above those of all increments.
+// BaseNumber is the value that PutNumber writes to a counter. It is a single bit above all bits that
+// increments use, so the two can be told apart.
 const BaseNumber = 1 << (2 * counterSlots)
 
 // Context selects the context token that an operation sends.
@@ -86,8 +87,8 @@ const (
 	Overwrite Condition = "overwrite"
 )
 
-// Op is one operation of one client. Its ID is its index in the plan before shrinking, and identifies the
-// value that it writes.
+// Op is one operation of one client. Its ID is its index in the original plan, before any operations were
+// removed to minimize a failure. The ID also identifies the value that it writes.
 type Op struct {
 	ID             int
 	At             time.Duration // earliest start; the operation also waits for the client's previous one
@@ -96,7 +97,7 @@ type Op struct {
 	Key            int
 	Kind           OpKind
 	N, R, W        int
-	ZoneQuorum     coordinator.Count // per-zone quorum that replaces R and W, which then are lower bounds
+	ZoneQuorum     coordinator.Count // per-zone quorum to use instead of R and W, which then only give its minimum size
 	Sloppy         bool
 	Async          bool
 	HedgeAll       bool
@@ -107,8 +108,8 @@ type Op struct {
 	Large          bool
 	TTL            time.Duration // time to live of the written value; 0 for no expiry
 	Timeout        time.Duration
-	Slot           int  // for typed operations, the pair of counter bits or the hash field
-	AtReplaced     bool // send the request to the process on Node's replaced data directory
+	Slot           int  // which hash field to use, or which pair of the counter's bits to increment
+	AtReplaced     bool // send the request to a stale process that runs on Node's old data directory
 	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
 }
 
@@ -206,8 +207,8 @@ type opGenerator struct {
 
 func (d opGenerator) withChance(p int) bool { return d.rng.IntN(100) < p }
 
-// appliesWorkload reports, with the given probability, that the workload affects an operation. It returns
-// false if the plan lacks the workload, but still makes the random draw.
+// appliesWorkload decides at random, with the given probability, whether the workload affects an operation.
+// If the plan lacks the workload, it returns false but still consumes a random number.
 func (d opGenerator) appliesWorkload(workload Workload, percent int) bool {
 	hit := d.withChance(percent)
 	return hit && d.workloads[workload]

@@ -41,7 +41,8 @@ type Plan struct {
 	RestoresForeign bool
 	// Watched adds a client that watches the keys for changes during the whole run.
 	Watched bool
-	// HomedKey is 1 + the number of the key that is stored in HomedBucket, or 0 if there is none.
+	// HomedKey is 1 + the number of the key that is stored in the linearizable HomedBucket, or 0 if there is
+	// none.
 	HomedKey int
 	Ops      []Op
 	Faults   []Fault
@@ -50,12 +51,12 @@ type Plan struct {
 // Config restricts what [Draw] generates. With the zero value, the seed decides everything.
 type Config struct {
 	Nodes     int           // cluster size; 0 draws 3 to 5 nodes
-	Ops       int           // number of operations; 0 draws 5 to 30, or three times as many in aging plans
-	Length    time.Duration // 0 draws 100 ms to 6.4 s, or 50 s to 2 min in aging plans; other values disable aging
+	Ops       int           // number of operations; 0 picks 5 to 30, or three times as many if Plan.Aging is set
+	Length    time.Duration // duration of the run; 0 picks 100 ms to 6.4 s (50 s to 2 min with Plan.Aging); other values disable Aging
 	Faults    []FaultKind   // kinds of fault that may occur; nil draws a subset of all kinds
 	Workloads []Workload    // client behaviors to combine; nil draws a subset of all workloads
-	Scenes    []Scene       // scenes to choose from; nil allows all, unless Ops, Faults or Workloads is set
-	Watched   bool          // sets Plan.Watched
+	Scenes    []Scene       // scripted scenarios to choose from; nil allows all, unless Ops, Faults or Workloads is set
+	Watched   bool          // adds a client that watches the keys for changes; see Plan.Watched
 }
 
 // Workload is a pattern of client behavior. A plan combines several workloads.
@@ -74,7 +75,7 @@ const (
 	Conditions    Workload = "conditions"        // some writes use If-Match, If-None-Match or overwrite
 	Retries       Workload = "retries"           // failed writes are retried with the same write ID
 	LargeValues   Workload = "large values"      // some values are too large to be stored inside their record
-	Floors        Workload = "reads with floors" // reads send a token, and so get session guarantees
+	Floors        Workload = "reads with floors" // reads send a context token, and so must reflect what the client has seen
 )
 
 // Workloads returns all workloads.
@@ -82,7 +83,7 @@ func Workloads() []Workload {
 	return []Workload{SingleWriters, Contexts, Blind, Deletes, Quorums, Sloppy, Async, ManyKeys, Conditions, Retries, LargeValues, Floors}
 }
 
-// Draw returns the plan of a seed.
+// Draw generates the operations and faults of a run from a seed.
 func Draw(seed uint64, cfg Config) Plan {
 	rng := random.NewRand(seed, random.SaltPlan)
 	p := Plan{
@@ -95,8 +96,8 @@ func Draw(seed uint64, cfg Config) Plan {
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,
 		Reap: reap.Rules{
 			After: time.Duration(rng.IntN(1000)) * time.Millisecond, FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
-			// Keep tombstones for the whole run. Some clusters take minutes to heal, and the checkers then
-			// look for tombstones, which are garbage-collected once their write IDs have expired.
+			// Tombstones are kept as long as their write IDs, so this keeps them for the whole run. The final
+			// checks look for them, and some clusters take minutes to heal.
 			IDMemory: time.Hour,
 		},
 	}
@@ -113,7 +114,7 @@ func Draw(seed uint64, cfg Config) Plan {
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
-	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 { // leave time for the restart in drawTargetedFaults
+	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 { // leave time for the node restart that drawTargetedFaults adds
 		p.Length = max(p.Length, 3*time.Second)
 	}
 	if p.changesLayout(cfg) { // leave time for requests to overlap every step of a layout change
@@ -196,11 +197,12 @@ func (p Plan) LastMachine() int {
 }
 
 const (
-	// IDMemory is how long nodes accept retries under a write ID in aging plans. Tombstones are
-	// garbage-collected (reaped) only after that time. It is far longer than a client's retries take, and
-	// longer than faults can delay a message.
+	// IDMemory is how long nodes accept retries with the same write ID in plans with Aging set. Tombstones
+	// are garbage-collected only after that time. It is far longer than a client's retries take, and longer
+	// than faults can delay a message.
 	IDMemory = 20 * time.Second
-	// maxAgingFault is the maximum duration of a fault in an aging plan.
+	// maxAgingFault is the maximum duration of a fault in a plan in which values expire and tombstones are
+	// garbage-collected.
 	maxAgingFault = 3 * time.Second
 	// MinTTL is the shortest TTL that nodes accept.
 	MinTTL = coordinator.MinTTL
@@ -247,8 +249,8 @@ func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	}
 }
 
-// HasClockFaults reports whether the plan makes a clock jump or drift. Such a plan cannot become an aging
-// plan.
+// HasClockFaults reports whether the plan makes a clock jump or drift. Such a plan cannot have Aging set,
+// because clocks decide when data expires.
 func (p Plan) HasClockFaults() bool {
 	return slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
 }

@@ -16,8 +16,8 @@ func TestDrawIsDeterministic(t *testing.T) {
 	}
 }
 
-// Every scene must occur in some plans, and must leave the plan's other operations unchanged. A restricted
-// configuration gets no scene.
+// Every scripted scenario must occur in some plans, and must leave the plan's other operations unchanged. A
+// Config that restricts the operations or faults must get no scenario.
 func TestScenesAreAdded(t *testing.T) {
 	forgets := []FaultKind{PowerCut, Blackout, Wipe, Rollback, SyncError}
 	for _, scene := range Scenes() {
@@ -27,7 +27,7 @@ func TestScenesAreAdded(t *testing.T) {
 			if !slices.Equal(p.Ops[:len(bare.Ops)], bare.Ops) {
 				t.Fatalf("seed %d: the scene %s changes the plan's other operations", seed, scene)
 			}
-			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the scene "recovered" adds no operations
+			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the scenario that restores another cluster's backup adds no operations
 				played++
 			}
 			has := func(kinds ...FaultKind) bool {

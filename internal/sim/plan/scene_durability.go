@@ -6,11 +6,11 @@ import (
 )
 
 // buildLost lets one replica miss a write and a second replica lose it, and then makes the third unreachable.
-// The replica that lost its data may have caught up from the third before that. Catching up only from the
-// replica that missed the write must not count.
+// The second may have caught up from the third before that, but catching up only from the first must not make
+// it count toward read quorums.
 //
-// In a cluster of three, the roles follow the node order, because a node can restart if it reaches only its
-// witness, which is the next node.
+// In a cluster of three, the roles follow the node order, because a node can restart if it reaches only the
+// next node.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {
@@ -34,7 +34,7 @@ func (s *sceneBuilder) buildLost() {
 	missing, end := Isolate, swap+2*time.Second
 	if late {
 		swap = back + s.between(20*time.Millisecond, 600*time.Millisecond)
-		missing, end = Kill, swap+4*time.Second // a killed node refuses connections, so the victim does not wait for it
+		missing, end = Kill, swap+4*time.Second // a killed node refuses connections, so the recovering replica does not wait for it
 	}
 	s.addFault(0, swap, missing, behind, unreachable)
 	s.addFault(loss, back, kind, victim, unreachable).Key = 1 + s.key
@@ -91,9 +91,9 @@ func (s *sceneBuilder) buildHidden() {
 	}
 }
 
-// buildReplaced replaces a node's data directory with an empty one, and then starts the old directory again
-// at another address, sometimes while the new one is down. Clients then read through the old directory a
-// write that it cannot have, while the only other reachable replica has also missed that write.
+// buildReplaced replaces a node's data directory with an empty one, and then starts a process on the old
+// directory at another address, sometimes while the new one is down. Clients then read through that stale
+// process. It lacks the latest write, and so does the only other replica that it can reach.
 func (s *sceneBuilder) buildReplaced() {
 	owners := s.shuffledOwners()
 	victim, behind, unreachable := owners[0], owners[1], owners[2]

@@ -17,7 +17,7 @@ import (
 // that they can reach. In another, the writes are in flight while the layout changes.
 func (s *sceneBuilder) buildMoved() {
 	writers, readers := s.splitOwners()
-	for range 32 { // find a key not stored on machine 0, whose rebalancer must reach every node
+	for range 32 { // find a key not stored on machine 0, which leads rebalancing and must reach every node
 		if !slices.Contains(slices.Concat(writers, readers), 0) {
 			break
 		}
@@ -63,7 +63,7 @@ func (s *sceneBuilder) addSlowWrites(writers, readers []int) {
 	s.addReads(begun, end+time.Second, readers)
 }
 
-// addReads adds frequent reads of the scene's key through the given machines, between the times from and to.
+// addReads adds frequent reads of the scenario's key through the given machines, during the given period.
 func (s *sceneBuilder) addReads(from, to time.Duration, readers []int) {
 	for at := from; at < to; at += s.between(20*time.Millisecond, 100*time.Millisecond) {
 		read := s.addOp(at, Read, readers[s.rng.IntN(len(readers))], 2)
@@ -81,9 +81,9 @@ func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	}
 }
 
-// splitOwners divides the key's first three replicas, from before and after the next machine joins, into two
-// groups. old has the outgoing replica and one that remains. fresh has the new replica and the other one that
-// remains.
+// splitOwners considers the key's first three replicas before and after the next machine joins, and divides
+// them into two pairs. old is the outgoing replica and one that stays. fresh is the new replica and the other
+// one that stays.
 func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
@@ -110,9 +110,9 @@ func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	return old, fresh
 }
 
-// buildGuest lets a non-member, which is not notified of new layouts, serve reads after the key's replicas
-// have changed. The only replica of its outdated layout that it can reach is the one that has given up the
-// key.
+// buildGuest lets a non-member node serve reads after the key's replicas have changed. Non-members are not
+// notified of new ring layouts, so it contacts the old replicas. It can reach only the one that has given up
+// the key.
 func (s *sceneBuilder) buildGuest() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer, guest := s.Nodes, s.Nodes+1
@@ -142,16 +142,17 @@ func (s *sceneBuilder) buildStuck() {
 	s.addOp(10*time.Millisecond, Write, stay[0], 3)
 	s.addFault(50*time.Millisecond, 51*time.Millisecond, Join, newcomer, 0)
 	full, end := s.between(50*time.Millisecond, 100*time.Millisecond), s.between(20*time.Second, 32*time.Second)
-	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // leaves room for the node's metadata
+	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // the fill level still leaves room for the node's metadata
 	s.addFault(s.between(200*time.Millisecond, time.Second), end, Flap, 0, newcomer)
 	for at := end / 4; at < end; at += s.between(100*time.Millisecond, time.Second) {
 		s.addSingleReplicaRead(at, newcomer)
 	}
 }
 
-// buildSurplus lets only the outgoing and the new replica receive writes, after the other replicas have
-// merged from them. The old layout cannot retire yet, because machine 0 is down. After machine 0 has
-// returned, the new replica loses its disk, so the outgoing replica has the last copy.
+// buildSurplus makes a former replica hold the last copy of a write. During a topology change, only the
+// outgoing and the new replica receive writes, after the other replicas have merged from them. The old ring
+// layout cannot retire yet, because machine 0 is down. After machine 0 has returned, the new replica loses
+// its disk.
 func (s *sceneBuilder) buildSurplus() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
@@ -174,9 +175,9 @@ func (s *sceneBuilder) addSingleReplicaRead(at time.Duration, node int) {
 	read.Client, read.Context, read.R, read.Timeout = s.client+1, NoContext, 1, s.between(50*time.Millisecond, time.Second)|1
 }
 
-// chooseMovingKey moves the scene to a key for which one of the first three replicas changes when the next
-// machine joins. It returns the outgoing replica and the two that stay. If possible, none of them is machine
-// 0, which runs the rebalancer.
+// chooseMovingKey switches the scenario to a key for which one of the first three replicas changes when the
+// next machine joins. It returns the outgoing replica and the two that stay. If possible, none of them is
+// machine 0, which runs the rebalancer.
 func (s *sceneBuilder) chooseMovingKey() (leaving int, stay []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
@@ -212,11 +213,11 @@ func (s *sceneBuilder) buildParted() {
 	s.addFault(0, end, SplitCluster, 0, 0).Seed = one
 	for i, side := range sides {
 		if i == 1 && s.rng.IntN(4) == 0 {
-			break // the second side removes no node
+			break // in this variant, the second side of the network partition removes no node
 		}
 		at, victims := s.between(6*time.Second, 9*time.Second), sides[1-i]
 		if s.rng.IntN(4) == 0 {
-			victims &= victims - 1 // spare one node of the other side
+			victims &= victims - 1 // leave one node of the other side out of the removal
 		}
 		s.addFault(at, at+1, ForceRemove, s.pickNode(side), 0).Seed = victims
 	}
@@ -241,7 +242,7 @@ func (s *sceneBuilder) buildForked() {
 	}
 	side := one
 	if s.flipCoin() {
-		side |= 1 << newcomer // the joining node is on the first side
+		side |= 1 << newcomer // put the joining node on the first side of the network partition
 	}
 	s.addFault(splitAt, end, SplitCluster, 0, 0).Seed = side
 	for i, members := range sides {

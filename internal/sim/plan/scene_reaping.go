@@ -25,19 +25,20 @@ func (s *sceneBuilder) buildFolded() {
 	}
 }
 
-// addUpdate adds a write to all nodes with w=1 that sends the token of the client's latest reply.
+// addUpdate adds a write with w=1 that uses all nodes as replicas. It sends the context token of the client's
+// latest reply.
 func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o := s.addOp(at, Write, node, 1)
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite adds two writes. The first goes through the node that garbage collection asks last,
-// and reaches the other nodes late. That node may in turn receive the second write and the garbage collection
-// round late.
+// addDelayedFirstWrite adds two writes that race with a garbage collection round. The first goes through the
+// node that the round asks last, and reaches the other nodes late. That node may in turn receive the second
+// write and the round late.
 //
 // In one variant, a node that is waiting for the first write loses its disk, before or after the last node
-// has confirmed the round. It may then restart without a connection to the reaper, which is the node that
-// drives the round.
+// has confirmed the round. It may then restart without a connection to the node that drives the round (the
+// argument reaper).
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()

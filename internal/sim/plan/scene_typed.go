@@ -30,8 +30,7 @@ func (s *sceneBuilder) buildCounted() {
 	}
 }
 
-// buildCopied lets one client set a hash field while procedures of two other clients copy it to another
-// field.
+// buildCopied lets one client set a hash field while two other clients atomically copy it to another field.
 func (s *sceneBuilder) buildCopied() {
 	for range 4 + s.rng.IntN(12) {
 		at := s.between(0, 6*time.Second)
@@ -41,14 +40,15 @@ func (s *sceneBuilder) buildCopied() {
 			o.Client += client
 			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
 			if kind == CopyField {
-				o.Large = s.flipCoin() // Large makes the procedure list all fields instead of reading one
+				o.Large = s.flipCoin() // Large makes the copy operation list all hash fields instead of reading one
 			}
 		}
 	}
 }
 
-// buildTaken lets clients take numbers concurrently while the key's first two replicas cannot reach each
-// other. Both replicas then run procedures, and the third decides which of them gets the lease.
+// buildTaken lets clients take sequence numbers from a key concurrently while its first two replicas cannot
+// reach each other. Both replicas then try to run the operations, and the third decides which of them gets
+// the lease to do so.
 func (s *sceneBuilder) buildTaken() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -70,8 +70,8 @@ func (s *sceneBuilder) buildTaken() {
 	}
 }
 
-// addLostReply adds a procedure that the first replica runs, but whose reply a network partition may drop.
-// The forwarding node then retries at the next replica.
+// addLostReply adds an atomic operation that the key's first replica runs, but whose reply a network
+// partition may drop. The forwarding node then retries at the next replica.
 func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	node := s.rng.IntN(s.Nodes)
 	o := s.addOp(at, TakeNumber, node, 2)
@@ -82,9 +82,9 @@ func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	}
 }
 
-// buildHomed lets clients take numbers with procedures and increments through all nodes, in a bucket with
-// homes. Meanwhile the key's replicas fail, most often the first one, which is the home. Homes are turned on
-// either before the first operation or while clients increment.
+// buildHomed lets clients take sequence numbers from a key in a linearizable bucket, through all nodes.
+// Meanwhile the key's replicas fail, most often the first one, which orders its writes. The bucket is made
+// linearizable either before the first operation or while clients increment.
 func (s *sceneBuilder) buildHomed() {
 	s.HomedKey = s.key + 1
 	layout := initialView(s.Nodes).Newest()
@@ -102,18 +102,18 @@ func (s *sceneBuilder) buildHomed() {
 		for client := range 3 {
 			o := s.addOp(at+s.between(0, 8*time.Millisecond), Increment, s.rng.IntN(s.Nodes), 2)
 			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
-			if !switched && s.flipCoin() { // before homes are on, a procedure could overwrite unseen increments
+			if !switched && s.flipCoin() { // until the bucket is linearizable, TakeNumber could overwrite concurrent increments
 				o.Kind = TakeNumber
 				continue
 			}
-			o.HasWriteID = !switched && s.flipCoin() // a home cannot answer a retry from before homes were on
+			o.HasWriteID = !switched && s.flipCoin() // retries are not deduplicated across the switch to a linearizable bucket
 			o.Retry = o.HasWriteID && s.flipCoin()
 		}
 	}
 	s.addOwnerFaults(owners[:3])
 }
 
-// buildListed lets clients push and pop list elements through all nodes, in a bucket with homes, while the
+// buildListed lets clients push and pop list elements through all nodes, in a linearizable bucket, while the
 // list's replicas fail.
 func (s *sceneBuilder) buildListed() {
 	s.HomedKey = s.key + 1
@@ -130,7 +130,7 @@ func (s *sceneBuilder) buildListed() {
 	for range 6 + s.rng.IntN(10) {
 		shift(s.between(0, 8*time.Second))
 	}
-	for range 2 { // isolate or kill the home in the middle of a change
+	for range 2 { // isolate or kill the replica that orders writes, in the middle of a list operation
 		at := s.between(0, 7*time.Second)
 		shift(at)
 		at += s.between(0, 12*time.Millisecond)

@@ -13,7 +13,7 @@ import (
 // clients, and the seed chooses its timing and the roles of the nodes.
 type Scene string
 
-// The scenes. README.md of package sim describes them in more detail.
+// These are the scripted scenarios. README.md of package sim describes them in more detail.
 const (
 	SceneLost   Scene = "lost"   // a read reaches one replica that lost a write and one that missed it
 	SceneKept   Scene = "kept"   // the only replica with a write loses it, while a fallback node has it
@@ -24,25 +24,25 @@ const (
 	SceneZoned    Scene = "zoned"    // a zone is partitioned while clients use per-zone quorums
 	SceneMoved    Scene = "moved"    // a key's replicas change while some of them are unreachable
 	SceneParted   Scene = "parted"   // the sides of a network partition remove each other, then reconnect
-	SceneGuest    Scene = "guest"    // a non-member with an outdated layout serves reads
-	SceneStuck    Scene = "stuck"    // a joining node can neither copy its data nor report that
+	SceneGuest    Scene = "guest"    // a non-member with an outdated ring layout serves reads
+	SceneStuck    Scene = "stuck"    // a joining node can neither copy its data nor report that it is behind
 	SceneSurplus  Scene = "surplus"  // a former replica has the last copy of a write
-	SceneForked   Scene = "forked"   // both sides of a network partition change the layout, then reconnect
+	SceneForked   Scene = "forked"   // both sides of a network partition change the ring layout, then reconnect
 	SceneCounted  Scene = "counted"  // several clients change a counter and hash fields under one key
 	SceneHidden   Scene = "hidden"   // a key is written again while disk corruption hides its record
 	SceneResized  Scene = "resized"  // a bucket's n changes, and some nodes miss the change
-	SceneTaken    Scene = "taken"    // procedures hand out numbers while replicas are partitioned
-	SceneCopied   Scene = "copied"   // procedures copy a hash field while a client changes it
+	SceneTaken    Scene = "taken"    // clients take sequence numbers from a key while its replicas are partitioned
+	SceneCopied   Scene = "copied"   // clients atomically copy a hash field while another client changes it
 	SceneSaved    Scene = "saved"    // a backup is taken while only fallback nodes have a write
 	SceneStepped  Scene = "stepped"  // one clock is wrong and jumps while values expire
 
 	SceneRecovered Scene = "recovered" // another cluster's backup is restored during garbage collection
-	SceneHomed     Scene = "homed"     // clients take numbers from a key with a home while replicas fail
+	SceneHomed     Scene = "homed"     // clients take sequence numbers from a linearizable key while replicas fail
 	SceneListed    Scene = "listed"    // clients push and pop at both ends of a list while replicas fail
 	SceneRevived   Scene = "revived"   // a rolled-back disk has a value whose tombstone was garbage-collected
 )
 
-// Scenes returns all scenes.
+// Scenes returns all scripted scenarios that a plan can include.
 func Scenes() []Scene {
 	return []Scene{
 		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest,
@@ -63,8 +63,8 @@ func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 	}
 }
 
-// withScene returns the plan, in many cases with a scene added that is compatible with the plan's faults. If
-// cfg names scenes, half of all plans get one of them.
+// withScene returns the plan, often with a scripted scenario added that is compatible with its faults. If cfg
+// names scenarios, half of all plans get one of them.
 func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	candidates := cfg.Scenes
 	if candidates == nil && cfg.Ops == 0 && cfg.Faults == nil && cfg.Workloads == nil {
@@ -80,8 +80,8 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	if !plays || len(candidates) == 0 || p.Nodes < 3 {
 		return p
 	}
-	p.Keys += 1 + rng.IntN(32) // the scene uses the last key, so this varies its partition
-	span := p.Length           // doubled below, so that half of these scenes start after most other faults
+	p.Keys += 1 + rng.IntN(32) // the scenario uses the last key, so a random key count varies its partition
+	span := p.Length           // range of the scenario's start time; doubling it starts half of them after most faults
 	if !p.Aging {
 		span *= 2
 	}
@@ -104,9 +104,9 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene gives each of the listed scenes a chance in plans that would otherwise have no scene. It
-// returns the candidate scenes and whether to play one. Each listed scene has its own random generator, so
-// that appending a scene to the list does not change plans that already have one.
+// chooseRareScene gives a fixed list of rare scenarios a chance in plans that would otherwise have none. It
+// returns the candidate scenarios and whether to play one. Each rare scenario has its own random generator,
+// so that appending one to the list does not change plans that already have one.
 func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
@@ -192,8 +192,8 @@ func (s *sceneBuilder) addOp(at time.Duration, kind OpKind, node, w int) *Op {
 	return &s.Ops[len(s.Ops)-1]
 }
 
-// addFault adds a fault between the times from and to of the scene. The caller may adjust it through the
-// returned pointer.
+// addFault adds a fault whose beginning and end are relative to the start of the scenario. The caller may
+// adjust it through the returned pointer.
 func (s *sceneBuilder) addFault(from, to time.Duration, kind FaultKind, node, other int) *Fault {
 	s.Faults = append(s.Faults, Fault{
 		At: s.start + from, For: to - from, Kind: kind, Node: node, Other: other, Size: s.rng.Float64(), Seed: s.rng.Uint64(),
