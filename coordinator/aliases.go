@@ -24,13 +24,13 @@ type (
 	Stats = fanout.Stats
 )
 
-// Replica counts.
+// The type of a request's quorum size.
 type (
 	// Count is the r or w of a request: how many replicas must reply.
 	Count = quorum.Count
 )
 
-// Request options, writes, and the parts of items and listings that also travel between nodes.
+// Types for request options, writes, collection items and key listings. Nodes also send these to each other.
 type (
 	// Options holds the settings that every request may choose, such as n, r and w.
 	Options = message.Options
@@ -44,7 +44,7 @@ type (
 	Put = message.Put
 	// PutResult is the result of a successful [Put].
 	PutResult = message.PutResult
-	// Op is one operation of a mutation.
+	// Op is one operation, such as set or remove, of a [Mutation].
 	Op = message.Op
 	// OpDone is the result of an [Op].
 	OpDone = message.OpDone
@@ -52,19 +52,19 @@ type (
 	Item = message.Item
 	// Precondition restricts the kinds of data that a key may hold for a mutation to succeed.
 	Precondition = message.Precondition
-	// Range selects items of one kind by name.
+	// Range selects a range of names in one of a key's collections, such as its hash fields.
 	Range = message.Range
-	// Page holds the records of the first items of a [Range].
+	// Page holds the stored records of the first collection items in a [Range].
 	Page = message.Page
-	// ItemCount is a replica's count of a key's items of one kind.
+	// ItemCount is one replica's count of the items in one of a key's collections.
 	ItemCount = message.ItemCount
-	// Presence summarizes the data that a client can see under a key.
+	// Presence says how many values, and which kinds of collections, a client can see under a key.
 	Presence = message.Presence
 	// Procedure is a request to run code, such as a Redis script, atomically on a key.
 	Procedure = message.Procedure
-	// ReadSet records the data that a procedure has read.
+	// ReadSet records the data that a [Procedure], such as a script, has read, to detect concurrent changes.
 	ReadSet = message.ReadSet
-	// ItemRead holds the timestamp that an item had when a procedure read it.
+	// ItemRead holds the timestamp that a collection item had when a [Procedure], such as a script, read it.
 	ItemRead = message.ItemRead
 )
 
@@ -80,15 +80,15 @@ type (
 	GetResult = read.GetResult
 	// Value is one sibling in the result of a [Get].
 	Value = read.Value
-	// Query is a request to read a key's value and some of its items.
+	// Query is a request to read a key's value and some items of its collections, such as hash fields.
 	Query = read.Query
 	// QueryResult is the result of a [Query].
 	QueryResult = read.QueryResult
-	// Entry is a key's value, or one of its items, as a client sees it.
+	// Entry is a key's value, or one item of its collections, as a client sees it.
 	Entry = read.Entry
-	// EntryPage holds the visible items of a [Range].
+	// EntryPage holds one page of the collection items in a [Range], without removed or expired ones.
 	EntryPage = read.EntryPage
-	// Absence describes the records of a key that has no visible data.
+	// Absence tells whether a key without visible data was deleted, has expired or never existed.
 	Absence = read.Absence
 	// ScoreQuery is a request to read the members of a sorted set by score.
 	ScoreQuery = read.ScoreQuery
@@ -100,7 +100,7 @@ type (
 	ReplicaState = read.ReplicaState
 )
 
-// Listings.
+// Types for listing the keys of a bucket.
 type (
 	// List is a request to list the keys of a bucket.
 	List = list.List
@@ -110,9 +110,9 @@ type (
 	ListedKey = list.ListedKey
 )
 
-// Mutations of items.
+// Types for changing the items of collections, such as set members and hash fields.
 type (
-	// Mutation is a request to change a key's value and items atomically.
+	// Mutation is a request to change a key's value and collection items atomically.
 	Mutation = write.Mutation
 	// MutationResult is the result of a successful [Mutation].
 	MutationResult = write.MutationResult
@@ -122,13 +122,13 @@ type (
 
 // Procedures: code, such as a Redis script, that runs on a replica of its key.
 type (
-	// Runner interprets the bodies of procedures.
+	// Runner executes the code of procedures, such as Redis scripts.
 	Runner = home.Runner
-	// Txn gives a running procedure access to its key.
+	// Txn is the transaction through which a procedure, such as a script, reads and writes its key.
 	Txn = home.Txn
-	// Effect is a side effect of a procedure outside the store, such as publishing messages.
+	// Effect is a side effect of a script or command outside the store, such as publishing messages.
 	Effect = home.Effect
-	// KeyState is the state of a key when a procedure first accesses it.
+	// KeyState is the state of a key when a procedure, such as a script, first accesses it.
 	KeyState = home.KeyState
 )
 
@@ -172,17 +172,18 @@ var (
 	LocalQuorum = quorum.LocalQuorum
 )
 
-// ErrChanged reports that a key has changed since a procedure read it, so the procedure must run again.
+// ErrChanged reports that a key has changed since a procedure, such as a script, read it. The procedure must
+// run again.
 var ErrChanged = message.ErrChanged
 
-// EntryOf returns the visible value of a record, ignoring versions that were written before the expiry cutoff
-// over. See [read.EntryOf].
+// EntryOf returns the value that a client sees in the record r. Versions that were written before the
+// timestamp in the argument over count as expired. See [read.EntryOf].
 func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Entry, last kv.Version) {
 	return read.EntryOf(name, r, policy, over)
 }
 
-// VisibleValues returns the values that a read of r returns at the time now, and whether r holds a tombstone.
-// A counter is returned as the first value, with a dot that r does not hold.
+// VisibleValues returns the values that a client sees in the record r at the given time, and whether r holds
+// a tombstone. If r holds a counter, its total is the first value, under a synthetic dot (write version).
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	return read.Visible(policy, r, now)
 }

@@ -17,7 +17,7 @@ import (
 
 // Request is one query or mutation of a batch, with its result.
 type Request struct {
-	IsMutation bool // the request is Mutation, not Query
+	IsMutation bool // if set, the field Mutation holds the request; otherwise the field Query does
 	Query      Query
 	Mutation   Mutation
 
@@ -32,11 +32,10 @@ type Request struct {
 	write       *home.Write
 }
 
-// batch holds the state of one call of [Coordinator.Batch].
-//
-// One goroutine sends all requests before it waits for the first. The transport can then carry the mutations
-// to each home (the replica that orders a key's writes) in one write, and the home's store commits them
-// together. A request that fails, is late or needs a second round continues in its own goroutine.
+// batch holds the state of one call of [Coordinator.Batch]. One goroutine sends all requests before it waits
+// for any reply. That lets the transport send all mutations for one node in one network write, and lets that
+// node commit them together. A request that fails, is late or needs a second round trip continues in its own
+// goroutine.
 type batch struct {
 	*Coordinator
 
@@ -83,7 +82,8 @@ func (b *batch) runUnbatched(r *Request) {
 	})
 }
 
-// beginMutation sends a mutation to the home of its key. It returns false if the mutation must run unbatched.
+// beginMutation sends a mutation to its key's home, the replica that orders the key's writes. It returns
+// false if the mutation must run unbatched.
 func (b *batch) beginMutation(r *Request) bool {
 	if r.Mutation.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
@@ -122,9 +122,9 @@ func (b *batch) completeMutation(r *Request) {
 	r.MutationResult, r.Err = b.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
 }
 
-// nodeFetch holds the queries of a batch that go to one node. They travel in one message, because with a
-// message for each key a pipelined GET costs 1.5 times as much. Each query reads exactly as many replicas as
-// it needs, so there is no tally: it either gets all their replies or runs unbatched.
+// nodeFetch holds the queries of a batch that go to one node. They travel in one message, because a message
+// for each key makes a pipelined GET cost 1.5 times as much. Each query goes to exactly as many replicas as
+// it needs. If one of them does not reply, the query runs again outside the batch.
 type nodeFetch struct {
 	to       kv.NodeID
 	queries  []*Request
@@ -184,7 +184,7 @@ func (b *batch) fetchAll() {
 	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
-		if len(calls.Results) > 0 { // the local reply is usually ready, so other replicas can omit identical records
+		if len(calls.Results) > 0 { // the local reply usually arrives first; other replicas can then omit records that equal it
 			calls.Open--
 			b.handleReplies(<-calls.Results, 0)
 		}
@@ -205,8 +205,8 @@ func (b *batch) fetchAll() {
 	b.awaitFetches(calls, begun, hedgeDelay)
 }
 
-// awaitFetches collects the replies. If a node is late and the hedge budget allows it, the queries that wait
-// for that node run unbatched and read all replicas.
+// awaitFetches collects the replies to the batched reads. If a node is late and the budget for hedged reads
+// allows it, the queries that wait for that node run again outside the batch, on all replicas.
 func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, hedgeDelay time.Duration) {
 	timer := b.AcquireTimer(hedgeDelay)
 	defer b.ReleaseTimer(timer)

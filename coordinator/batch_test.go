@@ -110,7 +110,7 @@ func TestBatchHedgesSlowNode(t *testing.T) {
 			w.checkWithin(50*time.Millisecond, "a batch of queries", errs, begun)
 			n.setFault(nodeFault{})
 			w.sleep(time.Minute)
-			for range 10 { // refill the hedge budget for the next round
+			for range 10 { // earn back the budget for hedged reads before the next iteration
 				queryEach(w.nodes[0], keys)
 			}
 		}
@@ -120,7 +120,7 @@ func TestBatchHedgesSlowNode(t *testing.T) {
 	})
 }
 
-// A node that was slow is probed again, even if all reads are batched.
+// A node that was slow gets latency probes, which detect its recovery, even if all reads are batched.
 func TestBatchProbesSlowNode(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		slow := w.nodes[1]
@@ -147,7 +147,8 @@ func TestBatchWithStuckStore(t *testing.T) {
 	})
 }
 
-// A batch that removes the last item of many keys clears their expiries concurrently.
+// Removing a key's last collection item also clears its expiry. A batch that does so for many keys clears the
+// expiries concurrently.
 func TestBatchClearsExpiries(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const keys = 64
@@ -256,7 +257,7 @@ func TestBatchUnderRandomFaults(t *testing.T) {
 	})
 }
 
-// An unresponsive home delays a batch no more than it delays a single mutation.
+// An unresponsive home (a key's leader replica) delays a batch no more than it delays a single mutation.
 func TestBatchWithSilentHome(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -273,8 +274,8 @@ func TestBatchWithSilentHome(t *testing.T) {
 	})
 }
 
-// If the store of a home is stuck, the next replicas take over the mutations that other nodes forwarded to
-// it.
+// If the store of a home (a key's leader replica) is stuck, the next replicas take over the mutations that
+// other nodes forwarded to it.
 func TestBatchWithStuckHomeStore(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

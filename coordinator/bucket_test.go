@@ -85,7 +85,7 @@ func TestLastWriteWins(t *testing.T) {
 			t.Errorf("the reader's context does not cover the hidden value: %+v", got.Token)
 		}
 		w.sleep(time.Minute)
-		a.checkRead() // the older value does not reappear when the later one expires
+		a.checkRead() // the older value must not reappear when the later one expires
 		a.mustPut(put("milk"))
 		b.mustPut(Put{Key: key, Tombstone: true})
 		if got := a.checkRead(); !got.Deleted {
@@ -149,7 +149,7 @@ func TestReadsAfterANewN(t *testing.T) {
 func TestWritesAfterANewN(t *testing.T) {
 	for _, c := range []struct {
 		before, since int
-		first, end    int // the replicas in [first, end) are unreachable
+		first, end    int // the replicas from the index first up to, but excluding, the index end are unreachable
 	}{{3, 5, 0, 2}, {5, 3, 2, 5}} {
 		runWorld(t, 5, func(w *world) {
 			w.createBucket(bucket.Change{Properties: bucket.Properties{N: c.before}}, bucket.Change{Properties: bucket.Properties{N: c.since}})

@@ -136,8 +136,8 @@ func TestConditionNeedsAQuorum(t *testing.T) {
 	})
 }
 
-// A conditional write copies the siblings that the read quorum holds into the coordinating replica, including
-// their external values.
+// A conditional write copies the siblings that its read quorum holds to the coordinating replica, including
+// large values that are stored outside the record.
 func TestConditionCopiesSiblingValues(t *testing.T) {
 	for _, f := range []nodeFault{{}, {badValue: true}, {noValue: true}} {
 		runWorld(t, 3, func(w *world) {
@@ -160,7 +160,8 @@ func TestConditionCopiesSiblingValues(t *testing.T) {
 	}
 }
 
-// A conditional write is not applied if no replica can deliver the external values of its siblings.
+// A conditional write is not applied if no replica can deliver the key's large sibling values, which are
+// stored outside the record.
 func TestConditionWithoutValues(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -177,7 +178,8 @@ func TestConditionWithoutValues(t *testing.T) {
 	})
 }
 
-// A retry returns the dot of the first attempt, and its context covers only its own value.
+// A retried write returns the dot (version) of its first attempt, and a causal context that covers only its
+// own value.
 func TestRepeatedAttempt(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		id := w.writeID()
@@ -246,8 +248,8 @@ func TestWriteIDForgotten(t *testing.T) {
 		if got := owners[1].mustGet(Get{}); len(got.Values) != 1 || slices.Contains(valuesOf(got), "first") {
 			t.Errorf("values %q", valuesOf(got))
 		}
-		// A node whose clock is behind generates ids older than the ones that the record has forgotten. The
-		// node knows that they are new, so the write is accepted.
+		// A node whose clock is behind generates write ids that look too old to check for duplicates. The
+		// write must still be accepted, because the node knows that it has just generated the id.
 		w.skew = -time.Minute
 		owners[4].mustPut(Put{Key: key, Value: []byte("late clock"), Token: token})
 		owners[1].checkRead("late clock")
@@ -276,7 +278,7 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
-				return // the first attempt is unreachable, so it suffices that the retry succeeded
+				return // the first attempt's node is unreachable, so check only that the retry succeeded
 			}
 			w.nodes[0].checkRead("v")
 			w.nodes[1].checkRead("v")

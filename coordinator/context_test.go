@@ -4,8 +4,8 @@ import (
 	"testing"
 )
 
-// A client's context covers a write that the coordinator of its next write lacks. The coordinator fetches
-// that write from any node that may hold it, so that a late retry of the first write does not bring it back.
+// A client's causal context covers an earlier write that the coordinator lacks. The coordinator must fetch
+// that write from another node, so that a late retry of it is recognized and cannot bring the old value back.
 func TestContextSeenElsewhere(t *testing.T) {
 	one := Options{N: 1, W: One}
 	for _, tt := range []struct {

@@ -9,7 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Count is correct both when the replicas agree, and when they differ so that the items must be read.
+// Count returns the right number of collection items, whether the replicas hold the same items or different
+// ones.
 func TestCountOfItems(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		ctx := context.Background()
@@ -45,7 +46,7 @@ func TestCountOfItems(t *testing.T) {
 	})
 }
 
-// After a key has expired, Count includes only the items that were added later.
+// After a key has expired, Count includes only the collection items that were added later.
 func TestCountAfterExpiry(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		ctx := context.Background()

@@ -36,8 +36,8 @@ func mustPutCart(t *testing.T, n *node, p Put) PutResult {
 	return done
 }
 
-// In a bucket that keeps siblings, a value that was written without seeing the counter becomes its sibling,
-// until a write replaces both.
+// In a bucket that keeps siblings, a value that is written concurrently with a counter's increments becomes a
+// sibling of the counter, until a write replaces both.
 func TestValueAsSiblingOfCounter(t *testing.T) {
 	for _, text := range []string{"80", "hello"} {
 		runWorld(t, 3, func(w *world) {

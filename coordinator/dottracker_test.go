@@ -12,15 +12,15 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// dotTracker records which nodes know the write id of each dot. It watches for writes whose clock covers a
-// dot without knowing that id, which is allowed only while no node that knows the id is reachable. A late
-// retry of the covered write then appears as a sibling of the write that replaced it.
+// dotTracker records, for each dot (write version), which nodes know the id of that write. It detects a write
+// that replaces a version without knowing its id. That is allowed only while no node that knows the id is
+// reachable, because a late retry of the replaced write then comes back as a sibling.
 type dotTracker struct {
 	mu           sync.Mutex
 	dots         map[vclock.Dot]*dotInfo
 	names        map[kv.WriteID]string // the name (content type) of each write, by id
 	reachability map[kv.NodeID]reachability
-	covered      map[string]dotInfo // the writes that were covered without their ids being known, by name
+	covered      map[string]dotInfo // writes that were replaced by a node that did not know their ids, by name
 	violations   []string
 }
 
@@ -81,8 +81,8 @@ func (w *dotTracker) onFault(node kv.NodeID, f nodeFault) {
 	}
 }
 
-// onAssign checks a write that turned the record old into next on the node at. Only the members of that
-// node's view count as reachable.
+// onAssign checks that a write replaced no version whose id it could have learned from a reachable node. The
+// arguments are the writing node, its cluster view, and the record before and after the write.
 func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -91,7 +91,7 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 			continue
 		}
 		name := w.names[k.id]
-		if _, before := w.covered[name]; before { // the node may have merged a record that already covered the dot
+		if _, before := w.covered[name]; before { // an earlier write replaced this version, and the node may only have merged the result
 			continue
 		}
 		reachable := func(h holder) bool {
@@ -106,8 +106,9 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 	}
 }
 
-// wasReachable reports whether the holder has been reachable for longer than a request lasts, and already
-// knew the id when the search for it began. A search takes at most [fanout.MaxRescueDelay].
+// wasReachable reports whether the node h could have told a coordinator a write's id. It must have been
+// reachable for a whole request, and have known the id before the coordinator's search, which takes at most
+// [fanout.MaxRescueDelay].
 func (w *dotTracker) wasReachable(h holder) bool {
 	now := w.reachability[h.node]
 	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay

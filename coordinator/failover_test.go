@@ -23,7 +23,8 @@ func (w *world) termsBegun() (n uint64) {
 	return n
 }
 
-// incrementField increments a hash field. At a home, such a write goes through the group's log record.
+// incrementField increments a hash field. In a linearizable bucket, such a write goes through the key's
+// commit log record.
 func incrementField(n *node) error {
 	add := Op{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}
 	_, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add}})
@@ -40,8 +41,8 @@ func runProcedure(n *node) error {
 	return err
 }
 
-// A home is not replaced merely because it is busy. All nodes are overloaded here: messages wait for 100 ms,
-// and updates for 500 ms in the queue of each store.
+// A home (a key's leader replica) is not replaced merely because it is busy. All nodes are overloaded here:
+// messages wait for 100 ms, and updates for 500 ms in the queue of each store.
 func TestBusyHomeIsKept(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -72,8 +73,8 @@ func TestBusyHomeIsKept(t *testing.T) {
 	})
 }
 
-// A home that refuses requests because it is overloaded is not replaced. The requests succeed if it recovers
-// soon, and otherwise fail as overloaded.
+// A home (a key's leader replica) that refuses requests because it is overloaded is not replaced. The
+// requests succeed if it recovers soon, and otherwise fail as overloaded.
 func TestOverloadedHomeIsKept(t *testing.T) {
 	full := &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "the queue is full"}
 	for sender := range 3 {
@@ -94,7 +95,8 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 	}
 }
 
-// Clients of every live node get their replies within half a second when the home stops or its disk hangs.
+// Clients of every live node get their replies within half a second when a key's home (leader replica) stops
+// or its disk hangs.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	faults := map[string]nodeFault{
 		"stopped":               {silent: true},
@@ -113,8 +115,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	}
 }
 
-// checkFailover makes the home fail under load, and checks the latency of all requests. The fault lasts
-// longer than senders avoid a failed node, so they try the old home again.
+// checkFailover makes a key's home (leader replica) fail under load, and checks the latency of all requests.
+// The fault outlasts the time for which nodes avoid a failed home, so they also try it again.
 func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool) {
 	w.hasHomes, w.procedures = true, addTenProcedures
 	senders := w.owners(cart)
@@ -143,7 +145,8 @@ func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool)
 	clients.Wait()
 }
 
-// A stopped home is replaced even if every single request times out before the failover delay.
+// A stopped home (a key's leader replica) is replaced even if each request times out before the failover
+// delay has passed.
 func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -159,8 +162,8 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	})
 }
 
-// A home replies to probes, but one request hangs there. The home is replaced only after it stops serving
-// other requests too.
+// A home (a key's leader replica) replies to probes, but one request hangs there. It must be replaced only
+// after it stops serving other requests too.
 func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -191,7 +194,8 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	})
 }
 
-// A new home finishes copying a large collection even if that takes longer than the timeout of any request.
+// A key's new home (leader replica) finishes copying a large collection from the other replicas, even if that
+// takes longer than any request's timeout.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -226,7 +230,8 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	})
 }
 
-// A request whose time runs out while the home begins its term fails with a timeout, and not with an internal error.
+// A request whose time runs out while a replica is becoming the key's home (leader) fails with a timeout, not
+// with an internal error.
 func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 	for sender := range 2 {
 		runWorld(t, 3, func(w *world) {

@@ -11,7 +11,8 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// This file implements items, leases and procedures for the nodes of the in-memory test cluster.
+// This file implements collection items, key leases and procedures (scripts) for the nodes of the in-memory
+// test cluster.
 
 func (n *node) storeRecord(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 	n.slots[slot] = r
@@ -122,7 +123,8 @@ func (n *node) sumDigests(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 	return sum
 }
 
-// storeAtomically merges all records of a store request, and checks its exclusive values for siblings.
+// storeAtomically merges all records of a store request. It reports an error if an exclusive (set-if-absent)
+// value then has a concurrent sibling.
 func (n *node) storeAtomically(req message.StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()

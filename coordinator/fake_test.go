@@ -30,10 +30,10 @@ type world struct {
 	inFlight  sync.WaitGroup // requests in flight, including those that their sender has abandoned
 	tracker   *dotTracker
 	procedure func(ctx context.Context, t *Txn, body []byte) ([]byte, error)
-	hasHomes  bool   // all buckets are linearizable (have homes)
+	hasHomes  bool   // all buckets are linearizable: one replica, the home, orders a key's writes
 	switched  kv.HLC // when the bucket was last changed
 
-	// runs a batch of procedures; if nil, procedure runs them one at a time
+	// runs a batch of scripts; if nil, the field procedure runs them one at a time
 	procedures func(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error)
 
 	mu     sync.Mutex
@@ -55,7 +55,7 @@ type node struct {
 	writeSeq   int
 	blobs      map[blobAt][]byte
 	reap       map[uint16]uint64 // the round of tombstone garbage collection, by partition
-	epochs     map[uint16]uint64 // the latest known epoch of a home, by partition
+	epochs     map[uint16]uint64 // the latest known epoch (leader term number), by partition
 	leases     message.LeaseTable
 	fault      nodeFault
 	faultSince time.Time      // when fault was set
@@ -80,20 +80,20 @@ type nodeFault struct {
 	silent      bool          // messages to the node are dropped
 	unconnected bool          // like silent, and no connection to the node is established
 	slow        time.Duration // delay before each request is served
-	slowValue   time.Duration // delay before each request for an external value is served
+	slowValue   time.Duration // delay before each request for a large value is served
 	loseReply   bool          // requests are served, but the connection breaks before the reply
-	recovering  bool          // the node is not in sync
+	recovering  bool          // the node may have lost data, and has not caught up yet
 	suspected   bool          // gossip reports the node as dead
-	viewFails   bool          // the node fails to store a new view
+	viewFails   bool          // the node fails to store a new cluster view
 
 	queue  time.Duration // delay before the store starts an update
 	disk   time.Duration // duration of each commit
-	hangs  bool          // the store completes nothing during queue and disk; otherwise it is only busy
+	hangs  bool          // the delays in queue and disk look like a hanging store, not like a busy one
 	commit error         // returned by every commit
 	reject error         // returned by the store instead of accepting an update
 
-	badValue bool // external values are delivered corrupted
-	noValue  bool // external values are missing
+	badValue bool // large values, stored outside their records, are delivered corrupted
+	noValue  bool // large values, stored outside their records, are missing
 }
 
 var errConnRefused = errors.New("connection refused")
@@ -138,8 +138,8 @@ func (w *world) Run(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, err
 	return oneByOne(w.procedure)(ctx, t, bodies)
 }
 
-// oneByOne adapts a single procedure to the interface for batches. Each call runs only the first body of the
-// batch.
+// oneByOne adapts a function that runs one procedure (script) to the interface for batches. Each call runs
+// only the first procedure of the batch.
 func oneByOne(procedure func(context.Context, *Txn, []byte) ([]byte, error)) func(context.Context, *Txn, [][]byte) ([][]byte, error) {
 	return func(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error) {
 		reply, err := procedure(ctx, t, bodies[0])
@@ -337,7 +337,7 @@ func (n *node) Assign(req message.AssignRequest) error {
 	}
 	runAfter(f.queue, func() {
 		seq, err := n.decide(req, f)
-		if err != nil && f.hangs { // a real store reports a refusal before it commits
+		if err != nil && f.hangs { // like a real store, report a refused update without waiting for the disk
 			req.Done(err)
 			return
 		}
@@ -454,8 +454,8 @@ func (n *node) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) 
 	return nil
 }
 
-// checkEpoch refuses a request whose epoch is lower than the latest known one, and otherwise records the
-// epoch. The caller must hold n.mu.
+// checkEpoch refuses a request whose epoch (leader term number) is lower than the latest known one, and
+// otherwise records the epoch. The caller must hold n.mu.
 func (n *node) checkEpoch(partition uint16, number uint64) error {
 	if known := n.epochs[partition]; n.world.hasHomes && number < known {
 		return &message.StaleHomeError{Epoch: known}
@@ -488,8 +488,8 @@ func (n *node) takeReports() []string {
 	return reports
 }
 
-// update performs a read-modify-write of one slot. apply is called with n.mu held. A failed commit starts a
-// new session, as it does in a real store.
+// update performs a read-modify-write of one stored record. apply is called with n.mu held. A failed commit
+// starts a new store session, as a restart would; a real store does the same.
 func (n *node) update(slot kv.Slot, apply func(old kv.Record, session uint64) (kv.Record, []kv.Blob, error), done func(error)) {
 	f := n.currentFault()
 	decide := func() error {
@@ -637,7 +637,8 @@ func (n *node) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest
 	return roundTrip(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.serveValue(req) })
 }
 
-// forwardTo asynchronously runs do on another node, after that node has checked the fence.
+// forwardTo asynchronously runs the function do on another node, if that node has the same cluster view as
+// the sender.
 func forwardTo[R any](
 	ctx context.Context, n *node, to kv.NodeID, kind string, f message.Fence, do func(context.Context, *node) (R, error), done func(R, error),
 ) {
@@ -696,8 +697,8 @@ func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 	return got
 }
 
-// checkFence learns the view that the fence carries, if any, and then fails unless the node's view matches
-// the fence.
+// checkFence fails unless the node's cluster view matches the sender's, which f identifies. If f carries a
+// whole view, the node learns it first.
 func (n *node) checkFence(f message.Fence) error {
 	if len(f.Full) > 0 {
 		v, err := ring.DecodeView(f.Full)

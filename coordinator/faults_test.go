@@ -225,7 +225,8 @@ func TestReadTimeout(t *testing.T) {
 	})
 }
 
-// The reply of a replica that is not in sync is merged, but does not count toward r.
+// The reply of a replica that is recovering from data loss is merged into the result, but does not count
+// toward r.
 func TestRecoveringOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -373,7 +374,7 @@ func TestUnknownOutcomeIsSticky(t *testing.T) {
 		owners[0].setFault(nodeFault{})
 		w.checkSame("values", valuesOf(owners[0].mustGet(Get{Options: Options{R: All}})), values("v"))
 	})
-	// The same holds for an attempt that began under an older view and never replies.
+	// The outcome also stays unknown if an attempt began under an older cluster view and never replies.
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		owners[0].setFault(nodeFault{slow: time.Second})

@@ -28,7 +28,8 @@ func (p *fakeBudget) Reserve(n int) error {
 	return nil
 }
 
-// A read reserves memory before it fetches external values, because afterwards the memory is already in use.
+// A read reserves memory for large values before it fetches them, because afterwards the memory is already in
+// use.
 func TestGetReservesMemory(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		big := bytes.Repeat([]byte("big"), kv.InlineLimit)
@@ -152,9 +153,9 @@ func TestFloor(t *testing.T) {
 	})
 }
 
-// A read does not wait for a write in its floor that may have been garbage-collected since the token was
-// issued, provided that all replicas reply and are in sync. A token from the latest round of garbage
-// collection must still be satisfied.
+// A read does not wait for a write that the client's token covers if that write may have been
+// garbage-collected since, and all replicas reply and are in sync. If no garbage collection has run since the
+// token was issued, the read must still wait.
 func TestFloorMayHaveBeenReaped(t *testing.T) {
 	gone := vclock.Clock{{Actor: 77, Counter: 7}}
 	reaped := func(w *world, number uint64) []*node {
@@ -187,7 +188,8 @@ func TestFloorMayHaveBeenReaped(t *testing.T) {
 	})
 }
 
-// A read whose floor no replica can satisfy pauses between attempts, and so sends few messages.
+// If no replica has the writes that the client's token requires, a read pauses between attempts, and so sends
+// few messages.
 func TestFloorRetriesWithPauses(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		done := w.nodes[0].mustPut(putOf("v"))
@@ -202,8 +204,8 @@ func TestFloorRetriesWithPauses(t *testing.T) {
 	})
 }
 
-// If a replica cannot deliver an external value, the read tries the others, including replicas whose records
-// it did not read.
+// If a replica cannot deliver a large value (stored outside its record), the read tries the others, including
+// replicas whose records it did not read.
 func TestValueFromAnother(t *testing.T) {
 	for _, f := range []nodeFault{{badValue: true}, {noValue: true}, {slowValue: time.Minute}} {
 		runWorld(t, 3, func(w *world) {
@@ -259,8 +261,8 @@ func TestValueNobodyHas(t *testing.T) {
 	})
 }
 
-// If an external value is replaced after its record was read but before the value is fetched, the read starts
-// again.
+// If a large value, which is fetched separately from its record, is replaced between the two fetches, the
+// read starts again.
 func TestValueReplacedDuringRead(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -403,7 +405,7 @@ func TestExplain(t *testing.T) {
 			t.Error("n=99 was accepted")
 		}
 
-		// With two active layouts, the replicas of both are reported as owners.
+		// With two active ring layouts, as during rebalancing, the replicas of both are reported as owners.
 		v := w.addLayout(8)
 		for _, n := range w.nodes {
 			n.mustLearn(v)

@@ -14,15 +14,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// left and right are two keys of one group, and jobs is the key that represents that group.
+// left and right are two keys that can change together atomically. jobs is the key that represents their
+// group.
 var (
 	left  = kv.Key{Bucket: "jobs~one", Name: "a"}
 	right = kv.Key{Bucket: "jobs~one", Name: "b"}
 	jobs  = kv.Key{Bucket: "jobs~one", Name: "~"}
 )
 
-// pairProcedure returns left*1000+right. If the body is not empty, it also sets both keys to the number in
-// the body.
+// pairProcedure is a test script that returns the values of two keys as left*1000+right. If the body is not
+// empty, it also sets both keys to the number in the body.
 func pairProcedure(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
 	var values [2]int
 	var changes []Change
@@ -46,7 +47,8 @@ func pairProcedure(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
 	return reply, t.MutateAll(ctx, changes)
 }
 
-// Procedures on two keys of a group, mixed with writes of one of the keys, are linearizable.
+// Scripts that change two keys atomically stay linearizable when they are mixed with plain writes of one of
+// the keys.
 func TestGroupsChangeInOneStep(t *testing.T) {
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
@@ -75,8 +77,9 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// A change of two keys reaches only the home's disk, and that node returns after another home has written. No
-// part of the uncommitted change may become visible, and later replies must remain valid.
+// An atomic change of two keys reaches only the disk of their home (leader replica). That node returns after
+// another home has written. No part of the uncommitted change may become visible, and later replies must
+// remain valid.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		runWorld(t, 3, func(w *world) {
@@ -90,7 +93,7 @@ func TestLateChangeOfGroup(t *testing.T) {
 			synctest.Wait() // let background replication finish
 			owners[1].setFault(nodeFault{silent: true})
 			owners[2].setFault(nodeFault{silent: true})
-			run(owners[0], "2") // this change reaches only the home's own disk
+			run(owners[0], "2") // this change reaches only the leader replica's own disk
 			owners[0].setFault(nodeFault{refused: true, suspected: true})
 			owners[1].setFault(nodeFault{})
 			owners[2].setFault(nodeFault{})
@@ -111,8 +114,8 @@ func TestLateChangeOfGroup(t *testing.T) {
 	}
 }
 
-// A home that died during a change restarts, and learns the changes that another home has acknowledged in the
-// meantime.
+// A home (leader replica) dies during a change. After its restart, it must learn the changes that another
+// home has acknowledged in the meantime.
 func TestHomeOfGroupComesBack(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedure = true, pairProcedure
@@ -141,7 +144,8 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 	})
 }
 
-// A former home that does not know that it was replaced still serves its own clients correctly.
+// A former home (leader replica) that does not know that it was replaced still serves its own clients
+// correctly.
 func TestFormerHomeServesItsClients(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedure = true, pairProcedure
@@ -166,8 +170,8 @@ func TestFormerHomeServesItsClients(t *testing.T) {
 	})
 }
 
-// A repair delivers a key to a new home after a procedure has read the key there, but before the home has
-// caught up with it. The procedure must not return the stale value.
+// A script reads a stale key at a new home (leader replica). A repair then updates the key, before the home
+// compares it with a quorum. The script must still not return the stale value.
 func TestRepairWhileProcedureRuns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -183,8 +187,8 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		}
 		w.sleep(time.Minute) // until the write has left the log record, where the takeover would find it
 		owners[0].setFault(nodeFault{})
-		// Make the node take the group over first. A later takeover would run the procedure again, and hide a
-		// stale read.
+		// Make the node the leader of these keys first. If that happened later, the script would run again,
+		// which would hide a stale read.
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
 			t.Fatal(err)
 		}

@@ -19,12 +19,12 @@ import (
 
 func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
 
-// commitWithoutApply runs a write whose log record reaches the first two replicas, while its data records
-// reach only the home. The home then dies.
+// commitWithoutApply runs a write that is committed but not applied: its commit log record reaches two
+// replicas, but its data reaches only the home (leader replica). The home then dies.
 func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
 	w := owners[0].world
-	w.sleep(time.Second) // let earlier writes be applied and trimmed from the log record
+	w.sleep(time.Second) // let earlier writes be applied and removed from the commit log record
 	owners[2].setFault(nodeFault{silent: true})
 	owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 	time.AfterFunc(5*time.Millisecond, func() { owners[1].setFault(nodeFault{silent: true}) })
@@ -32,14 +32,14 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
 		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
-	w.sleep(3 * time.Second) // the round that would apply the write fails
+	w.sleep(3 * time.Second) // wait until the replication that would apply the write has failed
 	owners[0].setFault(nodeFault{refused: true, suspected: true})
 	owners[1].setFault(nodeFault{})
 	owners[2].setFault(nodeFault{})
 }
 
-// Concurrent writes to one group share their replication rounds, and leave no pending write in the log
-// record.
+// Concurrent writes that share a commit log record are replicated in batches, and leave no unapplied write in
+// that record.
 func TestBusyGroupBatchesSteps(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const writes = 200
@@ -76,7 +76,8 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 	})
 }
 
-// A write is acknowledged after one round if every read that must see it checks the log record, and otherwise after two.
+// A write is acknowledged after one replication round trip if all reads that must see it also check the
+// commit log record. Otherwise it takes two.
 func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
@@ -98,7 +99,7 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 				owners[0].RequireUpgrade = func(context.Context) error { return message.ErrOutdated }
 			}
 			var took time.Duration
-			for i := range 2 { // the first write also makes the node the home, so only the second is timed
+			for i := range 2 { // the first write also makes the node the key's leader, so only the second is timed
 				c.mutation.Ops = []Op{set(field("a"), strconv.Itoa(i))}
 				begun := time.Now()
 				if _, err := owners[0].Mutate(context.Background(), c.mutation); err != nil {
@@ -149,8 +150,8 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	})
 }
 
-// The replication round that applies one step (an atomic change) also commits the next step. Its log record
-// must still list the applied writes, because a repair can copy that record before a quorum has them.
+// One replication round both applies an atomic change and commits the next. Its commit log record must still
+// list the writes being applied, because a repair can copy that record before a quorum has them.
 func TestAppliedWritesStayListed(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -174,8 +175,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 	})
 }
 
-// A committed value of any size survives the death of its home, and a plain read does not return the previous
-// value.
+// A committed value of any size survives the death of its home (leader replica): an ordinary quorum read must
+// not return the previous value.
 func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	for _, size := range []int{1, kv.InlineLimit + 1, 1 << 20, 1<<20 + 1, ObjectBytes} {
 		runWorld(t, 3, func(w *world) {
@@ -221,9 +222,9 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 	})
 }
 
-// One replica replies to a read before two fields are changed atomically. Another replica has missed the
-// change, and replies after a repair has delivered one of the fields. Neither lists a pending write, and
-// merging their replies would show half of the change.
+// A read must not show half of an atomic change of two fields. One replica replies before the change. Another
+// has missed the change, and replies after a repair has delivered one of the fields. Neither reply shows that
+// a change is in flight.
 func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -250,8 +251,8 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	})
 }
 
-// Two homes have each left an uncommitted value on their own disk. Once a read has returned the older of the
-// two values, the other must not replace it, although it has the higher version.
+// Two successive homes (leader replicas) have each left an uncommitted value on their own disk. Once a read
+// has returned the older value, the other must not replace it, although it has the higher version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -281,9 +282,9 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A home has missed a write. It is not in sync when it compares its items with those of the other replicas,
-// but is in sync shortly afterwards. Its own reply did not count in the comparison, so it must still copy the
-// items.
+// A new home (leader replica) has missed a write. While it compares its collection items with the other
+// replicas, it is still recovering from data loss, so its own reply does not count. It must copy the missing
+// items even if it is marked as in sync right afterwards.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -299,7 +300,8 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		if err := owners[0].RaiseHomeEpoch(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
-		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) }) // in sync only after the Merkle leaves are compared
+		// end the node's recovery only after it has compared its Merkle leaves
+		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) })
 		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
@@ -348,7 +350,7 @@ func TestLargeSteps(t *testing.T) {
 }
 
 // An atomic change that takes longer to apply than the timeout still succeeds, runs once, and does not block
-// its group. If its home dies in the middle, the next home finishes it.
+// later writes. If its home (leader replica) dies in the middle, the next home finishes it.
 func TestLargeStepOutlastsTimeout(t *testing.T) {
 	const items = 12_000
 	for _, homeDies := range []bool{false, true} {
@@ -384,9 +386,9 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 	}
 }
 
-// On slow nodes, one round of a large atomic change may take longer than the timeout, and the home's disk may
-// lag behind the others. The home must continue, because the next home would start again and fail in the same
-// way.
+// On slow nodes, one replication round of a large atomic change may outlast the timeout, and the disk of the
+// home (leader replica) may lag behind the others. The home must continue, because a successor would start
+// again and fail in the same way.
 func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	const items = 3000
 	for _, slow := range []struct{ home, others nodeFault }{
@@ -417,7 +419,7 @@ func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	}
 }
 
-// Batched procedures whose changes cancel out, such as a push and a pop, do not run again when they are
+// Batched commands whose changes cancel out, such as a push and a pop, do not run again when they are
 // retried.
 func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
@@ -448,9 +450,9 @@ func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
 	})
 }
 
-// Before the bucket has homes, two replicas each apply the same increment. A repair merges the counter but
-// not the receipts that identify the duplicate. The first home must merge the receipts, or the increment
-// would stay counted twice.
+// Two replicas each apply the same increment, and the bucket is then made linearizable. A repair merges the
+// counter, but not the receipts (deduplication records) that reveal the duplicate. The key's first leader
+// must merge the receipts, so that the increment counts once.
 func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		runWorld(t, 3, func(w *world) {
@@ -481,7 +483,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	}
 }
 
-// A script that ran under a lease before the bucket had homes is not run again when it is retried at a home.
+// A script that ran before its bucket was made linearizable is not run again when it is retried afterwards.
 func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		runs := 0
@@ -506,7 +508,8 @@ func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 	})
 }
 
-// A replica that has not learned yet that the bucket has homes refuses a write that is meant for the home.
+// A replica that has not learned yet that the bucket is linearizable refuses a write that is meant for the
+// key's home (leader replica).
 func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		replica := w.owners(cart)[0]
@@ -526,7 +529,8 @@ func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 	})
 }
 
-// An increment that was applied before the bucket had homes is not applied again when it is retried afterwards.
+// An increment that was applied before its bucket was made linearizable is not applied again when it is
+// retried afterwards.
 func TestRetryAcrossTurningHomesOn(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		increment := Mutation{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
@@ -546,7 +550,7 @@ func TestRetryAcrossTurningHomesOn(t *testing.T) {
 	})
 }
 
-// largeProcedure returns a procedure that calls before, and then writes about 12 MiB.
+// largeProcedure returns a test script that calls the function before, and then writes about 12 MiB.
 func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, error) {
 	return func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 		before()
@@ -559,14 +563,14 @@ func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, 
 	}
 }
 
-// A large atomic change keeps the store of its home busy for seconds at a time, which looks like a hanging
-// disk. Requests that arrive meanwhile must not replace the home, because the next home would start the
-// change again and be replaced in turn.
+// A large atomic change keeps the store of its home (leader replica) busy for seconds, which looks like a
+// hanging disk. Requests that arrive meanwhile must not cause a failover, because the next home would start
+// the change again and be replaced in turn.
 func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	for name, c := range map[string]struct {
 		key    kv.Key
 		via    int  // the index of the replica that receives the other requests
-		avoids bool // that replica considers the home failed
+		avoids bool // the replica at the index via considers the leader failed
 	}{
 		"another key at the home":         {key: kv.Key{Bucket: cart.Bucket, Name: "other"}},
 		"the same key at another replica": {key: cart, via: 1},
@@ -606,8 +610,8 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	}
 }
 
-// By the time a large atomic change is acknowledged, a quorum has trimmed its writes from the log record, so
-// that the next home need not apply them again.
+// By the time a large atomic change is acknowledged, a quorum has removed its writes from the commit log
+// record, so that a later leader need not apply them again.
 func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

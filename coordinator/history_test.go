@@ -44,8 +44,8 @@ type faultEvent struct {
 	at      time.Duration
 	node    int
 	fault   nodeFault
-	session bool // the node's store begins a new session
-	learn   bool // the node learns a second layout
+	session bool // the node's store begins a new session, as after a restart
+	learn   bool // the node learns a second ring layout, as when rebalancing starts
 }
 
 type scenario struct {
@@ -117,7 +117,7 @@ type writeInfo struct {
 	put        Put
 	mayCover   map[string]bool // the values that the write's context may cover
 	covers     map[string]bool // the values that the write's context certainly covers
-	own        []string        // the client's earlier writes, which the floor of the context includes
+	own        []string        // the client's earlier writes, which a read with this write's context must reflect
 	overwrites bool            // the write is an overwrite, and may replace any value
 	acked      time.Time       // when the write was acknowledged; zero if it never was
 	n, w       int             // the n and w of the attempt that was acknowledged
@@ -191,7 +191,7 @@ func (p *testClient) get(a clientOp) {
 	if a.context {
 		p.own = r.own
 	} else {
-		p.own = nil // the new floor reflects only this read
+		p.own = nil // the read carried no context, so its token does not cover the client's own writes
 	}
 	for _, v := range got.Values {
 		r.values = append(r.values, v.Value.ContentType)

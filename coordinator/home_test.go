@@ -29,8 +29,8 @@ const (
 	addOne      command = iota // increments, and returns the new number
 	setNew                     // writes 100 if the key is empty, and returns 1 if it did
 	removeValue                // removes the value, and returns 1 if there was one
-	addTen                     // a procedure that adds 10 and returns the new number
-	readOnly                   // a read-only procedure that returns the number
+	addTen                     // a script that adds 10 and returns the new number
+	readOnly                   // a read-only script that returns the number
 	getExact                   // an exact (linearizable) read that returns the number
 	addBatched                 // like addOne, but batched with an increment of another key
 	numCommands                // the number of commands
@@ -70,8 +70,8 @@ var counterModel = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " returns ", output) },
 }
 
-// addTenProcedures runs a batch of procedures. Each adds ten, or only reads if its body is empty. The last
-// quarter of the batch is left for the next call.
+// addTenProcedures runs a batch of test scripts. Each adds ten to a counter, or only reads it if the script's
+// body is empty. The last quarter of the batch is left for the next call.
 func addTenProcedures(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error) {
 	got, _, err := openValue(ctx, t)
 	if err != nil {
@@ -345,8 +345,8 @@ func (n *node) repairFrom(from *node, only ...kv.Key) {
 
 var errDisk = errors.New("injected disk error")
 
-// A home orders writes without reading other replicas. After the first request for a key, each write takes
-// one round.
+// A key's home (leader replica) orders writes without reading other replicas. After the first request for the
+// key, each write takes one round trip.
 func TestHomeWritesInOneRound(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -366,8 +366,8 @@ func TestHomeWritesInOneRound(t *testing.T) {
 	})
 }
 
-// A key expires while a procedure increments it. The procedure must run again, or the old number would live
-// on without an expiry.
+// A key expires while a script increments it. The script must run again, or the old number would live on
+// without an expiry.
 func TestKeyExpiresDuringProcedure(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -420,8 +420,8 @@ func TestLateAttemptKeepsItsReply(t *testing.T) {
 	})
 }
 
-// A new home that finds items on only one replica replicates them again, even if the key has no record of its
-// own.
+// If a key's new home (leader replica) finds collection items on only one replica, it replicates them again,
+// even if the key has nothing but those items.
 func TestNewHomeLearnsItems(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -452,8 +452,8 @@ func hasRecord(n *node, key kv.Key) bool {
 	return false
 }
 
-// A change of several fields reaches only the home's disk, and that node returns later. The writes that
-// another home has acknowledged in the meantime must survive.
+// A change of several fields reaches only the disk of the home (leader replica), and that node returns later.
+// The writes that another home has acknowledged in the meantime must survive.
 func TestLateChangeOfSeveralFields(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -487,8 +487,8 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
-// A change of two fields is committed in the log record of a quorum, but applied only on the home. The next
-// home must apply it, or one field could later reappear without the other.
+// A change of two fields is in the commit log record of a quorum, but applied only on the home (leader
+// replica). The next home must apply it, or one field could later reappear without the other.
 func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	for next := 1; next <= 2; next++ {
 		runWorld(t, 3, func(w *world) {
@@ -505,7 +505,7 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 			if _, err := owners[0].Mutate(context.Background(), both); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(3 * time.Second) // the round that would apply the fields fails
+			w.sleep(3 * time.Second) // wait until the replication that would apply the fields has failed
 			owners[0].setFault(nodeFault{refused: true, suspected: true})
 			owners[1].setFault(nodeFault{})
 			owners[2].setFault(nodeFault{})
@@ -522,9 +522,9 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	}
 }
 
-// A procedure has changed one field only on its home, and a repair copies a single record from there. A retry
-// must take effect exactly once. The stored reply without the field would lose the change, and the field
-// without the reply would apply it twice.
+// A script's change of a field, and the reply that is stored to deduplicate retries, have reached only one
+// replica. A repair copies just one of the two records. A retry must take effect exactly once: the reply
+// without the field would lose the change, and the field without the reply would apply it twice.
 func TestReplyAndItemAreAtomic(t *testing.T) {
 	field := Item{Kind: kv.ItemHash, Name: "a"}
 	for _, c := range []struct {
@@ -556,7 +556,8 @@ func TestReplyAndItemAreAtomic(t *testing.T) {
 	}
 }
 
-// appendingTo returns a procedure that appends its body to an item, and returns the new value.
+// appendingTo returns a test script that appends its body to the collection item i, and returns the new
+// value.
 func appendingTo(i Item) func(context.Context, *Txn, []byte) ([]byte, error) {
 	return func(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
 		got, err := t.Query(ctx, Query{Items: []Item{i}})
@@ -569,7 +570,8 @@ func appendingTo(i Item) func(context.Context, *Txn, []byte) ([]byte, error) {
 	}
 }
 
-// A home that has missed a few changes of a large collection catches up without reading the whole collection.
+// A home (leader replica) that has missed a few changes of a large collection catches up without reading the
+// whole collection.
 func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -598,8 +600,8 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	})
 }
 
-// A key drops a large stored reply after a while, even if its sender, which may have been killed, has sent
-// nothing since.
+// A large reply that a key stores for retries is dropped after a while, even if its sender, which may have
+// been killed, never confirms it.
 func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -626,8 +628,8 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	})
 }
 
-// Under load, a second home for a key soon disappears. If every request that loses its home moved on to the
-// next replica, which takes a new epoch, three homes would depose each other for as long as the load lasts.
+// If two nodes both act as a key's home (leader replica) under load, one soon gives up. If every interrupted
+// request failed over to the next replica, three homes would depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -664,9 +666,9 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
-// A home that has replaced a live replica earlier in the preference list yields once it is deposed. Otherwise
-// the two homes would depose each other until a write happens to be caught in flight, and meanwhile other
-// requests would give up on the first replica too.
+// A node that has taken over as a key's home (leader) from a live replica earlier in the preference list must
+// yield once that replica deposes it. Otherwise the two would keep deposing each other, and other requests
+// would give up on the first replica too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -716,8 +718,8 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 	r.Replicas.Forward(ctx, to, req, done)
 }
 
-// A home that was paused receives a command long after another home has executed it and many others. The
-// command must not be executed again.
+// A paused home (leader replica) receives a command long after another home has executed it and many others.
+// The command must not be executed again.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -762,8 +764,8 @@ func TestRetryAfterReplyWasDropped(t *testing.T) {
 	})
 }
 
-// For two seconds, every attempt at a command has an unknown outcome, as happens while two homes depose each
-// other. The sender keeps retrying, and the command takes effect once.
+// For two seconds, every attempt at a command has an unknown outcome, as happens while two replicas compete
+// to lead its key. The sender must keep retrying, and the command must take effect once.
 func TestCommandInDoubtIsRetried(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true

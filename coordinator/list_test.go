@@ -176,7 +176,7 @@ func TestListErrors(t *testing.T) {
 	})
 }
 
-// A listing succeeds whether its coordinator knows an older or a newer layout than the other nodes.
+// A listing succeeds whether its coordinator knows an older or a newer ring layout than the other nodes.
 func TestListUnderAnotherView(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.putKeys("b", "a", "b", "c")

@@ -111,8 +111,8 @@ func TestMonotonicWider(t *testing.T) {
 	})
 }
 
-// If a replica knows a later round of tombstone garbage collection, a monotonic read reads the record again
-// under that round, so that the replica accepts it.
+// If a replica knows a later round of tombstone garbage collection, it refuses the result that a monotonic
+// read writes back. The read must then learn of that round, and read the record again.
 func TestMonotonicAfterReap(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -126,7 +126,7 @@ func TestMonotonicAfterReap(t *testing.T) {
 	})
 }
 
-// During a topology change, a monotonic read stores its result on a quorum of every active layout.
+// During a topology change, a monotonic read stores its result on a quorum of every active ring layout.
 func TestMonotonicInAllLayouts(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

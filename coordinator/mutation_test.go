@@ -115,8 +115,8 @@ func TestNoOpMutation(t *testing.T) {
 	})
 }
 
-// A mutation that changes nothing still fails if the local commit fails. That commit may have contained the
-// removal because of which the item appeared absent.
+// A mutation that changes nothing, such as removing an absent item, still fails if the local commit fails.
+// The item may have seemed absent only because of another removal in that failed commit.
 func TestNoOpMutationOnBrokenDisk(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		for _, n := range w.nodes {
@@ -209,7 +209,8 @@ func TestIncrementOfNonNumber(t *testing.T) {
 	})
 }
 
-// At most one of several concurrent exclusive writes succeeds, and in most runs exactly one does.
+// At most one of several concurrent exclusive (set-if-absent) writes succeeds, and in most runs exactly one
+// does.
 func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	const worlds = 150
 	holders := 0
@@ -245,8 +246,8 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	}
 }
 
-// A second attempt with the same write id, which a node sends when a replica is slow, never lets a second
-// client get the lock.
+// Clients take a lock by a set-if-absent write. A duplicate attempt with the same write id, which a node
+// sends when a replica is slow, must never let a second client get the lock.
 func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 	for seed := range trials.Of(300) {
 		runWorldSeed(t, 3, seed, func(w *world) {
@@ -281,8 +282,8 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 	}
 }
 
-// A retry succeeds if its first attempt still holds the lock, but not after the lock has passed to another
-// client.
+// A retried set-if-absent write that takes a lock succeeds if its first attempt still holds the lock, but not
+// after the lock has passed to another client.
 func TestExclusiveWriteIsRetried(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		lock := Op{Verb: VerbSet, Value: []byte("ann"), Exclusive: true}

@@ -20,14 +20,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// openValue opens the key of a procedure, and returns its value and its expiry time.
+// openValue reads the key of a script's transaction, and returns its value and its expiry time.
 func openValue(ctx context.Context, t *Txn) (own Entry, expiry int64, err error) {
 	got, err := t.Open(ctx)
 	own, _ = read.EntryOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
 }
 
-// increment is a read-modify-write procedure, which would lose updates if two ran concurrently.
+// increment is a read-modify-write script, which would lose updates if two ran concurrently.
 func increment(ctx context.Context, t *Txn, _ []byte) ([]byte, error) {
 	got, expiry, err := openValue(ctx, t)
 	if err != nil {
@@ -57,7 +57,7 @@ func TestProceduresAreSerialized(t *testing.T) {
 	})
 }
 
-// Procedures increment a counter while nodes fail. Each acknowledged procedure counts exactly once.
+// Scripts increment a counter while nodes fail. Each acknowledged script must count exactly once.
 func TestProceduresUnderFaults(t *testing.T) {
 	for seed := range trials.Of(60) {
 		runWorldSeed(t, 5, seed, func(w *world) {
@@ -102,7 +102,7 @@ func TestProceduresUnderFaults(t *testing.T) {
 			close(stop)
 			faults.Wait()
 			w.sleep(time.Minute)
-			mustMutate(t, w.nodes[0], set(item("x"), "")) // a mutation merges the records of a quorum
+			mustMutate(t, w.nodes[0], set(item("x"), "")) // any mutation makes this node merge the key's records from a quorum
 			shown, err := w.nodes[0].Query(context.Background(), Query{Key: cart, Options: Options{R: All}})
 			n, _ := strconv.Atoi(string(shown.Own.Data))
 			if err != nil || n < done || n > done+doubt {
@@ -123,7 +123,7 @@ func TestProcedureSeesOtherWrites(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			if runs++; runs == 1 { // a plain write arrives during the first run
+			if runs++; runs == 1 { // a plain write arrives during the script's first run
 				mustMutate(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // the write belongs to another client
 			}
 			return got.Data, tx.Mutate(ctx, []Op{set(Item{}, string(got.Data)+"!")}, ReadSet{Stamps: []kv.HLC{got.Stamp}})
@@ -138,10 +138,10 @@ func TestProcedureSeesOtherWrites(t *testing.T) {
 	})
 }
 
-// If the first replica fails to reply, the procedure is sent to the next one, and still runs only once.
+// If the first replica fails to reply, a script is sent to the next one, and still runs only once.
 func TestProcedureFailsOver(t *testing.T) {
 	for name, tt := range map[string]struct {
-		reply int // the size of the procedure's reply in bytes
+		reply int // the size of the script's reply in bytes
 		lost  nodeFault
 	}{
 		"the reply is lost":     {8, nodeFault{loseReply: true}},
@@ -179,8 +179,8 @@ func TestProcedureFailsOver(t *testing.T) {
 	}
 }
 
-// Procedures and plain mutations race to write an exclusive value. At most one succeeds, and no outcome is
-// unknown.
+// Scripts and plain mutations race to set a value if it is absent. At most one succeeds, and each learns for
+// certain whether it did.
 func TestExclusiveProcedures(t *testing.T) {
 	for seed := range uint64(50) {
 		runWorldSeed(t, 5, seed, func(w *world) {
@@ -229,8 +229,8 @@ func TestExclusiveProcedures(t *testing.T) {
 	}
 }
 
-// A procedure that wrote an exclusive value is retried after its reply was lost. The stored reply is valid
-// only if the value has no older concurrent sibling.
+// A script that set a value if absent is retried after its reply was lost. The retry may return the stored
+// reply only if the value has no older concurrent sibling.
 func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 	for _, rival := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
@@ -248,7 +248,7 @@ func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 				t.Fatalf("the first attempt: %q, %v", reply, err)
 			}
 			w.sleep(time.Second)
-			if rival { // as if the first attempt had died before it saw this value
+			if rival { // simulate a first attempt that died before it noticed this competing value
 				older, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1}, nil, 1, func() vclock.Actor { return 99 }, time.Time{})
 				for _, n := range w.nodes {
 					slot := n.slot(cart, 0)
@@ -263,7 +263,8 @@ func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 	}
 }
 
-// If a node dies while it runs a procedure, the next procedure waits until the node's lease has expired.
+// If a node dies while it runs a script, the next script on that key waits until the node's lease has
+// expired.
 func TestLeaseOutlivesItsHolder(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -296,7 +297,8 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 	})
 }
 
-// A procedure that times out or fails to read, before it has written anything, has the outcome not_applied.
+// A script that times out or fails to read, before it has written anything, is reported as certainly not
+// applied.
 func TestProceduresThatFailBeforeTheyWrite(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -322,8 +324,7 @@ func TestProceduresThatFailBeforeTheyWrite(t *testing.T) {
 	})
 }
 
-// Two replicas compete for the lease of a key. Neither starves the other, however many procedures it has
-// queued.
+// Two replicas compete for the lease of a key. Neither starves the other, however many scripts it has queued.
 func TestLeasesAreShared(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -364,7 +365,7 @@ func TestLeasesAreShared(t *testing.T) {
 	})
 }
 
-// Procedures that arrive while another is being committed are committed together.
+// Scripts that arrive while another is being committed are committed together in one batch.
 func TestProceduresAreBatched(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedures = true, addTenProcedures
@@ -385,7 +386,8 @@ func TestProceduresAreBatched(t *testing.T) {
 	})
 }
 
-// If several attempts at one procedure are queued at its home at the same time, only one of them runs.
+// If several attempts at one script are queued at the key's leader replica at the same time, only one of them
+// runs.
 func TestAttemptsAreNotStoredTogether(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedures = true, addTenProcedures

@@ -22,7 +22,8 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 	defer cancel()
 	done, err := c.Route(ctx, p, b.Factors)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
-		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.HasHomes { // the bucket became linearizable while the write was in flight
+		// retry through the key's leader if the bucket became linearizable during the write
+		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.HasHomes {
 			return c.PutAtHome(ctx, p, b)
 		}
 	}

@@ -321,8 +321,8 @@ func TestTokensChain(t *testing.T) {
 		}
 		w.nodes[0].mustPut(p)
 		w.nodes[0].checkRead("4")
-		// That also holds next to a tombstone that the client never saw, because a tombstone has no data to
-		// lose.
+		// Chained tokens also create no siblings next to a tombstone that the client never saw, because a
+		// tombstone has no data to lose.
 		other := kv.Key{Bucket: "b", Name: "other"}
 		w.nodes[0].mustPut(Put{Key: other, Tombstone: true})
 		one := w.nodes[1].mustPut(Put{Key: other, Value: []byte("1")})
@@ -374,7 +374,8 @@ func TestPutExternalValue(t *testing.T) {
 	})
 }
 
-// A write also sends the external values of older siblings to a replica that lacks them.
+// A write also sends the large values of older siblings, which are stored outside the record, to a replica
+// that lacks them.
 func TestPutSendsValuesThatAReplicaLacks(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -30,11 +30,13 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
-	return message.WithOutcome(err, kv.Unknown) // the mutation e itself was applied
+	// e itself was applied and only clearing the expiry failed, so do not report not_applied
+	return message.WithOutcome(err, kv.Unknown)
 }
 
-// Expire sets the TTL of a key and all its items, or removes it if after is 0. It returns the expiry time in Unix
-// milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The operations of e are ignored.
+// Expire sets the TTL of a key and all its collection items, or removes it if ttl is 0. It returns the expiry
+// time in Unix milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The
+// operations of e are ignored.
 func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration) (expiry int64, err error) {
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
@@ -54,11 +56,11 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 	return expiry, err
 }
 
-// Clear removes a key's data of the given kinds in several mutations, and returns the number of removed
-// entries. Kind 0 is the key's value, which should come last. A failed Clear can be repeated. The operations
-// of e are ignored, and its timeout applies to each mutation.
+// Clear removes a key's data of the given kinds (set, hash, and so on) in several mutations, and returns the
+// number of removed entries. Kind 0 is the key's value, which should come last. A failed Clear can be
+// repeated. The operations of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
-	if len(kinds) > 2 { // one read finds the kinds that exist, which saves a read for each absent kind
+	if len(kinds) > 2 { // one read finds which collections exist, which saves a read for each absent one
 		present, err := c.KindsOf(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
@@ -91,8 +93,8 @@ type clearer struct {
 	expiry   int64 // the key's expiry time after the latest mutation
 }
 
-// removeItems removes the items of a kind. It visits each name once, so items that are added meanwhile may or may not
-// be removed.
+// removeItems empties the key's collection of the given kind. It visits each name once, so items that are
+// added meanwhile may or may not be removed.
 func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.Query(ctx, Query{
@@ -131,7 +133,7 @@ func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
 	return nil
 }
 
-// partialError returns err with an unknown outcome if some items were already removed.
+// partialError returns err, marked as possibly applied if some items were already removed.
 func (s *clearer) partialError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || s.removed == 0 {

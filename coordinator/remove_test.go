@@ -115,7 +115,8 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 	})
 }
 
-// A delete with the token of an exclusive write releases that lock, but not a later lock of another client.
+// A set-if-absent write takes a lock. A delete with that write's token releases the lock, but not a later
+// lock of another client.
 func TestLocksAreReleasedByTheirToken(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		take := func(by string) (MutationResult, error) {

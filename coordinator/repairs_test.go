@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// missedBy returns the reports that a coordinator makes when the given replicas miss a write of the test key.
+// missedBy returns the hinted-handoff reports that a coordinator should make when the given replicas miss a
+// write of the test key.
 func (w *world) missedBy(owners ...*node) []string {
 	list := make([]string, 0, len(owners))
 	for _, o := range owners {
@@ -23,8 +24,8 @@ func (w *world) missedBy(owners ...*node) []string {
 	return list
 }
 
-// The coordinator reports each replica that did not acknowledge a write exactly once, after the write has
-// finished. It reports no other replica.
+// The coordinator reports, for hinted handoff, each replica that did not acknowledge a write. It must do so
+// exactly once, after the write has finished, and for no other replica.
 func TestMissed(t *testing.T) {
 	for name, wrong := range map[string]nodeFault{
 		"refused":      {refused: true},
@@ -129,7 +130,7 @@ func TestReadReportsStaleReplicas(t *testing.T) {
 	})
 }
 
-// raiseReap raises the node's reap number (its round of tombstone garbage collection) for the test key's
+// raiseReap advances the node to the given round of tombstone garbage collection, in the test key's
 // partition.
 func (n *node) raiseReap(to uint64) {
 	if err := n.Raise(n.world.t.Context(), n.slot(key, 0).Partition, to); err != nil {
@@ -142,8 +143,8 @@ func (n *node) reapNumber() uint64 {
 	return number
 }
 
-// If a replica knows a later round of garbage collection, the coordinator adopts that round, reads the record
-// again and resends it.
+// If a replica knows a later round of tombstone garbage collection, the coordinator advances to that round,
+// reads the record again and resends it.
 func TestStoreAfterReap(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	runWorld(t, 3, func(w *world) {
@@ -166,8 +167,8 @@ func TestStoreAfterReap(t *testing.T) {
 	})
 }
 
-// A write fails if its record must be resent after a round of garbage collection, but has disappeared from
-// the coordinator.
+// A write fails if its record must be resent after a round of tombstone garbage collection, but has
+// disappeared from the coordinator.
 func TestStoreReapedWrite(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -187,8 +188,8 @@ func TestStoreReapedWrite(t *testing.T) {
 	})
 }
 
-// A resend after a round of garbage collection waits for the local commit. Otherwise it would read the record
-// without the write.
+// A record that is resent after a round of tombstone garbage collection must be read after the local commit.
+// Otherwise it would lack the write.
 func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -207,8 +208,8 @@ func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	})
 }
 
-// The pre-read of a conditional write merges only replies from the latest round of garbage collection.
-// Replicas that are behind learn that round from the request.
+// The read that precedes a conditional write merges only replies from the latest round of tombstone garbage
+// collection. Replicas that are behind learn of that round from the request.
 func TestConditionAfterReap(t *testing.T) {
 	for _, missing := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
@@ -218,7 +219,7 @@ func TestConditionAfterReap(t *testing.T) {
 			synctest.Wait()
 			owners[0].setFault(nodeFault{})
 			owners[0].raiseReap(7)
-			if missing { // a replica that is not in sync cannot adopt the round, and is skipped
+			if missing { // a replica that has lost data cannot advance to the garbage collection round, and is skipped
 				owners[1].setFault(nodeFault{recovering: true})
 			}
 			p := putOf("w")
@@ -253,7 +254,7 @@ func TestSearchAfterReap(t *testing.T) {
 }
 
 // A disk that was rolled back still holds a value whose tombstone the other replicas have garbage-collected.
-// Its reap number is lower than theirs, so reads ignore its reply.
+// It reports an older garbage collection round than they do, so reads must ignore its reply.
 func TestReadIgnoresRolledBackDisk(t *testing.T) {
 	for _, restored := range []int{0, 1, 2} {
 		runWorld(t, 3, func(w *world) {
@@ -273,7 +274,8 @@ func TestReadIgnoresRolledBackDisk(t *testing.T) {
 				got := via.mustGet(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
 				w.checkSame("values", valuesOf(got), nil)
 			}
-			// With the same reap number as the other replicas, its reply is merged.
+			// Once the restored replica reports the same garbage collection round as the others, its reply is
+			// merged.
 			owners[restored].raiseReap(7)
 			for _, o := range owners {
 				if o != owners[restored] {

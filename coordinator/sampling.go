@@ -4,9 +4,9 @@ import (
 	"context"
 )
 
-// Sampler wraps a coordinator for the requests of clients. For one read in [whatif.SampleInterval], it also reads all
-// replicas, to estimate how other values of r would perform. The node's own reads, such as those of watchers
-// and procedures, bypass it because they would distort the estimate.
+// Sampler wraps a coordinator for the requests of clients. For one of every [whatif.SampleInterval] reads, it
+// also reads all replicas, to estimate how other values of r would perform. The node's internal reads, such
+// as those of watchers and scripts, bypass it because they would distort the estimate.
 type Sampler struct{ *Coordinator }
 
 // Get calls [Coordinator.Get], and samples the read if a sample is due.

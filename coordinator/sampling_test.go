@@ -18,7 +18,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// estimate waits for the samples in flight, and returns the what-if report for the samples of all nodes.
+// estimate waits for the sampled requests in flight. It returns the report, from all nodes' samples, of how
+// other values of r and w would perform.
 func (w *world) estimate() whatif.Report {
 	w.sleep(3 * time.Second)
 	all := make(whatif.Buckets)

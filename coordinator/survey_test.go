@@ -26,7 +26,8 @@ func (n *node) mustSurvey(width int) (replies []readrepair.Reply, from []string)
 	return replies, from
 }
 
-// A survey returns the record of every replica that replies in time, even if other replicas fail.
+// Survey, which read repair uses, returns the record of every replica that replies in time, even if other
+// replicas fail.
 func TestSurvey(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -55,7 +56,7 @@ func TestSurvey(t *testing.T) {
 	})
 }
 
-// A survey learns a newer layout from a replica, and then includes the replicas of both layouts.
+// If a replica knows a newer ring layout, Survey learns it, and then reads the replicas of both layouts.
 func TestSurveyOfTwoLayouts(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// addLayout returns the cluster's view with one more layout of size members. It starts the additional nodes
-// with that view, but does not tell the existing nodes.
+// addLayout returns the cluster's view with an additional ring layout that has the given number of members.
+// It starts the new nodes with that view, but does not tell the existing nodes.
 func (w *world) addLayout(size int) ring.View {
 	w.t.Helper()
 	v := w.nodes[0].View()
@@ -41,13 +41,13 @@ func (n *node) mustLearn(v ring.View) {
 	}
 }
 
-// If the coordinator and the replicas have different views, they converge on one view, and the write is
-// applied once.
+// If the coordinator and the replicas have different views of the ring, they converge on one view, and the
+// write is applied once.
 func TestViewsThatDiffer(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		// knows reports whether the i-th node of the preference list knows the new layout at the start. Node
-		// 4 receives the client's first request.
+		// knows reports whether the i-th node of the preference list knows the new ring layout at the start.
+		// Node 4 receives the client's first request.
 		knows func(i int) bool
 	}{
 		{"the contacted node is behind", func(i int) bool { return i != 4 }},
@@ -89,7 +89,7 @@ func TestViewsThatDiffer(t *testing.T) {
 	}
 }
 
-// Views with different concurrent layouts are merged.
+// If nodes know different ring layouts that were created concurrently, a request merges their views.
 func TestConcurrentLayouts(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		v := w.nodes[0].View()
@@ -107,8 +107,8 @@ func TestConcurrentLayouts(t *testing.T) {
 	})
 }
 
-// A replica that cannot store a new view fails its part of a request, and the other replicas still form a
-// quorum.
+// A replica that cannot store a new cluster view fails its part of a request, and the other replicas still
+// form a quorum.
 func TestReplicaThatCannotLearn(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -131,14 +131,15 @@ func TestReplicaThatCannotLearn(t *testing.T) {
 		}
 		w.checkError(e, kv.CodeQuorumUnreached, "", owners[1].name(), "no space left")
 
-		// A coordinator that cannot store the new view fails the write.
+		// A coordinator that cannot store the new cluster view fails the write.
 		e = owners[1].putError(withOptions(putOf("w"), Options{W: All}))
 		w.checkError(e, kv.CodeInternal, kv.Unknown, "no space left")
 	})
 }
 
-// In a cluster with fewer than n members, quorum and all refer to the replicas that exist, while a larger
-// number is refused. The record keeps the requested n, so that it gets more copies when the cluster grows.
+// In a cluster with fewer than n members, the values "quorum" and "all" for r and w refer to the replicas
+// that exist, while a larger number is refused. The record keeps the requested n, so that it gets more copies
+// when the cluster grows.
 func TestFewerMembersThanN(t *testing.T) {
 	for size := 1; size <= 3; size++ {
 		for _, count := range []Count{{}, Quorum, All} {
@@ -168,8 +169,8 @@ func TestFewerMembersThanN(t *testing.T) {
 	}
 }
 
-// A quorum is counted separately in every layout. Quorum reads and writes therefore overlap while a cluster
-// of any size grows, and no layout needs more than its own majority.
+// While a cluster grows, a quorum is counted separately in the old and the new ring layout. Quorum reads and
+// writes must overlap at any cluster size, and need no more than a majority in each layout.
 func TestQuorumsWhileGrowing(t *testing.T) {
 	for size := 1; size <= 5; size++ {
 		runWorld(t, size, func(w *world) {
@@ -197,7 +198,8 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 	}
 }
 
-// While a cluster grows, a request needs no more replies in the old layout than that layout has replicas.
+// While a cluster grows, a request needs no more replies in the old ring layout than that layout has
+// replicas.
 func TestGrowingCluster(t *testing.T) {
 	runWorld(t, 1, func(w *world) {
 		w.nodes[0].mustPut(withOptions(putOf("one"), Options{W: One}))
@@ -220,7 +222,8 @@ func TestGrowingCluster(t *testing.T) {
 	})
 }
 
-// If the layouts change after a write got its dot, the write must also reach w in the new layout.
+// If the ring layout changes while a write is being replicated, the write must also reach w in the new
+// layout.
 func TestLayoutChangesUnderAWrite(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -263,7 +266,7 @@ func TestNodeWithoutALayout(t *testing.T) {
 	})
 }
 
-// takeDown gives all nodes a layout in which the given nodes are marked as down.
+// takeDown gives all nodes a ring layout in which the given nodes are marked as down.
 func (w *world) takeDown(nodes ...*node) {
 	w.t.Helper()
 	prev := w.nodes[0].View().Active()[0]

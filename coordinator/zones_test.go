@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// setZones gives all nodes a layout in which the i-th letter is the zone of the i-th node. A dot means no
-// zone.
+// setZones gives all nodes a ring layout in which the i-th letter is the zone of the i-th node. A period
+// means no zone.
 func (w *world) setZones(letters string) {
 	w.t.Helper()
 	prev := w.nodes[0].View().Newest()

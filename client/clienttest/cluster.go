@@ -76,7 +76,7 @@ func (c *Cluster) Refuse(f func(method string, key kv.Key) *kv.Error) {
 	c.refuse = f
 }
 
-// injectedError returns the error that the function passed to Refuse has for a request, or nil.
+// injectedError returns the error that the test wants a request to fail with (see Refuse), or nil.
 func (c *Cluster) injectedError(method string, key kv.Key) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -92,7 +92,7 @@ func (c *Cluster) injectedError(method string, key kv.Key) error {
 		e.Outcome = kv.NotApplied
 	}
 	if e.RetryAfter == 0 {
-		e.RetryAfter = -1 // with 0, the node would make clients, and so tests, wait for a second
+		e.RetryAfter = -1 // send no Retry-After delay; 0 would select the default, and make tests wait for a second
 	}
 	return &e
 }
@@ -102,7 +102,7 @@ func (c *Cluster) Advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	to := time.Duration(c.ahead.Load()) + d
-	c.node.clock.Agree(-to, nil) // keep the time of day at the system clock, which clients use for write ids
+	c.node.clock.Agree(-to, nil) // offset the jump, so that write ids are still checked against the system clock that clients use
 	c.ahead.Store(int64(to))
 }
 

@@ -39,7 +39,7 @@ var defaults = coordinator.Defaults{N: 3, Timeout: 5 * time.Second}
 type node struct {
 	clock       *kv.Clock
 	store       *storage.Store
-	peers       *peer.Client // connects only to the node's own replica
+	peers       *peer.Client // client for calls between nodes; here it reaches only this node
 	coordinator *coordinator.Coordinator
 	watches     *watch.Hub
 	api         *api.Server
@@ -86,7 +86,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 	type repairs = admin.Repairs // the alias renames the embedded field, which would otherwise hide the method Repairs
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
-		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the cluster's clock, not by the time of day
+		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the test cluster's clock, which Advance moves
 		Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
 		Gate: access.NewGate(access.Config{
@@ -124,8 +124,8 @@ func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
 
 func (inspector) Checks() []schema.Check { return nil }
 
-// singleMember is the cluster state of one member that is always in sync. It implements [message.Cluster],
-// [peer.Views] and [replica.SyncTracker].
+// singleMember is a fixed membership state: the cluster has one node, which never lacks data. It implements
+// [message.Cluster], [peer.Views] and [replica.SyncTracker].
 type singleMember struct{ view ring.View }
 
 func (a singleMember) View() ring.View { return a.view }

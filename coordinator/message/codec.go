@@ -19,7 +19,7 @@ const messageVersion = 1
 // Size limits for the fields of decoded messages. The transport limits the size of a whole message.
 const (
 	maxFenceBytes = 16 << 20
-	maxBlobs      = 1 << 13 // an atomic write of fields with long names and large values can have thousands
+	maxBlobs      = 1 << 13 // large values per message; an atomic write of many hash fields can have thousands
 	maxValueBytes = 1 << 28
 	maxTextBytes  = 64 << 10
 	maxListItems  = 1 << 10
@@ -187,7 +187,7 @@ func DecodePutResult(b []byte) (PutResult, error) {
 }
 
 // readAnyDot is like [vclock.ReadDot] but accepts the zero dot. The result of a mutation carries the zero
-// dot, because a mutation has either several dots or none.
+// dot, because a mutation writes any number of records, each with its own dot.
 func readAnyDot(rd *wire.Reader) vclock.Dot {
 	d := vclock.Dot{Actor: vclock.Actor(rd.Uint64()), Counter: rd.Uvarint()}
 	if (d.Actor == 0) != (d.Counter == 0) {
@@ -340,7 +340,8 @@ func closeMessage(rd *wire.Reader, what string) error {
 	return nil
 }
 
-// AppendFence appends the message version and f, with which every fenced request begins.
+// AppendFence appends the message version and f, which identifies the sender's cluster view. Every request
+// that depends on the view begins with them.
 func AppendFence(dst []byte, f Fence) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.Digest)
 	return wire.AppendBytes(dst, f.Full)

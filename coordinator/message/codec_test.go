@@ -271,7 +271,8 @@ func TestMessagesRoundTrip(t *testing.T) {
 	}
 }
 
-// A forwarded write can carry additional replication factors, with or without operations before them.
+// A forwarded write can carry the additional replication factors that apply while a bucket's n changes. They
+// must survive encoding, whether or not the write has operations.
 func TestForwardCarriesFactors(t *testing.T) {
 	good, _ := goldenMessages()["forward-request"].(ForwardRequest)
 	good.Factors = 20

@@ -54,9 +54,9 @@ func (e *MissingBlobsError) Error() string {
 	return fmt.Sprintf("the request lacks %d external values", len(e.Dots))
 }
 
-// StaleReapError is returned by a replica that knows a later round of tombstone garbage collection (reaping)
-// than the round in which the record was read. Nothing was stored. The record may hold data that was
-// collected since, so the sender must adopt the round Number and read the record again.
+// StaleReapError is returned by a replica that has garbage-collected (reaped) tombstones since the sender
+// read the record. Nothing was stored, because the record could bring back deleted data. The sender must
+// learn of the collection round in the field Number, and read the record again.
 type StaleReapError struct{ Number uint64 }
 
 // Error implements the error interface.
@@ -64,17 +64,18 @@ func (e *StaleReapError) Error() string {
 	return fmt.Sprintf("the record was read before garbage collection round %d", e.Number)
 }
 
-// StaleHomeError is returned by a replica that knows a later epoch of the key's partition, which means that
-// another node has become the key's home (the replica that orders its writes). The request was not executed.
+// StaleHomeError is returned by a replica that knows a later epoch (leader term) of the key's partition.
+// Another node has thus become the key's home, the replica that orders its writes. The request was not
+// executed.
 type StaleHomeError struct{ Epoch uint64 }
 
 // Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// SiblingError reports that a value that was written exclusively has a concurrent sibling. Unlike other
-// errors, it means that the replica has stored the whole request.
+// SiblingError reports that the value of an exclusive (set-if-absent) write has a concurrent sibling. Unlike
+// other errors, it means that the replica has stored the whole request.
 type SiblingError struct {
-	Oldest bool // the exclusive value is older than all its siblings
+	Oldest bool // the request's value is older than all its siblings, and so wins the conflict
 }
 
 // BadRequest returns the error for an invalid request.
@@ -84,14 +85,14 @@ func BadRequest(format string, args ...any) *kv.Error {
 
 // The first byte of an encoded error identifies its type.
 const (
-	errorStale    = 1 // followed by the replica's view
+	errorStale    = 1 // followed by the replica's cluster view
 	errorNotOwner = 2
 	errorClient   = 3 // followed by the retry delay in ms, and a kv.Error as JSON
 	errorOther    = 4 // followed by the error text
-	errorBlobs    = 5 // followed by the dots of the missing values
-	errorReap     = 6 // followed by the replica's reap number
+	errorBlobs    = 5 // followed by the dots (versions) of the large values that the replica lacks
+	errorReap     = 6 // followed by the replica's tombstone garbage collection round
 	errorSibling  = 7 // followed by SiblingError.Oldest
-	errorHome     = 8 // followed by the epoch of the later home
+	errorHome     = 8 // followed by the epoch (term number) of the key's newer leader
 )
 
 // AppendError appends the encoding of an error in a reply.

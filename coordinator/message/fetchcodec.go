@@ -31,7 +31,8 @@ func (r ConditionalFetch) Append(dst []byte) []byte {
 	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.KnownDigest))
 }
 
-// FetchByHome is a [FetchRequest] whose encoding includes KnownDigest and the epoch of the sending home.
+// FetchByHome is a [FetchRequest] from a key's home (leader replica). Its encoding includes KnownDigest and
+// Epoch.
 type FetchByHome struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -48,7 +49,7 @@ func DecodeFetchByHome(b []byte) (FetchByHome, error) {
 	return FetchByHome(r), err
 }
 
-// StoreByHome is a [StoreRequest] whose encoding includes the epoch of the sending home.
+// StoreByHome is a [StoreRequest] from a key's home (leader replica). Its encoding includes Epoch.
 type StoreByHome struct{ StoreRequest }
 
 // Append appends the encoding of r.
@@ -149,20 +150,20 @@ func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 // maxFetches limits the number of keys in one batched fetch.
 const maxFetches = 1024
 
-// FetchRequests is a batch of fetches that go to one replica in one message. Their fences carry only the
-// digest of the view.
+// FetchRequests is a batch of fetches that go to one replica in one message. They identify the sender's
+// cluster view only by its digest, and never carry the whole view.
 type FetchRequests []ConditionalFetch
 
 // FetchReplies are the replies to [FetchRequests], in the same order.
 type FetchReplies []FetchReply
 
-// Append appends the encoding of all.
+// Append appends the encoding of the batch.
 func (all FetchRequests) Append(dst []byte) []byte { return appendEach(dst, all) }
 
 // DecodeFetchRequests reads what [FetchRequests.Append] writes.
 func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeConditionalFetch) }
 
-// Append appends the encoding of all.
+// Append appends the encoding of the batch.
 func (all FetchReplies) Append(dst []byte) []byte { return appendEach(dst, all) }
 
 // DecodeFetchReplies reads what [FetchReplies.Append] writes. The records share b's storage.

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// FuzzItemsAndHomes fuzzes the decoders of the messages for mutations, listings, procedures and homes.
+// FuzzItemsAndHomes fuzzes the decoders of the messages for collections, key listings, scripts and
+// linearizable buckets.
 func FuzzItemsAndHomes(f *testing.F) {
 	plain := goldenMessages()
 	fetch, found := goldenMessage[FetchRequest](plain, "fetch-request"), goldenMessage[FetchReply](plain, "fetch-reply")

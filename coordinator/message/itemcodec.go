@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// appendItemQuery appends the encoding of u, or nothing if u is nil. It follows the fields that release 0.1
-// knows, and is never sent to a node of that release.
+// appendItemQuery appends the encoding of the query u, or nothing if u is nil. The query goes at the end of a
+// message, and is never sent to a node of release 0.1, which cannot decode it.
 
 func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 	if u == nil {
@@ -34,13 +34,13 @@ func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.CountIfEmpty), u.Scores)
 	if u.Leaves != 0 { // never sent to a node whose release lacks this field
 		dst = append(dst, tagLeaves, u.Leaves)
-	} else if u.Recent { // likewise never sent to an older release
+	} else if u.Recent { // never sent to a node whose release lacks this field
 		dst = append(dst, tagRecent)
 	}
 	return dst
 }
 
-// Tags for the optional last field of an [ItemQuery], which only a key's home sends.
+// Tags for the optional last field of an [ItemQuery], which only a key's home (leader replica) sends.
 const (
 	tagLeaves = 1 // followed by [ItemQuery.Leaves]
 	tagRecent = 2
@@ -48,8 +48,8 @@ const (
 
 // Size limits for the item queries in a message.
 const (
-	// MaxItems limits the number of items in one message, including receipts, and the number of records in
-	// one page.
+	// MaxItems limits the number of collection items in one message, including the hidden ones that
+	// deduplicate retries. It also limits the number of records in one page.
 	MaxItems     = 4 * MaxOps
 	MaxRanges    = 16
 	maxSkip      = math.MaxInt32

@@ -32,7 +32,8 @@ func anyPage(t *rapid.T) Page {
 	return p
 }
 
-// itemMessages holds generators for the messages that are sent only to nodes which support items.
+// itemMessages holds generators for the messages that are sent only to nodes which support collections (sets,
+// hashes, and so on).
 var itemMessages = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), ItemQuery: &ItemQuery{

@@ -13,23 +13,25 @@ type ItemQuery struct {
 	Clock  kv.HLC // the sender's hybrid logical time, to which the replica advances its clock
 	Items  []Item
 	Ranges []Range
-	Counts []kv.ItemKind // the kinds of items to count
-	// CountIfEmpty makes the replica skip Counts if any of the other requested data exists.
+	Counts []kv.ItemKind // the kinds of collections whose items to count
+	// CountIfEmpty makes the replica count the collections in Counts only if none of the other requested data
+	// exists.
 	CountIfEmpty bool
 	Scores       *kv.Scores // the members of the sorted set to list, or nil
-	// Leaves, if not 0, requests the leaves of the partition's Merkle tree for the records whose replication
-	// factor is at least Leaves.
+	// Leaves, if not 0, requests the leaves of the partition's Merkle tree. Its value is a replication
+	// factor: the tree covers the records whose n is at least that.
 	Leaves uint8
-	// Recent makes the page of each range list the names of the items that the replica has stored most
-	// recently, newest first and without their records. The replica may omit any of them.
+	// Recent changes what the replica returns for each range: the names of the items that it has stored most
+	// recently, newest first and without their records. The list may be incomplete.
 	Recent bool
-	// ByHome is set when a node reads its own store and knows it to be up to date, as the home of a key does.
-	// Pages may then omit removed items, and counts by score must be exact. ByHome is not encoded.
+	// ByHome is set when a node reads its own store and knows it to be up to date, as a key's home (leader
+	// replica) does. Pages may then omit tombstones, and counts by score must be exact. ByHome is not
+	// encoded.
 	ByHome bool
 }
 
-// ShouldCount reports whether a replica must fill in the requested counts. found holds its other results for
-// u, and value says whether the key has a visible value on that replica.
+// ShouldCount reports whether a replica must count the collections that u lists in Counts. The argument found
+// holds the replica's other results for u, and value says whether the key has a visible value there.
 func (u *ItemQuery) ShouldCount(value bool, found *ItemResult) bool {
 	isVisible := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
@@ -42,17 +44,18 @@ func (u *ItemQuery) ShouldCount(value bool, found *ItemResult) bool {
 		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.DigestMatch || slices.ContainsFunc(p.Records, isVisible) })
 }
 
-// Range selects items of one kind, in the bytewise order of their names.
+// Range selects items of one collection, such as hash fields, in the bytewise order of their names.
 type Range struct {
 	Kind  kv.ItemKind
 	From  string // the inclusive lower bound of the names
 	To    string // the exclusive upper bound of the names; empty for no bound
 	Limit int    // the maximum number of records to return
-	// RandomStart, if not 0, is a random number from which each replica derives the position at which to
-	// start. If the replicas differ, the result may be stale, and the caller must read the items by name.
+	// RandomStart, if not 0, makes the range start at a random item, which each replica derives from this
+	// number. Replicas that hold different items may start at different names. The result may then be stale,
+	// and the caller must read the items by name.
 	RandomStart uint32
-	// Digest, if not 0, is the combined digest of the sender's own items of this kind. A replica with the
-	// same digest sets [Page.DigestMatch] and lists no items.
+	// Digest, if not 0, is a checksum of the sender's own copy of the collection. A replica with the same
+	// checksum sets [Page.DigestMatch] and lists no items.
 	Digest uint64
 }
 
@@ -82,7 +85,8 @@ type ItemResult struct {
 	Leaves        []merkle.Node // all leaves of the Merkle tree, if the query requested them
 }
 
-// Page holds the first items of a [Range], including removed items. More is set if more items may follow.
+// Page holds the first collection items of a [Range], including tombstones. More is set if more items may
+// follow.
 type Page struct {
 	Names   []string
 	Records []kv.Record
@@ -101,8 +105,8 @@ func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	return &t
 }
 
-// ForNode returns the query to send to a node. If self is set, the node is the sender, and the result omits
-// the digests of the ranges.
+// ForNode returns the query to send to a node. If self is set, the node is the sender itself, which must list
+// its items. The result then omits the checksums that let a replica skip the list.
 func (u *ItemQuery) ForNode(self bool) *ItemQuery {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
@@ -121,8 +125,8 @@ func (u *ItemQuery) IsAnsweredBy(found *ItemResult) bool {
 	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
 }
 
-// ItemCount is a replica's count of a key's items of one kind, with the XOR of their digests. If the replicas' digests
-// agree, the count is right. Otherwise the items must be read.
+// ItemCount is a replica's count of the items in one of a key's collections, with the XOR of their digests.
+// If the replicas' digests agree, the count is right. Otherwise the items must be read.
 type ItemCount struct {
 	kv.Items
 
@@ -140,8 +144,9 @@ func (p *Page) FindRecord(name string) kv.Record {
 	return kv.Record{}
 }
 
-// LogSummary returns the summary of the group's log record, which a replica appends after the requested items
-// (see [FetchRequest.WantsLogSummary]). asked is the number of requested items.
+// LogSummary returns the summary of the key's commit log record, which shows whether an atomic change is in
+// flight. A replica appends it after the requested items (see [FetchRequest.WantsLogSummary]). asked is the
+// number of requested items.
 func (f *ItemResult) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false

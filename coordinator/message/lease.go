@@ -8,21 +8,21 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// LeaseTime is how long a replica grants a lease on a key. If the holder dies, other procedures on the key
-// wait that long.
+// LeaseTime is how long a replica grants a lease on a key. If the holder dies, other scripts and commands
+// that need the lease wait that long.
 const LeaseTime = 2 * time.Second
 
 // MaxLeasePause is the longest pause before a node requests a lease again after a refusal.
 const MaxLeasePause = 64 * time.Millisecond
 
-// LeaseRequest asks a replica to grant or release the lease on a key. In a bucket without homes, a node must
-// hold that lease to run a procedure on the key.
+// LeaseRequest asks a replica to grant or release the lease on a key. In a bucket that is not linearizable, a
+// node must hold that lease to run a procedure (a script or command) on the key.
 type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
 	ID    uint64 // identifies the lease; random, and never zero
-	// Holder identifies the requesting process. A process runs its own procedures on a key one at a time, so
-	// it may get a new lease while it is still releasing the previous one.
+	// Holder identifies the requesting process. A process never uses two leases on a key at once, so it may
+	// get a new lease while its release of the previous one is still in flight.
 	Holder  uint64
 	Release bool // release the lease instead of acquiring it
 }
@@ -44,8 +44,8 @@ type LeaseTable struct {
 type grant struct {
 	id, holder uint64 // both are zero if nobody holds the lease
 	until      time.Time
-	// next is the process whose request was refused most recently, at refusedAt. It has priority over the
-	// current holder for the next lease.
+	// next is the process that was refused the lease most recently, at the time refusedAt. It gets the next
+	// lease before the current holder can.
 	next      uint64
 	refusedAt time.Time
 }

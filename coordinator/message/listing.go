@@ -37,23 +37,24 @@ type NameState struct {
 	Presence
 
 	Name   string
-	Digest uint64 // digest of the key's record and its items
+	Digest uint64 // digest of the key's value and collections
 }
 
-// Presence summarizes the data that a client can see under a key.
+// Presence says how many values, and which kinds of collections, a client can see under a key.
 type Presence struct {
 	Values int   // the number of siblings
-	Items  uint8 // one bit for each kind of item that the key has; see Has
+	Items  uint8 // one bit for each kind of collection (set, hash, and so on) that the key has; see Has
 }
 
-// KindUncertain marks a [Presence] that may overstate the key's data, so that the key must be read.
+// KindUncertain is a pseudo-kind whose bit marks a [Presence] as unreliable. The key may hold less data than
+// it says, and must be read to find out.
 const KindUncertain kv.ItemKind = 0
 
-// Has reports whether the key has items of the given kind.
+// Has reports whether the key has a non-empty collection of the given kind, such as a set or a hash.
 func (s Presence) Has(kind kv.ItemKind) bool { return s.Items&(1<<kind) != 0 }
 
-// With returns s with the bit for kind set. If known is false, it also marks s as uncertain. It ignores
-// receipts, which are internal items that clients do not see.
+// With returns s with the given kind of collection marked as present. If known is false, it also marks s as
+// uncertain. It ignores receipts, the hidden items that deduplicate retries.
 func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 	if kind == kv.ItemReceipt {
 		return s

@@ -61,7 +61,8 @@ func IsRefusal(err error) bool {
 	return isKV && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
-// WithOutcome returns a copy of err with the outcome o if err is a [kv.Error], and otherwise err itself.
+// WithOutcome returns a copy of err whose outcome (whether the write was applied) is o. It returns err itself
+// if err is not a [kv.Error].
 func WithOutcome(err error, o kv.Outcome) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome == o {
@@ -72,7 +73,8 @@ func WithOutcome(err error, o kv.Outcome) error {
 	return &changed
 }
 
-// WithoutOutcome removes the outcome from an error. Only the errors of writes have one.
+// WithoutOutcome clears the field of an error that says whether a write was applied. It is for the errors of
+// reads, which have no such outcome.
 func WithoutOutcome(err error) error { return WithOutcome(err, "") }
 
 // NotStarted marks err as an error that occurred before the write began, such as that of a preceding read.
@@ -108,9 +110,9 @@ func MarkInDoubt(err error, doubt bool) error {
 	return &unknown
 }
 
-// FinishError completes the error of a write for the client. It adds the write id, n and w, and gives an error of
-// unknown origin an unknown outcome. need is the number of replies that the write required, or zero if that is not
-// known.
+// FinishError completes the error of a write for the client. It adds the write id, n and w, and marks an
+// unexpected error as one after which the write may have been applied. need is the number of replies that the
+// write required, or zero if that is not known.
 func FinishError(err error, p Put, need int) error {
 	if _, stale := errors.AsType[*StaleViewError](err); err == nil || stale || errors.Is(err, ErrNotOwner) {
 		return err
@@ -139,7 +141,8 @@ func FinishError(err error, p Put, need int) error {
 	return e
 }
 
-// IsStaleView reports whether a replica has refused a request because its view differs.
+// IsStaleView reports whether a replica has refused a request because its cluster view differs from the
+// sender's.
 func IsStaleView(err error) bool {
 	_, stale := errors.AsType[*StaleViewError](err)
 	return stale

@@ -34,12 +34,12 @@ type Replicas interface {
 // Forwarder sends requests to another node, which coordinates them as a replica of the key.
 type Forwarder interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutResult, error))
-	// Run runs a procedure on the node. It fails with [ErrOutdated] if the node's release does not support
-	// procedures.
+	// Run runs a procedure (a script or command) on the node. It fails with [ErrOutdated] if the node's
+	// release does not support procedures.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
 	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
-	// Progress requests the node's [home.Sequencer.Progress]. It fails with [ErrOutdated] at a node of
-	// release 0.3.
+	// Progress asks a node how many requests it has completed as a leader: see [home.Sequencer.Progress]. It
+	// fails with [ErrOutdated] at a node of release 0.3.
 	Progress(ctx context.Context, to kv.NodeID, done func(uint64, error))
 }
 
@@ -54,26 +54,28 @@ type Connectivity interface {
 // Local gives access to this node's own replica. A coordinator can assign dots (the versions of writes) only
 // there.
 type Local interface {
-	// Assign runs req.Decide atomically on the records of all slots, provided that the node's view matches
-	// req.Fence. It calls req.Done once: when the changes are committed as durably as requested, or with the
-	// reason why they are not. If Assign itself returns an error, Decide did not run.
+	// Assign runs req.Decide as one atomic read-modify-write of the records in req.Slots, provided that the
+	// node's cluster view matches req.Fence. It calls req.Done once: when the changes are committed as
+	// durably as requested, or with the reason why they are not. If Assign itself returns an error, Decide
+	// did not run.
 	Assign(req AssignRequest) error
-	// Read returns the record in a slot, and the reap number (the round of tombstone garbage collection) that
-	// its partition had before the read.
+	// Read returns the record at a storage location, and the tombstone garbage collection round that its
+	// partition had reached before the read.
 	Read(slot kv.Slot) (kv.Record, uint64, error)
-	// Item returns the record of an item. sure is false if the disk may have lost the record, and the caller
-	// must then fetch it.
+	// Item returns the local record of a collection item. sure is false if the disk may have lost the record,
+	// and the caller must then fetch it.
 	Item(slot kv.Slot) (r kv.Record, sure bool)
-	// Sum returns the XOR of the digests of all items of a kind that this node holds under the slot's key. It
-	// returns zero if there are no items or too many, or if the sum is not known.
+	// Sum returns a checksum (the XOR of the items' digests) of this node's copy of one of a key's
+	// collections. It returns zero if there are no items or too many, or if the checksum is not known.
 	Sum(own kv.Slot, kind kv.ItemKind) uint64
-	// Kinds returns the kinds of visible items under the slot's key, ignoring items that were written before
-	// the expiry cutoff over. known is false if the items must be read to find out.
+	// Kinds returns the kinds of collections in which the key has visible items. Items written before the
+	// timestamp in the argument over count as expired. known is false if the items must be read to find out.
 	Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
-	// Raise durably raises the reap number of a partition to at least to.
+	// Raise durably records that a partition has reached at least the given round of tombstone garbage
+	// collection.
 	Raise(ctx context.Context, partition uint16, to uint64) error
-	// HomeEpoch returns the latest epoch of a home that this node knows for a partition. RaiseHomeEpoch
-	// durably raises it, so that the node refuses requests from earlier homes.
+	// HomeEpoch returns the latest epoch (leader term number) that this node knows for a partition.
+	// RaiseHomeEpoch durably raises it, so that the node refuses requests from earlier leaders.
 	HomeEpoch(partition uint16) uint64
 	RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error
 	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
@@ -83,25 +85,27 @@ type Local interface {
 // AssignRequest holds the arguments of [Local.Assign].
 type AssignRequest struct {
 	Slots      []kv.Slot // the storage locations to update, which all belong to one key
-	Fence      uint64    // the digest of the request's view
-	Epoch      uint64    // this node's epoch as the home of the partition; 0 without homes
+	Fence      uint64    // the digest of the cluster view that the request assumes
+	Epoch      uint64    // this node's term number as the partition's leader; 0 outside linearizable buckets
 	Durability Durability
 	Size       int  // the approximate number of bytes that the update adds
 	Removes    bool // the update only removes data
-	// Redundant is set if a quorum already holds the changes in a log record. They are then not synced,
-	// because losing them in a crash loses no data.
+	// Redundant is set if a quorum already holds the changes in a commit log record. They are then not synced
+	// to disk, because they can be recovered after a crash.
 	Redundant bool
 	// Decide computes the changed records, which are stored atomically. It must not block.
 	Decide func(at SlotState) ([]RecordChange, error)
 	Done   func(error)
 }
 
-// SlotState is a consistent snapshot of the slots of an [AssignRequest], which is passed to Decide.
+// SlotState is a consistent snapshot of the stored records that an [AssignRequest] updates. It is passed to
+// Decide.
 type SlotState struct {
-	Records []kv.Record // one record for each slot, in the same order
-	Session uint64      // the store's current session, in which new actors are created
-	// Reap is the partition's reap number at the time of the snapshot. Data that was read under a lower
-	// number must not be merged into the records, and the records must be sent under this number.
+	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order
+	Session uint64      // identifies this run of the store; new version vector actors belong to it
+	// Reap is the partition's tombstone garbage collection round at the time of the snapshot. Data that was
+	// read in an earlier round must not be merged into the records, because it could bring back deleted
+	// values. Requests that replicate the records must carry this number.
 	Reap uint64
 	// InSync is set if the node has not lost any data that it once stored.
 	InSync bool
@@ -120,9 +124,9 @@ type Repairs interface {
 
 // Cluster gives the coordinator the placement of keys and the liveness of nodes.
 type Cluster interface {
-	// View returns the layouts that this node knows.
+	// View returns the ring layouts that this node knows: one, or several during rebalancing.
 	View() ring.View
-	// Learn merges a peer's view into this node's view, and returns once the result is durable.
+	// Learn merges a peer's cluster view into this node's, and returns once the result is durable.
 	Learn(v ring.View) error
 	// Alive reports whether gossip believes the node to be alive. Requests still try a suspected node, but last.
 	Alive(id kv.NodeID) bool
@@ -134,6 +138,6 @@ type RecordChange struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	Dot     vclock.Dot // the write's dot in this record, if any; for an exclusive value, it may be that of an earlier attempt
-	Claim   vclock.Dot // the claim of this attempt at an exclusive write; see [kv.Author.Claim]
+	Dot     vclock.Dot // the write's version in this record, if any; a retried set-if-absent may reuse an earlier one
+	Claim   vclock.Dot // identifies this attempt at a set-if-absent write; see [kv.Author.Claim]
 }

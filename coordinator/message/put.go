@@ -36,15 +36,15 @@ type Put struct {
 	Ops          []Op
 	Precondition Precondition // must hold for Ops to be applied
 
-	// ReadSet and InitialSums are set only by the coordinator, for the writes of a procedure. They are not
-	// encoded.
+	// ReadSet and InitialSums let the writes of a script detect concurrent changes. Only the coordinator sets
+	// them, and they are not encoded.
 	ReadSet     *ReadSet
-	InitialSums []ItemSum // the checksums of the items when the procedure began
+	InitialSums []ItemSum // the checksums of the key's collections when the script began
 }
 
 // Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged
-// the records of a read quorum. In a bucket without homes, that makes races less likely but does not exclude
-// them.
+// the records of a read quorum. Unless the bucket is linearizable, that makes races less likely but does not
+// exclude them.
 type Condition struct {
 	IfMatch     []uint64 // the key's ETag must be one of these; nil for no condition
 	IfMatchAny  bool     // the key must have a value (If-Match: *)
@@ -83,7 +83,7 @@ type PutResult struct {
 	Ops      []OpDone // the result of each operation of a mutation, in order
 	Expiry   int64    // the key's expiry time after a mutation, in Unix milliseconds; 0 for never
 
-	Kinds []kv.ItemKind // the kinds of data that the key held, for a mutation with a precondition
+	Kinds []kv.ItemKind // the kinds of data (set, hash, ...) that the key held, if the mutation has a precondition
 }
 
 // Limits on the writes of clients. They never apply to repairs.
@@ -122,8 +122,8 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	return p, nil
 }
 
-// PreReadCount returns the r for a read that the write depends on. That is a quorum, or w itself if w counts
-// by zones, so that a local quorum needs no other zone.
+// PreReadCount returns the r for a read that the write depends on. That is normally a majority. If w is a
+// per-zone quorum, it is w itself, so that a write with local_quorum needs no other zone.
 func (p Put) PreReadCount() quorum.Count {
 	if p.W.ByZone() {
 		return p.W
@@ -131,8 +131,8 @@ func (p Put) PreReadCount() quorum.Count {
 	return quorum.Quorum
 }
 
-// CheckHome rejects options that are unsafe in a bucket with homes, because two homes of a key could both
-// complete a write. n is the cluster's default.
+// CheckHome rejects options that are unsafe in a linearizable bucket, because they would let two competing
+// leaders of a key both complete a write. n is the cluster's default replication factor.
 func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	if n = b.NOrDefault(n); p.N != n {
 		return BadRequest("n=%d is not allowed: all keys of this bucket use n=%d because it has home=true: omit n", p.N, n)
@@ -143,8 +143,8 @@ func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	return nil
 }
 
-// Validate rejects a write that could be stored but never decoded again. It also rejects a delete that would
-// remove nothing because it has only If-Match: *, which identifies no value.
+// Validate rejects a write that could be stored but never decoded again. It also rejects a delete with
+// If-Match: * and no context, which names no value and so would remove nothing.
 func (p Put) Validate() error {
 	if p.Tombstone && p.Condition.IfMatchAny && !p.Overwrite && len(p.Token.Seen) == 0 {
 		return &kv.Error{
@@ -169,7 +169,8 @@ func (p Put) Validate() error {
 	return nil
 }
 
-// CheckExclusive rejects a w with which several concurrent exclusive writes could all succeed.
+// CheckExclusive rejects a w so low that several concurrent exclusive (set-if-absent) writes could all
+// succeed.
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
 	if exclusive && !p.W.Overlaps(p.W, p.N) {

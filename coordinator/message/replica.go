@@ -15,14 +15,15 @@ import (
 // it.
 type Fence struct {
 	Digest uint64
-	Full   []byte // the encoded view; nil if the digest is enough
+	Full   []byte // the whole encoded cluster view; nil if its digest is enough
 }
 
-// FenceOf returns the fence for a first call under the plan's view.
+// FenceOf returns the [Fence] for the first call to a node. It holds only the digest of the cluster view of
+// p.
 func FenceOf(p quorum.Plan) Fence { return Fence{Digest: p.View.Digest()} }
 
-// FullFence returns the fence for a second call to a node that has refused the first because it lacks part of the
-// plan's view. The fence carries the whole view, so the request need not wait until the node learns it otherwise.
+// FullFence returns a [Fence] with the whole cluster view of p, if err shows that a node has refused a call
+// because it lacks part of that view. Repeating the call with it teaches the node the view immediately.
 // FullFence returns false for any other error.
 func FullFence(p quorum.Plan, err error) (Fence, bool) {
 	stale, ok := errors.AsType[*StaleViewError](err)
@@ -32,8 +33,8 @@ func FullFence(p quorum.Plan, err error) (Fence, bool) {
 	return Fence{Digest: p.View.Digest(), Full: p.View.Append(nil)}, true
 }
 
-// NewerView returns err as a [StaleViewError] if it comes from a node that knows layouts which the plan
-// lacks, and otherwise nil. The request must then learn those layouts and restart.
+// NewerView returns err as a [StaleViewError] if it comes from a node that knows ring layouts which p lacks,
+// and otherwise nil. The request must then learn those layouts and restart.
 func NewerView(p quorum.Plan, err error) *StaleViewError {
 	if stale, ok := errors.AsType[*StaleViewError](err); ok && !p.View.Contains(stale.View) {
 		return stale
@@ -45,15 +46,15 @@ func NewerView(p quorum.Plan, err error) *StaleViewError {
 type FetchRequest struct {
 	Fence Fence
 	Key   kv.Key
-	// Fallback also requests the records that the node holds as a fallback for other replicas.
+	// Fallback also requests the hinted records that the node holds in place of unreachable replicas.
 	Fallback bool
-	// Reap is a reap number (a round of tombstone garbage collection) of the key's partition, which the
-	// replica must adopt before it reads the record. It is zero if the sender requires none.
+	// Reap is a round of tombstone garbage collection in the key's partition. The replica must advance to
+	// that round before it reads the record. It is zero if the sender requires none.
 	Reap uint64
-	// ItemQuery, if not nil, also requests items of the key.
+	// ItemQuery, if not nil, also requests items of the key's collections, such as hash fields.
 	ItemQuery *ItemQuery
-	// Epoch is the epoch of the home that sends the request, or zero if the sender is not a home. The replica
-	// refuses earlier epochs from then on.
+	// Epoch is the sender's term number as the key's home (leader replica), or zero if the sender is not the
+	// home. The replica refuses earlier epochs from then on.
 	Epoch uint64
 	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record sets
 	// Same in its reply and omits the record. If ItemQuery is set, the sender's record must have a visible
@@ -67,7 +68,7 @@ type FetchReply struct {
 	Record kv.Record
 	// InSync is set if the replica has all its data, so that its reply counts toward a quorum.
 	InSync bool
-	// Reap is the reap number under which the record was read.
+	// Reap is the tombstone garbage collection round that the replica had reached when it read the record.
 	Reap uint64
 	// ItemResult holds the items that the request's ItemQuery selected.
 	ItemResult *ItemResult
@@ -86,9 +87,9 @@ func (r FetchReply) HasExternalValues() bool {
 	return r.Record.Outside() || r.ItemResult != nil && slices.ContainsFunc(r.ItemResult.Items, kv.Record.Outside)
 }
 
-// WantsLogSummary reports whether a replica appends [kv.LogSummary] to the items of its reply, in a bucket
-// with homes. The summary is omitted if the request has no item query, comes from the home, or reads only the
-// value in the group's log record.
+// WantsLogSummary reports whether a replica in a linearizable bucket adds a [kv.LogSummary] to its reply,
+// which tells the reader whether an atomic change is in flight. It does not if the request has no item query,
+// comes from the key's leader, or reads only the record that holds the commit log itself.
 func (r FetchRequest) WantsLogSummary() bool {
 	u := r.ItemQuery
 	if u == nil || r.Epoch != 0 || u.ByHome {
@@ -112,7 +113,7 @@ type StoreRequest struct {
 	Key        kv.Key
 	Target     kv.NodeID // the replica for which the receiver is a fallback; zero if the receiver is a replica
 	Durability Durability
-	Epoch      uint64 // the epoch of the home that ordered the write; 0 without a home
+	Epoch      uint64 // the term number of the leader that ordered the write; 0 outside linearizable buckets
 	Reap       uint64
 	Record     []byte // the record in its canonical encoding
 	Blobs      []kv.Blob
@@ -127,12 +128,12 @@ type EncodedRecord struct {
 }
 
 // StoreExtra is the optional part of a [StoreRequest]: further records to store atomically with the first,
-// and exclusive values to check.
+// and set-if-absent values to check for conflicts.
 type StoreExtra struct {
 	Clock   kv.HLC // the sender's hybrid logical time
 	Records []EncodedRecord
-	// ExclusiveDots identifies the values that were written exclusively. If one of them has a sibling, the
-	// replica stores the request and replies with a [SiblingError].
+	// ExclusiveDots identifies the values of exclusive (set-if-absent) writes. If one of them has a sibling,
+	// the replica stores the request and replies with a [SiblingError].
 	ExclusiveDots []vclock.Dot
 }
 
@@ -160,19 +161,20 @@ type ForwardRequest struct {
 	// Factors holds the bucket's other replication factors while its n changes. The write must also reach its
 	// quorum among the replicas for each of them.
 	Factors bucket.Factors
-	// Retry is set if the receiver must order the write as the home of the key.
+	// Retry describes the sender's earlier attempts. It is set only if the receiver must order the write as
+	// the key's home (leader replica).
 	Retry *RetryInfo
 }
 
-// RetryInfo tells the home of a key about the sender's earlier attempts at a request.
+// RetryInfo tells a key's home (leader replica) about the sender's earlier attempts at a request.
 type RetryInfo struct {
 	MayHaveRun bool // another replica may have executed the request
-	NoRedirect bool // the sender has tried the earlier replicas, so the receiver must not forward the request to them
+	NoRedirect bool // the sender has tried the replicas that precede the receiver, so do not forward to them
 	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
 	EndedBefore kv.WriteID
 }
 
-// ExactRequest asks the home of a key for a linearizable read, whose result no later read contradicts.
+// ExactRequest asks a key's home, the replica that orders its writes, for a linearizable read.
 type ExactRequest struct {
 	FetchRequest
 
@@ -185,15 +187,15 @@ type Procedure struct {
 	Options
 	Key  kv.Key
 	Body []byte // the code and its arguments, which the replica's [home.Runner] interprets
-	// ID identifies the procedure across all replicas that are asked to run it. It is zero if only one
-	// replica is asked.
+	// ID lets replicas recognize a retry, so that the code runs only once after a failover. It is zero if
+	// only one replica is asked.
 	ID kv.WriteID
 }
 
-// RunRequest asks a replica to run a procedure.
+// RunRequest asks a replica to run a [Procedure], such as a Redis script.
 type RunRequest struct {
 	Fence     Fence
 	Clock     kv.HLC // the sender's hybrid logical time
 	Procedure Procedure
-	Retry     *RetryInfo // nil if the sender's release does not support homes
+	Retry     *RetryInfo // the sender's earlier attempts; nil if its release predates linearizable buckets
 }

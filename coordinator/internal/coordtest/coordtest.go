@@ -34,7 +34,7 @@ func Members(n int) []ring.Member {
 	return members
 }
 
-// Layout returns a layout of 16 partitions that succeeds prev, which may be nil.
+// Layout returns a ring layout of 16 partitions that succeeds prev, which may be nil.
 func Layout(tb rapid.TB, version uint64, prev *ring.Layout, members ...ring.Member) *ring.Layout {
 	tb.Helper()
 	l, err := ring.Compute(ring.ClusterID{7}, version, members, 16, prev)
@@ -44,7 +44,7 @@ func Layout(tb rapid.TB, version uint64, prev *ring.Layout, members ...ring.Memb
 	return l
 }
 
-// View returns a view in which the given layouts are active.
+// View returns a cluster view in which the given ring layouts are active.
 func View(tb rapid.TB, layouts ...*ring.Layout) ring.View {
 	tb.Helper()
 	var v ring.View
@@ -57,7 +57,8 @@ func View(tb rapid.TB, layouts ...*ring.Layout) ring.View {
 	return v
 }
 
-// DrawView returns a random view of one to three consecutive layouts. Some of their members are marked as down.
+// DrawView returns a random cluster view of one to three consecutive ring layouts. Some of their members are
+// marked as down.
 func DrawView(t *rapid.T) ring.View {
 	layouts := make([]*ring.Layout, 0, 3)
 	var prev *ring.Layout

@@ -71,7 +71,7 @@ func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 
 // AwaitTally counts the results of the calls until the tally t has its quorum, all calls have ended, or ctx
 // ends. If the quorum becomes impossible, it waits briefly for the remaining calls, so that an error can name
-// every node that failed. It returns an error only if a node knows newer layouts.
+// every node that failed. It returns an error only if a node knows newer ring layouts.
 func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
@@ -105,8 +105,8 @@ func Call[R any](pl quorum.Plan, call func(message.Fence) (R, error)) (R, error)
 	})
 }
 
-// CallAsync makes a call with the digest of the plan's view. If the node lacks part of that view, it repeats the call
-// with the whole view.
+// CallAsync calls a node, and identifies the cluster view of pl only by its digest. If the node refuses
+// because it lacks part of that view, CallAsync repeats the call with the whole view.
 func CallAsync[R any](pl quorum.Plan, call func(message.Fence, func(R, error)), done func(R, error)) {
 	call(message.FenceOf(pl), func(got R, err error) {
 		if full, again := message.FullFence(pl, err); again {

@@ -27,15 +27,18 @@ const (
 	// skipDecay is the fraction by which a node's latency estimate shrinks whenever a read prefers faster
 	// nodes, so that reads eventually try the node again.
 	skipDecay = 1.0 / 1024
-	// avoidThreshold is the number of late calls at which reads start to avoid a node. The number decays by
-	// 1/lateMemory with every call that is on time. So a node is avoided after about that many late calls in
-	// a row, or if one call in ten is late over a long period. A healthy node stays near lateMemory / 50.
+	// avoidThreshold is the count of late replies at which reads start to avoid a node. The count decays by
+	// 1/lateMemory with every reply that is on time. So a node is avoided after about avoidThreshold late
+	// replies in a row, or if one reply in ten is late over a long period. A healthy node stays near
+	// lateMemory / 50.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery is how many reads skip an avoided node between two probes of its latency. Reads use the node
-	// again after ProbationProbes probes in a row have each taken at most probeTolerance times the estimate
-	// of the nodes used instead. Its count of late calls then starts at lateAfterProbation. A node that loses
-	// one call in ten passes about once in 1500 probes.
+	// ProbeEvery is how many reads skip a slow node between two probes of its latency.
+	//
+	// Reads use the node again after ProbationProbes fast probes in a row. A probe is fast if it takes at
+	// most probeTolerance times the latency estimate of the nodes used instead. The node's count of late
+	// calls then starts at lateAfterProbation. A node that loses one call in ten passes about once in 1500
+	// probes.
 	ProbeEvery         = 32
 	ProbationProbes    = 48
 	lateAfterProbation = 2.5
@@ -57,7 +60,7 @@ type Latencies struct {
 type estimate struct {
 	p98        float64
 	hasReplied bool
-	late       float64 // number of late calls, which decays with calls that are on time
+	late       float64 // count of late replies; it decays with each reply that is on time
 
 	avoided      bool
 	skips        int           // number of reads that have skipped the node since its last probe
@@ -68,8 +71,8 @@ type estimate struct {
 
 const estimateStep = 1.0 / 16
 
-// addSample records a call that got its reply after d, or had none by then. A node's first reply raises the
-// estimate to the right order of magnitude immediately.
+// addSample updates the latency estimate with a call that got its reply after d, or had none by then. A
+// node's first reply raises the estimate to the right order of magnitude immediately.
 func (e *estimate) addSample(d time.Duration, replied bool) {
 	if replied && !e.hasReplied {
 		e.hasReplied, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(maxEstimate))
@@ -106,9 +109,9 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has preferred other nodes, the slowest of which has the given estimate. It
-// reports whether the skipped node is due for a probe. A node that is skipped only because of its zone keeps
-// its estimate.
+// noteSkipped records that a read has skipped this node in favor of others, and reports whether the node is
+// due for a latency probe. slowest is the highest latency estimate among the others. If only its zone caused
+// the skip, the node's own estimate does not decay.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
@@ -137,7 +140,7 @@ func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
 	}
 }
 
-// snapshot returns the estimates of all known nodes.
+// snapshot returns the latency estimates of all known nodes.
 func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -155,12 +158,12 @@ func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	return min(max(time.Duration(l.estimateOf(id).p98), HedgeFloor), HedgeCap)
 }
 
-// The classes of nodes. Reads order nodes by class first, and then by speed.
+// The classes into which reads sort nodes, by location and health. Within a class, faster nodes come first.
 const (
 	classSelf = iota
 	classNear // in this node's zone, and alive as far as is known
 	classFar  // in another zone, and alive as far as is known
-	classNew  // only in newer layouts, and busy receiving data
+	classNew  // a new member, which is busy receiving its data
 	classDead
 )
 
@@ -176,7 +179,8 @@ func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	})
 }
 
-// computeRank returns the sort key of a node: first the lower group, and then the lower cost.
+// computeRank returns the key by which reads sort a node. A lower group comes first, and within a group a
+// lower cost (weighted latency).
 func (e *estimate) computeRank(class int) (group int, cost float64) {
 	group, cost = 2*class, e.p98
 	if class == classFar {
@@ -221,7 +225,8 @@ func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 // It is safe for concurrent use.
 type Budget struct{ calls atomic.Int64 }
 
-// CallsPerHedge is the price of one hedge, and BudgetBurst is how many hedges a full [Budget] holds.
+// CallsPerHedge is how many ordinary calls earn one hedged read, and BudgetBurst is how many hedged reads a
+// full [Budget] allows.
 const (
 	CallsPerHedge = 20
 	BudgetBurst   = 100
@@ -233,18 +238,19 @@ func newBudget() *Budget {
 	return b
 }
 
-// Earn credits the budget for calls to replicas.
+// Earn adds ordinary calls to replicas to the budget, where they pay for later hedged reads.
 func (b *Budget) Earn(calls int) {
 	for {
 		had := b.calls.Load()
 		has := min(had+int64(calls), BudgetBurst*CallsPerHedge)
-		if has == had || b.calls.CompareAndSwap(had, has) { // the budget is nearly always full, so no write is needed
+		if has == had || b.calls.CompareAndSwap(had, has) { // skip the atomic write if the budget is full, as it nearly always is
 			return
 		}
 	}
 }
 
-// Spend takes the price of some hedges from the budget. It returns false if the budget is too low.
+// Spend deducts the cost of the given number of hedged reads from the budget. It returns false if the budget
+// is too low.
 func (b *Budget) Spend(hedges int) bool {
 	for {
 		had, price := b.calls.Load(), int64(hedges)*CallsPerHedge
@@ -257,8 +263,8 @@ func (b *Budget) Spend(hedges int) bool {
 	}
 }
 
-// nodeClasses records, for one view, which members are new or in another zone than this node. Members without
-// a zone count as one zone.
+// nodeClasses records, for one cluster view, which members are new or in another zone than this node. Members
+// without a zone count as one zone.
 type nodeClasses struct {
 	view  uint64 // digest of the view for which the classes were computed
 	class map[kv.NodeID]int
@@ -271,7 +277,7 @@ type Locality struct {
 	classes *nodeClasses
 }
 
-// Locality returns the classification of nodes under a view.
+// Locality returns the classification of the members of the cluster view v by their distance from this node.
 func (p *Pool) Locality(v ring.View) Locality {
 	if z := p.classes.Load(); z != nil && z.view == v.Digest() {
 		return Locality{p, z}
@@ -291,7 +297,8 @@ func (p *Pool) Locality(v ring.View) Locality {
 	return Locality{p, z}
 }
 
-// Class returns the class of a node, for [Latencies.Sort].
+// Class returns whether a node is this one, in the same zone, in another zone, new or dead, as a rank for
+// [Latencies.Sort].
 func (l Locality) Class(id kv.NodeID) int {
 	switch {
 	case id == l.Self:
@@ -310,9 +317,9 @@ func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
 	return owners
 }
 
-// DeferEarlierOwners moves the replicas that precede this node in the layout, and unreachable ones, to the
-// end of a read order. This node acts as the key's home only because the earlier replicas have failed, which
-// its latency estimates may not show yet.
+// DeferEarlierOwners moves the replicas that precede this node in the preference list, and unreachable ones,
+// to the end of order. This node acts as the key's home (leader) only because the earlier replicas have
+// failed, which their latency estimates may not show yet.
 func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
 	layout := pl.View.Owners(pl.Partition, pl.N)
 	earlier := layout[:max(slices.Index(layout, p.Self), 0)]

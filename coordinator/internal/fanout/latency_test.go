@@ -175,7 +175,7 @@ func TestLossyNodesAreAvoided(t *testing.T) {
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
-	if asked > 10_000 { // one in ten of these is late, which is one read in 500
+	if asked > 10_000 { // a tenth of these calls is lost, so the limit allows one late read in 500
 		t.Errorf("%d of 500,000 reads called the node", asked)
 	}
 }

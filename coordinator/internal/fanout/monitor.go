@@ -12,14 +12,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file decides when a home, the replica that orders a key's writes, is replaced. A new home must store
-// an epoch and catch up, so replacing a home that is only busy adds work, and on overloaded nodes the next
-// home is late too. A home is therefore replaced only if it completes no requests at all. Safety does not
-// depend on any of these decisions.
+// This file decides when a home, the replica that orders a key's writes, is replaced. A failover is costly,
+// because the new home must store a new epoch and catch up with a quorum. Under overload it would only add
+// work, so a home is replaced only if it completes no requests at all. Safety does not depend on any of these
+// decisions.
 
 const (
-	// WatchDelay is how long a request waits for its key's home replica, or a home for its own store, before
-	// a [Monitor] starts to watch that node.
+	// WatchDelay is how long a request waits for a key's home (leader replica) before a [Monitor] starts to
+	// check that node for failure. A home waits equally long for its own store.
 	WatchDelay = 100 * time.Millisecond
 	// SilenceLimit is how long a monitored node may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
@@ -31,12 +31,14 @@ const (
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor checks its node.
 	tickInterval = 25 * time.Millisecond
-	// AvoidTime is how long a replica that has failed as a home is tried last.
+	// AvoidTime is how long a replica that has failed as a key's home (leader) is tried only after the other
+	// replicas.
 	AvoidTime = 5 * time.Second
 )
 
-// TickCredit returns how much silence is counted for a tick that took the given time. A late tick shows that this node
-// lacks processor time. The other node probably does too, and its reply may be waiting here unread.
+// TickCredit returns how much of a monitor's tick counts as silence of the monitored node. A late tick counts
+// for less than it took, because it shows that this node lacks processor time. The other node probably does
+// too, and its reply may be waiting here unread.
 func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
@@ -57,7 +59,7 @@ func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 // liveness is a monitor's knowledge of the node that it watches. Its durations are sums of [TickCredit].
 type liveness struct {
 	waiting    int           // number of requests that wait for the node
-	stuckLimit time.Duration // how long the node may complete nothing: a third of the longest time that a waiting request had left
+	stuckLimit time.Duration // how long the node may complete nothing: a third of the longest timeout that a waiting request had left
 	probing    bool          // a probe is in flight
 	progress   uint64        // progress counter in the node's last reply to a probe
 
@@ -76,8 +78,8 @@ const (
 	stopWatching
 )
 
-// tick advances the time and returns the monitor's next action. A monitor keeps running briefly after its
-// last request, so that requests with short timeouts add up to one observation.
+// tick advances the monitor's timers by credit, and returns its next action. A monitor keeps running briefly
+// after its last request has ended, so that it can detect a failure even if each request times out sooner.
 func (l *liveness) tick(credit time.Duration) monitorAction {
 	l.silent, l.stuck, l.idle = l.silent+credit, l.stuck+credit, l.idle+credit
 	if l.waiting > 0 {
@@ -150,8 +152,8 @@ func (p *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 	return m
 }
 
-// Unwatch ends the wait of a request. served says that the monitored node has carried out the request. m may
-// be nil.
+// Unwatch removes a waiting request from the monitor m, which may be nil. served says that the monitored node
+// has carried out the request.
 func (p *Pool) Unwatch(m *Monitor, served bool) {
 	if m == nil {
 		return
@@ -206,7 +208,7 @@ func (p *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
 	return action
 }
 
-// probeHome asks the monitored node for its progress, and does not wait for the reply.
+// probeHome asks the monitored node how many requests it has completed, and does not wait for the reply.
 func (p *Pool) probeHome(m *Monitor) {
 	p.monitors.mu.Lock()
 	m.state.probing = true
@@ -239,8 +241,8 @@ func (p *Pool) StoreStall() time.Duration {
 	return stall
 }
 
-// HomeDelay returns how long a request waits for its key's home replica before a [Monitor] starts to watch
-// that replica.
+// HomeDelay returns how long a request waits for its key's home (leader replica) before a [Monitor] starts to
+// check that replica for failure.
 func HomeDelay(ctx context.Context) time.Duration {
 	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
@@ -249,13 +251,13 @@ func HomeDelay(ctx context.Context) time.Duration {
 // atomic change of many records.
 const LargeStepFlag = 1 << 62
 
-// HomeDiskTimeout is how far the disk of a key's home replica may lag behind a quorum of the others. It is
-// also how long a new home waits for optional replies.
+// HomeDiskTimeout is how long the home (leader replica) of a key waits for its own disk after a quorum of
+// other replicas has stored a write. It is also how long a new home waits for optional replies.
 const HomeDiskTimeout = 250 * time.Millisecond
 
-// OwnerDelay returns how long a procedure, such as a script, waits for the replica that runs it under a
-// lease, before the next replica is tried too. The delay is long because procedures queue up, and the next
-// replica would have to wait for the lease anyway.
+// OwnerDelay returns how long a script or command waits for the replica that runs it before the next replica
+// is tried too, in a bucket that is not linearizable. The delay is long because scripts on one key queue up,
+// and the next replica would have to wait for the key's lease anyway.
 func OwnerDelay(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -264,8 +266,8 @@ func OwnerDelay(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-// Avoid makes requests try a node last as the home of their keys, for [AvoidTime]. It is for a node that was
-// silent or whose disk hangs.
+// Avoid makes requests choose the node id last as a key's home (leader replica), for [AvoidTime]. It is
+// called for a node that was silent or whose disk hangs.
 func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 
 // StopAvoiding undoes [Pool.Avoid].

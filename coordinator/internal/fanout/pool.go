@@ -22,8 +22,8 @@ import (
 const (
 	// MaxRescueDelay is the upper bound of [RescueDelay].
 	MaxRescueDelay = 400 * time.Millisecond
-	// MaxRestarts bounds how often a request restarts because views differ. Views only grow, so two restarts suffice
-	// unless the layout changes again.
+	// MaxRestarts bounds how often a request restarts because a replica has a different cluster view. Views
+	// only grow, so two restarts suffice unless the ring layout changes again.
 	MaxRestarts = 8
 )
 
@@ -54,9 +54,8 @@ type Config struct {
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
-	// OnResume is called whenever a request that has waited at its key's home resumes, with the request's
-	// position in the order of arrival. The simulation uses it to order requests that resume at the same
-	// instant.
+	// OnResume is a hook for the deterministic simulation. It is called when a waiting request resumes, with
+	// the request's arrival number, so that requests which resume at the same instant can be ordered.
 	OnResume func(place uint64)
 	Log      *zap.Logger
 }
@@ -71,19 +70,19 @@ type Pool struct {
 	Counters    Counters
 	Sampling    Sampling
 
-	classes atomic.Pointer[nodeClasses] // classes of the members under the view of the latest request
-	// LargeSteps is the number of large steps (atomic changes of many records) that this node is working on
-	// as a home.
+	classes atomic.Pointer[nodeClasses] // cache of which members are new or in another zone, for the latest cluster view
+	// LargeSteps is the number of large atomic changes (of many records) that this node is committing as the
+	// leader of their keys.
 	LargeSteps atomic.Int32
 
 	monitors monitors
-	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
+	avoided  sync.Map // maps the id of a node that failed as a key's leader to the time of the failure
 	workers  *workerpool.Pool
 	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
 	Lifetime context.Context // canceled by Close; parent context of work that outlives its request
 	stop     context.CancelFunc
-	closing  sync.RWMutex // read-locked while work is added to running, so that Close excludes additions
+	closing  sync.RWMutex // read-locked while work is registered, and write-locked by Close to stop registrations
 	closed   bool
 	running  sync.WaitGroup
 }
@@ -124,7 +123,8 @@ func (p *Pool) BeginWork() bool {
 // EndWork ends work that [Pool.BeginWork] has registered.
 func (p *Pool) EndWork() { p.running.Done() }
 
-// Resume runs fn in a goroutine, even during Close. The work must already be registered.
+// Resume runs fn in a goroutine, even during Close. The caller must already have called [Pool.BeginWork] for
+// it.
 func (p *Pool) Resume(fn func()) { p.workers.Do(fn) }
 
 // Spawn runs fn in a goroutine that Close waits for. After Close, it returns false and does not run fn.
@@ -191,13 +191,13 @@ type Counters struct {
 type Stats struct {
 	Hedges         uint64 // extra replicas called because another was late, within the hedge budget
 	Probes         uint64 // calls that checked whether an avoided node is still slow, within the hedge budget
-	Rescues        uint64 // extra nodes called, regardless of the budget, because another was silent for long
+	Rescues        uint64 // extra nodes called because another was silent for long; not limited by the hedge budget
 	Forwards       uint64 // writes forwarded to a replica that coordinates them
-	Restarts       uint64 // requests restarted because a peer knew newer layouts
+	Restarts       uint64 // requests restarted because a peer knew newer ring layouts
 	StaleReplies   uint64 // replies to reads that lacked data which other replicas hold
 	QuorumFailures uint64 // requests that timed out or did not reach r or w replicas
-	Siblings       uint64 // writes that left SiblingsWarn siblings or more
-	Homes          uint64 // times that this node became the home of a partition
+	Siblings       uint64 // writes after which their key had at least SiblingsWarn siblings
+	Homes          uint64 // times that this node became the home (leader) of a partition
 }
 
 // Stats returns the counts so far.
@@ -215,8 +215,9 @@ func (p *Pool) Stats() Stats {
 	}
 }
 
-// RescueDelay returns how long a request waits for one node before it also tries another, regardless of the hedge
-// budget. Deadlines use the runtime's clock, because Config.Now may jump or be wrong.
+// RescueDelay returns how long a request waits for a silent node before it also tries another, even if the
+// budget for hedged reads is empty. It measures the time left by the runtime's clock, because Config.Now may
+// jump or be wrong.
 func RescueDelay(ctx context.Context) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok {
 		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
@@ -224,12 +225,12 @@ func RescueDelay(ctx context.Context) time.Duration {
 	return MaxRescueDelay
 }
 
-// ReplicaDelay is a slightly shorter [RescueDelay], for waits on behalf of a forwarded write. It ends before the sender
-// of the write tries another node.
+// ReplicaDelay is a slightly shorter [RescueDelay], for a node that coordinates a forwarded write. That node
+// thus gives up on a silent replica before the write's sender gives up on the node.
 func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
 
-// RunWithPlan calls try with the key's plan under the current view. If try returns a replica's newer view, it learns
-// that view and calls try again.
+// RunWithPlan calls try with the key's plan: its replicas under the current cluster view. If try fails
+// because a replica has a newer view, RunWithPlan learns that view and calls try again.
 func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quorum.Plan) error) error {
 	for range MaxRestarts {
 		if p.Lifetime.Err() != nil {
@@ -263,7 +264,7 @@ var ErrShuttingDown = &kv.Error{
 	Message: "this node is shutting down: send the request to another node",
 }
 
-// LearnView merges the view of a replica that has refused a request because it knows newer layouts.
+// LearnView updates this node's cluster view from the error of a replica that knows newer ring layouts.
 func (p *Pool) LearnView(stale *message.StaleViewError) error {
 	p.Counters.restarts.Add(1)
 	if err := p.Cluster.Learn(stale.View); err != nil {
@@ -280,7 +281,7 @@ func (p *Pool) CountFailure(err error) error {
 	return err
 }
 
-// NewActor returns a random actor, which is never zero.
+// NewActor returns a random actor (a writer's id in a version vector), which is never zero.
 func (p *Pool) NewActor() vclock.Actor {
 	for {
 		if a := vclock.Actor(p.Random()); a != 0 {
@@ -289,7 +290,7 @@ func (p *Pool) NewActor() vclock.Actor {
 	}
 }
 
-// StampAfter returns a hybrid time that is later than every stamp in the records.
+// StampAfter returns a hybrid logical time that is later than every timestamp in the records.
 func (p *Pool) StampAfter(records []kv.Record) kv.HLC {
 	for _, r := range records {
 		p.Clock.Hear(r.LatestStamp())
@@ -304,7 +305,8 @@ type Sampling struct {
 	Ledger        whatif.Ledger
 }
 
-// WhatIf returns the counts of this node's samples, by bucket.
+// WhatIf returns this node's request samples by bucket, from which "starling whatif" estimates the effect of
+// another n, r or w.
 func (p *Pool) WhatIf(period whatif.Period) whatif.Buckets {
 	return p.Sampling.Ledger.Buckets(period, p.Now())
 }

@@ -77,8 +77,8 @@ func parseBucketCount(name, text string, n int, fallback quorum.Count) (quorum.C
 	return c, nil
 }
 
-// resolveCount returns the r or w of a request: its own choice, or else that of its bucket, or else that of the
-// cluster.
+// resolveCount returns the r or w for a request: the one that it specifies, or else that of its bucket, or
+// else that of the cluster.
 func (p *Pool) resolveCount(requested quorum.Count, bucketCount string, fallback quorum.Count) (quorum.Count, error) {
 	if requested == (quorum.Count{}) && bucketCount != "" {
 		var err error

@@ -13,11 +13,10 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// asyncWrite is a mutation that runs at its key's home without a goroutine of its own.
-//
-// Two of three mutations reach their home from another node. If such a mutation changes only a log record,
-// the connection's read loop submits it, and the acknowledgement that completes the quorum sends the reply. A
-// goroutine takes over as soon as anything fails, is late, or needs a second round.
+// asyncWrite is a mutation that runs at its key's home (leader replica) without a goroutine of its own. It is
+// a fast path for forwarded mutations that change a single record; two of three mutations are forwarded. The
+// connection's read loop submits the mutation, and the acknowledgement that completes the quorum sends the
+// reply. A goroutine takes over if anything fails, is late, or needs a second round trip.
 type asyncWrite struct {
 	homeRequest
 
@@ -27,7 +26,7 @@ type asyncWrite struct {
 	write   write.Replication
 	timer   *time.Timer
 	begun   time.Time
-	claimed atomic.Bool // set by the callback or timer that takes on finishing the write
+	claimed atomic.Bool // set by whichever callback or timer finishes the write, so that only one does
 }
 
 // TryServeForward starts a write that another node has forwarded, and does not wait. It calls done once, on
@@ -64,13 +63,15 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 	return true
 }
 
-// isFirstOwner reports whether this node is the key's home as long as all replicas are up.
+// isFirstOwner reports whether this node is the key's first replica, and so its home (leader) unless it
+// fails.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := pl.View.Owners(pl.Partition, pl.N)
 	return len(owners) > 0 && owners[0] == sq.Self && !pl.IsDown(sq.Self) && !sq.IsAvoided(sq.Self)
 }
 
-// tryLock takes a shared lock on the key. It fails if this node is not the home yet, or would have to wait.
+// tryLock takes a shared lock on the key. It fails if this node is not the key's home (leader) yet, or would
+// have to wait.
 func (w *asyncWrite) tryLock() (ok bool) {
 	if w.locks, ok = w.homes.tryLock(w.key); !ok {
 		return false

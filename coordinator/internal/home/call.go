@@ -13,18 +13,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// homeCall sends a request to the one replica that is to execute it, and fails over to the next.
+// homeCall sends a request to the one replica that is to execute it, and fails over to the next. All nodes
+// try the replicas in the same order. They move on if a replica refuses, is disconnected, or stays silent.
 //
-// All nodes try the replicas in the same order. They move on if a replica refuses, is disconnected, or stays
-// silent. That replica may have executed the request all the same. Therefore a replica stores its reply with
-// the changes, under the request's id, and the next replica looks for that reply before it does anything.
+// A silent replica may still have executed the request. To prevent a second execution, each replica stores
+// its reply with the changes, under the request's id, and the next replica first looks for that reply.
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // request id, shared by all attempts; without homes, zero until another node is tried
+	id      kv.WriteID // shared by all attempts; outside linearizable buckets, zero until a second node is tried
 	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the id, and says that this is its first attempt
-	homed   bool // the bucket has homes
+	homed   bool // the bucket is linearizable: one replica, the home, orders each key's writes
 	// send starts an attempt at a replica. It blocks only if the replica is this node.
 	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.RetryInfo, done func(T, error))
 	// sendNow starts an attempt at this node if that is possible without blocking, and reports whether it did. It may
@@ -32,7 +32,7 @@ type homeCall[T any] struct {
 	sendNow func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.RetryInfo, done func(T, error)) bool
 
 	started  bool        // sendFirst has sent the first attempt, and run has not been called yet
-	view     uint64      // the digest of the view under which the attempts are made
+	view     uint64      // the digest of the cluster view under which the attempts are made
 	issued   bool        // this node chose the request id, not the client
 	owners   []kv.NodeID // replicas not yet tried in the current pass over all replicas
 	attempts []attemptState[T]
@@ -43,8 +43,8 @@ type homeCall[T any] struct {
 	inDoubt  bool  // a replica may have executed the request, or may yet do so
 	lastErr  error // the error of the latest failed attempt
 
-	monitor *fanout.Monitor // watches the latest home while its reply is overdue
-	arrival uint64          // position in the order of arrival, by which the simulation orders requests
+	monitor *fanout.Monitor // checks the replica of the latest attempt for failure while its reply is overdue
+	arrival uint64          // the request's arrival number, which keeps the simulation deterministic
 }
 
 // attemptState is the state of the request at one replica.
@@ -65,9 +65,9 @@ const (
 	attemptReplied
 )
 
-// findFinalReply returns the index of the attempt whose reply goes to the client, or -1 if there is none yet. A deposed
-// home may have replied with a result that its successor never saw. With homes, therefore, only the last attempt that
-// may have run counts.
+// findFinalReply returns the index of the attempt whose reply goes to the client, or -1 if there is none yet.
+// In a linearizable bucket (homed), only the last attempt that may have run counts, because a deposed leader
+// may have replied with a result that its successor never saw.
 func findFinalReply[T any](attempts []attemptState[T], homed bool) int {
 	for i := range slices.Backward(attempts) {
 		switch {
@@ -82,7 +82,7 @@ func findFinalReply[T any](attempts []attemptState[T], homed bool) int {
 
 // sendFirst sends the first attempt.
 func (c *homeCall[T]) sendFirst(ctx context.Context, pl quorum.Plan) {
-	c.inDoubt = c.inDoubt || c.openAttempts() > 0 // attempts under an older view may still run
+	c.inDoubt = c.inDoubt || c.openAttempts() > 0 // attempts made under an older cluster view may still take effect
 	if c.OnResume != nil {
 		c.arrival = c.homes.arrivals.Add(1)
 	}
@@ -134,14 +134,15 @@ func (c *homeCall[T]) noteResume() {
 	}
 }
 
-// isWaiting reports whether an outstanding reply can still be used. In a bucket with homes, only the reply to
-// the latest attempt can.
+// isWaiting reports whether an outstanding reply can still be used. In a linearizable bucket, only the reply
+// to the latest attempt can.
 func (c *homeCall[T]) isWaiting() bool {
 	return c.openAttempts() > 0 && (!c.homed || c.attempts[c.latest].state == attemptOpen)
 }
 
-// handleDelay is called when the latest replica has not replied in time. In a bucket with homes, a monitor
-// then decides whether that replica has failed. Otherwise the next replica is tried concurrently.
+// handleDelay is called when the replica that was tried last has not replied in time. In a linearizable
+// bucket, a monitor then decides whether that replica has failed. Otherwise the next replica is tried
+// concurrently.
 func (c *homeCall[T]) handleDelay(ctx context.Context, pl quorum.Plan, timer *time.Timer, delay time.Duration) {
 	latest := &c.attempts[c.latest]
 	if c.homed {
@@ -185,9 +186,10 @@ func (c *homeCall[T]) exhaustedError(ctx context.Context) error {
 }
 
 const (
-	// maxRounds is how often all replicas are tried, with a pause between rounds. One round is not enough,
-	// because the home may change during it. A request whose outcome is in doubt continues until its
-	// deadline, because an unknown outcome makes the client of a job queue lose a job or run it twice.
+	// maxRounds is how many passes a request makes over all replicas, with a pause between passes. One is not
+	// enough, because the key's leader may change during it. A request that may already have run retries
+	// until its deadline instead, because an unknown outcome makes the client of a job queue lose a job or
+	// run it twice.
 	maxRounds  = 4
 	roundPause = 50 * time.Millisecond
 )
@@ -198,8 +200,8 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	// A request whose home was deposed meanwhile skips the first pauses, because a busy key keeps only the
-	// last [kv.MaxAnswers] replies for retries.
+	// Skip the first pauses if the request may have run at a leader that was then deposed. The retry must
+	// find the stored reply, and a busy key keeps only the last [kv.MaxAnswers] replies.
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
 	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
@@ -231,15 +233,16 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 		if isKV && kvErr.Code == kv.CodeOverloaded && !busy {
 			c.Avoid(t.owner)
 		}
-	case c.id.IsZero(), c.homed && isKV && kvErr.Code == kv.CodeWriteIDExpired: // no other replica could tell the outcome
+	// this error is final: no other replica could tell whether the request has run
+	case c.id.IsZero(), c.homed && isKV && kvErr.Code == kv.CodeWriteIDExpired:
 		t.state = attemptReplied
 	default:
 		t.state, c.inDoubt, c.lastErr = attemptInDoubt, true, pl.WithNodeName(t.owner, a.Err)
 	}
 }
 
-// handleResult records the result of an attempt. If the home is busy or was deposed, it keeps the request
-// from failing over to the next replica.
+// handleResult records the result of an attempt. If the key's home (leader replica) is only busy, or was
+// deposed by another node, the request does not fail over to the next replica.
 func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	if c.homed {
 		a.Err = asBusy(a.Err)
@@ -254,12 +257,12 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	c.yieldToRival(pl, a.Err)
 }
 
-// endRound skips the remaining replicas, so that the request returns to the first one after a pause. Trying the next
-// replica would depose the home.
+// endRound skips the remaining replicas, so that the request returns to the first one after a pause. Trying
+// the next replica would make it the key's leader, and depose the current one.
 func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 
-// yieldToRival stops the failover if err says that another node has deposed the home. The next replica would
-// start a new epoch and depose that node in turn, and under load that would never end.
+// yieldToRival stops the failover if err says that another node has taken over as the key's home (leader).
+// The next replica would depose that node in turn, and under load that would never end.
 func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	if !metRival(err) {
 		return
@@ -272,7 +275,8 @@ func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	}
 }
 
-// metRival reports whether err comes from a home that was deposed during the request.
+// metRival reports whether err comes from a home (leader replica) that another node deposed during the
+// request.
 func metRival(err error) bool {
 	e, isKV := errors.AsType[*kv.Error](err)
 	return isKV && strings.HasPrefix(e.Message, rivalsPrefix)
@@ -316,7 +320,8 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // sendAttempt sends the attempt that was added last.
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
-	waits := c.homed && c.openAttempts() == 0 && !c.started // a home does not fail over from itself, so the call may block
+	// a leader never fails over from itself, so a local call may block this goroutine
+	waits := c.homed && c.openAttempts() == 0 && !c.started
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {
 	case to != c.Self || waits:
@@ -328,16 +333,16 @@ func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.Nod
 	}
 }
 
-// releaseID marks the request as ended, so that records may drop its stored reply.
+// releaseID marks the request as ended, so that replicas may drop the reply that they store for its retries.
 func (c *homeCall[T]) releaseID() {
 	if c.issued {
 		c.ids.endID(c.id)
 	}
 }
 
-// chooseHome returns the node that is to execute a request which another node has sent here. That is an
-// earlier replica in the layout if this node can reach one and the sender has not tried it, and otherwise
-// this node.
+// chooseHome returns the node that is to execute a request which another node has sent here. It prefers a
+// replica earlier in the preference list, if this node can reach one and the sender has not tried it.
+// Otherwise it returns this node.
 func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.NodeID {
 	if first := sq.homeOrder(pl); !retry.NoRedirect && len(first) > 0 {
 		retry.NoRedirect = true
@@ -346,8 +351,9 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.Nod
 	return sq.Self
 }
 
-// homeOrder returns the replicas in the order in which they are tried as the home. It is the layout's order, so that
-// all nodes choose the same one, except that replicas which seem to be down come last.
+// homeOrder returns the replicas in the order in which they are tried as the key's home (leader). It follows
+// the preference list, so that all nodes choose the same one, except that replicas which seem to be down come
+// last.
 func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
 	last := func(id kv.NodeID) int {
@@ -360,7 +366,8 @@ func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	return owners
 }
 
-// reachesEarlierOwner reports whether this node can reach a replica that precedes it in the layout.
+// reachesEarlierOwner reports whether this node can reach a replica that precedes it in the key's preference
+// list.
 func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	for _, id := range pl.Owners(pl.N) {
 		if !pl.IsDown(id) && !sq.IsUnreachable(id) {
@@ -370,7 +377,8 @@ func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	return false
 }
 
-// HomeOf returns the replica that this node tries first as the home of a key, or 0 if there is none.
+// HomeOf returns the replica that this node tries first as a key's home (the replica that orders its writes),
+// or 0 if there is none.
 func (sq *Sequencer) HomeOf(key kv.Key) kv.NodeID {
 	b, err := sq.BucketOf(key)
 	if err != nil {

@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket with homes, only the reply of the last attempt that may have run is final, because a deposed
-// home may have replied with a result that its successor never saw.
+// In a linearizable bucket, only the reply of the last attempt that may have run is final, because a deposed
+// leader may have replied with a result that its successor never saw.
 func TestFindFinalReply(t *testing.T) {
 	const notRun, inDoubt, open, replied = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
 	for _, test := range []struct {

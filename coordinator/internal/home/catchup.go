@@ -16,9 +16,9 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// catchUp merges the key's records from a quorum into this node's store, and writes back the records that
-// differ. They keep their versions, as in any repair. more reports whether this node may have received new
-// data.
+// catchUp merges the key's records from a quorum into this node's store, and writes those on which the
+// replicas differ back to a quorum. The records keep their versions, as in read repair. The result more
+// reports whether this node may have received new data.
 func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 	if running := hr.homes.catchUps.findJob(hr.catchUpID()); running != nil {
 		return true, running.wait(ctx, hr)
@@ -47,8 +47,8 @@ func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 	return true, hr.shareCatchUp(ctx, differing, logBytes(found.Merged))
 }
 
-// mayHaveIncrements reports whether the key may hold counters that were incremented before the bucket had
-// homes.
+// mayHaveIncrements reports whether the key may hold counters that were incremented before the bucket was
+// made linearizable.
 func mayHaveIncrements(found *read.Result) bool {
 	if found.Merged.Home != nil {
 		return false
@@ -62,7 +62,7 @@ func mayHaveIncrements(found *read.Result) bool {
 	return added
 }
 
-// logBytes estimates the size of the pending writes that a log record lists, in the same way as
+// logBytes estimates the size of the unapplied writes that a commit log record lists, in the same way as
 // [storedBytes].
 func logBytes(log kv.Record) int {
 	size := int(log.Bytes())
@@ -72,9 +72,10 @@ func logBytes(log kv.Record) int {
 	return size
 }
 
-// A catchUp copies the records of one key on which the replicas differ. For a large collection that takes longer than a
-// request may wait, so it runs in a background goroutine, and every request for the key waits for the same one. It
-// needs no lock on the key, because it does only what a repair may do at any time.
+// A catchUp is a background job that brings a key's new home (leader replica) up to date, by copying the
+// records on which the replicas differ. For a large collection that takes longer than a request may wait, so
+// all requests for the key share one job. It needs no lock on the key, because it does only what a repair may
+// do at any time.
 type catchUp struct {
 	done chan struct{} // closed once err is set
 	err  error
@@ -87,13 +88,14 @@ type catchUpID struct {
 
 func (hr *homeRequest) catchUpID() catchUpID { return catchUpID{hr.term, hr.key} }
 
-// catchUps holds the running catch-ups. The zero value is ready, and safe for concurrent use.
+// catchUps holds the running [catchUp] jobs, which copy keys from a quorum. The zero value is ready, and safe
+// for concurrent use.
 type catchUps struct {
 	mu      sync.Mutex
 	running map[catchUpID]*catchUp
 }
 
-// maxCatchUps bounds the catch-ups that outlive their requests.
+// maxCatchUps bounds the number of [catchUp] jobs that run in the background.
 const maxCatchUps = 1024
 
 func (c *catchUps) findJob(id catchUpID) *catchUp {
@@ -126,7 +128,8 @@ func (c *catchUps) finishJob(id catchUpID, err error) {
 	delete(c.running, id)
 }
 
-// shareCatchUp starts or joins the catch-up of the key, and waits for it. ownBytes is the size of the key's own record.
+// shareCatchUp starts or joins the background job that copies the key from a quorum, and waits for it.
+// ownBytes is the size of the key's record without its collection items.
 func (hr *homeRequest) shareCatchUp(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
 	id := hr.catchUpID()
 	job, isNew := hr.homes.catchUps.joinJob(id)
@@ -171,7 +174,8 @@ func (hr *homeRequest) readPage(ctx context.Context, query *message.ItemQuery) (
 	return hr.readQuorum(ctx, query)
 }
 
-// copyKey copies the key's own record, and those items of the given kinds on which replicas differ, to a quorum.
+// copyKey merges a key from a quorum and writes it back. It copies the key's main record, and those
+// collection items of the given kinds on which the replicas disagree.
 func (hr *homeRequest) copyKey(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
 	hr.ownBytes = ownBytes
 	if err := hr.copyRecords(ctx, nil); err != nil {
@@ -186,7 +190,7 @@ func (hr *homeRequest) copyKey(ctx context.Context, kinds []kv.ItemKind, ownByte
 	return nil
 }
 
-// copyKind copies the items of one kind on which replicas differ.
+// copyKind merges from a quorum, and writes back, the items of one collection on which the replicas disagree.
 func (hr *homeRequest) copyKind(ctx context.Context, kind kv.ItemKind) error {
 	if kind == kv.ItemReceipt {
 		return hr.forEachPage(ctx, kind, func(found *read.Result, names []string) error { return hr.voidRepeatedIncrements(ctx, found, names) })
@@ -200,8 +204,9 @@ func (hr *homeRequest) copyKind(ctx context.Context, kind kv.ItemKind) error {
 }
 
 // voidRepeatedIncrements corrects counters to which several replicas applied the same increment before the
-// bucket had homes. It copies each receipt that lists several attempts together with its counter, which then
-// counts only one of them. Once a home has written the counter, a receipt can no longer correct it.
+// bucket was made linearizable. Such an increment has a receipt (a deduplication record) that lists several
+// attempts. Copying the receipt together with its counter makes the counter count only one of them. This must
+// happen before a leader writes the counter, because a receipt cannot correct it afterwards.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
 		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
@@ -219,8 +224,9 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 	return nil
 }
 
-// copyRecent copies the items of a kind that the replicas have stored most recently, and reports whether a quorum then
-// holds the same items. Reading all items of a long queue would block it for seconds.
+// copyRecent copies only the most recently stored items of a collection, and reports whether a quorum then
+// holds the same items. It is a shortcut, because reading all items of a long queue would block the queue for
+// seconds.
 func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matches bool, err error) {
 	found, err := hr.readPage(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
 	if err != nil {
@@ -251,8 +257,8 @@ func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matche
 // MiB.
 const recentBatchSize = message.MaxOps / 2
 
-// copyDiffering copies the items on which the replicas differ. The function of returns the read result for
-// the i-th item.
+// copyDiffering copies the collection items on which the replicas disagree. Its callback returns the read
+// result for the i-th item.
 func (hr *homeRequest) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
 	var differing []message.Item
 	size := 0
@@ -270,7 +276,7 @@ func (hr *homeRequest) copyDiffering(ctx context.Context, found *read.Result, it
 	return nil
 }
 
-// forEachPage reads the items of a kind from a quorum, and calls do for each page.
+// forEachPage reads the items of one collection from a quorum, and passes each page to the callback.
 func (hr *homeRequest) forEachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
 	for from, more := "", true; more; {
 		found, err := hr.readPage(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
@@ -297,7 +303,8 @@ func itemsOf(kind kv.ItemKind, names []string) []message.Item {
 	return items
 }
 
-// copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
+// copyRecords merges the key's main record and the given collection items from a quorum, and stores them on a
+// quorum that includes this node.
 func (hr *homeRequest) copyRecords(ctx context.Context, items []message.Item) error {
 	ctx, cancel := hr.WithTimeout(ctx, scaleTimeout(hr.Defaults.Timeout, hr.ownBytes))
 	defer cancel()
@@ -320,7 +327,8 @@ func (hr *homeRequest) copyRecords(ctx context.Context, items []message.Item) er
 	return hr.awaitLocalCommit(rep, hr.ownBytes)
 }
 
-// differingKinds returns the kinds of items on which the replicas differ.
+// differingKinds returns the kinds of collections (set, hash, and so on) whose contents differ between the
+// replicas.
 func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
 	for i, sum := range f.ItemSums() {
 		if !sum.Known {
@@ -330,7 +338,8 @@ func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
 	return kinds
 }
 
-// quorumMatches reports whether a quorum holds the same items as the node id. f must have counted exactly one kind.
+// quorumMatches reports whether a quorum holds the same collection items as the node id. The read f must have
+// counted the items of exactly one collection.
 func quorumMatches(f *read.Result, id kv.NodeID) bool {
 	counted := func(r read.Reply) bool {
 		return r.Err == nil && r.InSync && r.ItemResult != nil && len(r.ItemResult.Counts) == 1 && r.ItemResult.Counts[0].Known
@@ -345,14 +354,16 @@ func quorumMatches(f *read.Result, id kv.NodeID) bool {
 	return t.Progress() == quorum.Reached
 }
 
-// resultOfItem returns the part of f that concerns one item of its first range.
+// resultOfItem returns the part of the read result f that concerns the named collection item, which must be
+// in the first range that was read.
 func resultOfItem(f *read.Result, name string) read.Result {
 	return f.Project(func(h *message.ItemResult) kv.Record { return h.Pages[0].FindRecord(name) })
 }
 
-// A new home need not catch up with a key whose Merkle leaf is the same on a quorum that includes the home. It compares
-// the leaves once per term and bucket. Each bucket needs its own comparison: the quorum depends on the bucket's n, and
-// replicas accept writes without a home until a home has sent them a request for that bucket.
+// A new home (leader replica) must normally catch up with each key by reading it from a quorum. It can skip a
+// key whose Merkle leaf is the same on a quorum that includes the home. It compares the leaves once per term
+// of leadership and bucket. Each bucket needs its own comparison: the quorum depends on the bucket's n, and
+// replicas accept leaderless writes until a home has sent them a request for that bucket.
 
 // leafSet is a set of leaves of a partition's Merkle tree.
 type leafSet [merkle.Leaves / 64]uint64
@@ -361,8 +372,8 @@ func (s *leafSet) add(leaf uint8) { s[leaf/64] |= 1 << (leaf % 64) }
 
 func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 
-// compareLeaves compares this node's Merkle leaves for the request's bucket with a quorum's, once per term.
-// Keys in equal leaves need no catch-up.
+// compareLeaves compares this node's Merkle leaves for the request's bucket with a quorum's, once per term of
+// leadership. Keys in equal leaves are up to date here, and need not be read from a quorum.
 func (hr *homeRequest) compareLeaves(ctx context.Context) error {
 	t, name := hr.term, hr.key.Bucket
 	if _, compared := t.bucketState(name); compared {
@@ -385,8 +396,9 @@ func (hr *homeRequest) compareLeaves(ctx context.Context) error {
 	}
 }
 
-// findEqualLeaves returns the leaves in which this node holds the same as a quorum. It returns none if the replicas do
-// not reply soon, or while n or the layout changes: the home then catches up with each key when it is used.
+// findEqualLeaves returns the Merkle leaves in which this node holds the same data as a quorum. It returns
+// none if the replicas do not reply soon, or while n or the ring layout changes. This node then reads each
+// key from a quorum on its first use.
 func (hr *homeRequest) findEqualLeaves(ctx context.Context) (equal leafSet) {
 	if len(hr.pl.Groups) > 1 || hr.pl.MaxN != 0 {
 		return equal

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// homeHasLargeStep reports whether the home of a key says that it is working on a large step, an atomic
+// homeHasLargeStep reports whether a key's home (leader replica) says that it is working on a large atomic
 // change of many records.
 func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	home := sq.HomeOf(key)
@@ -36,9 +36,9 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
-// checkNoLargeStep is called before this node begins a term as the home. It returns errBusyHome if the key's
-// log record lists a large change and another replica is working on one. A new term would depose that
-// replica, and start the change again.
+// checkNoLargeStep is called before this node becomes the key's home (leader). It returns errBusyHome if the
+// key's commit log record lists a large atomic change and another replica is working on one. Taking over
+// would depose that replica, and start the change again.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
@@ -52,8 +52,8 @@ func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	return nil
 }
 
-// Progress returns how many reads and writes this node has completed on a quorum as a home. Other
-// nodes keep waiting for a slow home while the number grows.
+// Progress returns how many quorum reads and writes this node has completed as the home (leader) of keys.
+// Other nodes keep waiting for a slow home, and do not fail over, while this count grows.
 func (sq *Sequencer) Progress() uint64 {
 	if sq.LargeSteps.Load() > 0 && sq.StoreStall() == 0 {
 		return sq.homes.progress.Add(1) | fanout.LargeStepFlag
@@ -86,9 +86,9 @@ func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result
 	}
 }
 
-// callHome runs call, which executes a forwarded request at the key's home, and waits for the reply. The home
-// is usually this node. If it is another node, this node must monitor it, because the original sender
-// monitors only this node.
+// callHome runs call, which executes a forwarded request at the key's home (leader replica), and waits for
+// the reply. The home is usually this node. If it is another node, this node must watch it for failure,
+// because the original sender watches only this node.
 func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
 	if home == sq.Self {
 		return fanout.Await(call)
@@ -102,8 +102,9 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 	return reply.Value, asBusy(reply.Err)
 }
 
-// busyPrefix starts the error message of a home that works but has no capacity for a request. It is part of the
-// protocol: senders fail over after any other overload error, because that is how a home reports a hanging disk.
+// busyPrefix starts the error message of a home (leader replica) that is healthy but has no capacity for a
+// request. Senders match this text, and do not fail over. After any other overload error they do, because
+// that is how a home reports a hanging disk.
 const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{
@@ -119,8 +120,8 @@ func asBusy(err error) error {
 	return err
 }
 
-// markBusy adds busyPrefix to the error with which this home refuses a request for lack of capacity, so that
-// the sender does not fail over. It leaves the error unchanged if the cause is a hanging disk.
+// markBusy adds busyPrefix to an overload error of this node, so that the sender does not fail over to
+// another replica. It leaves the error unchanged if the cause is a hanging disk.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.IsAvoided(sq.Self) {
@@ -134,7 +135,8 @@ func (sq *Sequencer) markBusy(err error) error {
 	return &busy
 }
 
-// isBusyHome reports whether e comes from a home that works, but had no capacity or no time for a request.
+// isBusyHome reports whether e comes from a home (leader replica) that is healthy, but had no capacity or no
+// time for a request.
 func isBusyHome(e *kv.Error) bool {
 	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyPrefix)
 }

@@ -16,44 +16,47 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A groupLog commits and applies the steps (atomic changes) of one group of keys; see DESIGN.md. It exists
-// while the group is busy, and one goroutine runs it. That goroutine has one replication round in flight at a
-// time. A round commits the steps that have queued up and stores the data records of the previous round, so a
-// busy group needs one round per batch of steps.
+// A groupLog commits and applies the steps (atomic changes) of one group of keys that can change together;
+// see DESIGN.md. It exists while the group is busy, and one goroutine runs it.
+//
+// A step is first committed in the group's log record, and then applied to the records that hold the data.
+// One replication round is in flight at a time. It commits the queued steps and applies those of the previous
+// round, so a busy group needs one round per batch of steps.
 type groupLog struct {
 	*Sequencer
 
 	term  *term
-	key   kv.Key        // the key of the log record
+	key   kv.Key        // the key of the record that holds the commit log
 	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
 	// Only the log's goroutine uses the remaining fields.
-	pending   []kv.PendingWrite // writes that are committed in the log record, but not yet in the data records of a quorum
-	committed []*logStep        // committed steps whose replies wait until the pending writes are applied
-	last      *logStep          // latest committed step, whose options the rounds without steps use
-	untrimmed bool              // the log record still lists writes that a quorum has applied
-	applyNext bool              // the next round only applies pending writes, and takes no new steps
+	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
+	committed []*logStep        // committed changes whose replies wait until the writes in pending are applied
+	last      *logStep          // latest committed change; replication rounds that commit nothing reuse its options
+	untrimmed bool              // the commit log record still lists writes that a quorum has applied
+	applyNext bool              // the next replication round only applies committed writes, and commits no new changes
 }
 
-// logStep is one atomic change that waits for a replication round of its group's log.
+// logStep is one atomic change that waits to be committed by a [groupLog].
 type logStep struct {
 	home        *homeRequest
 	opts        message.Options
 	keys        []kv.Key // keys of the records that are passed to decide
 	size        int      // estimated size of the change, in bytes
-	onlyRemoves bool     // the step only removes data, so it is allowed on a full disk
-	isTakeover  bool     // the step recommits an earlier home's log record, and is never refused for its size or the state of the log
-	// decide returns the records that the step changes. It is called in the store's serial order, and again
-	// in a later round if the changes do not fit.
+	onlyRemoves bool     // the change only removes data, so it is allowed on a full disk
+	isTakeover  bool     // recommits the log of an earlier leader; never refused for its size or the state of the log
+	// decide returns the records that this atomic change modifies. The store calls it serially with other
+	// updates. If the result does not fit into the current replication round, decide is called again for a
+	// later one.
 	decide func(message.SlotState) ([]message.RecordChange, error)
 
 	mu       sync.Mutex // held during decide
-	accepted bool       // the changes are in the log record
+	accepted bool       // the changes were added to the commit log record
 	dropped  bool       // the request has ended, so decide must not be called
 
 	done chan struct{}    // closed once the fields below are set
-	acks *write.Broadcast // acknowledgements of the round that committed the step; nil if the step changed nothing
+	acks *write.Broadcast // acknowledgements of the replicas that committed the change; nil if it modified nothing
 	err  error
 }
 
@@ -62,7 +65,8 @@ func (s *logStep) finish(err error) {
 	close(s.done)
 }
 
-// markDropped keeps a round from taking the step, and reports whether a round has already accepted it.
+// markDropped cancels a queued change, so that no replication round takes it. It reports whether a round has
+// already accepted the change.
 func (s *logStep) markDropped() (accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -79,29 +83,31 @@ func (s *logStep) sharesRoundWith(o *logStep) bool {
 }
 
 const (
-	// roundBytes bounds the size of the steps that one round batches, and separately the size of the pending
-	// writes that it applies along with them.
+	// roundBytes bounds the total size of the new changes that one replication round commits. The same bound
+	// applies separately to the earlier writes that the round applies.
 	roundBytes = 192 << 10
-	// applyBytes bounds the pending writes that one round applies. A replica stores a round in one transaction.
+	// applyBytes bounds the size of the committed writes that one replication round applies, because a
+	// replica stores a round in one transaction.
 	applyBytes = 512 << 10
-	// largeStepBytes is the size above which a step (an atomic change) needs many rounds, and may outlast its
-	// request.
+	// largeStepBytes is the size above which a step (an atomic change) counts as large: it needs many
+	// replication rounds, and may outlast its request.
 	largeStepBytes = 4 * applyBytes
-	// lingerTime is how long the log waits for another step before it applies or trims in a round of its own.
-	// The round of a step does both at no extra cost.
+	// lingerTime is how long a [groupLog] waits for another change before it spends a replication round only
+	// on applying or trimming committed writes. The round that commits a new change does both at no extra
+	// cost.
 	lingerTime = 2 * time.Millisecond
 )
 
 // scaleTimeout lengthens the timeout of a call that is part of a large atomic change of stepBytes bytes. If
-// one such call fails, the next home starts the whole change again, so a timeout that is too short for slow
-// nodes would block the group for as long as they are slow.
+// one such call fails, the next leader starts the whole change again. A timeout that is too short for slow
+// nodes would therefore block the affected keys for as long as the nodes are slow.
 func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
 	return max(timeout, min(timeout*time.Duration(1+stepBytes/largeStepBytes), message.MaxTimeout))
 }
 
-// commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller
-// holds its locks until then, so a request that locks a key exclusively finds all earlier changes of that key in this
-// node's store.
+// commitStep queues an atomic change, and returns once it is committed and this node has applied it locally.
+// The caller holds its locks until then, so a request that locks a key exclusively finds all earlier changes
+// of that key in this node's store.
 func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	s.home, s.done = hr, make(chan struct{})
 	if !hr.enqueueStep(s) {
@@ -109,12 +115,13 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	}
 	select {
 	case <-s.done:
-		hr.noteResume() // a round wakes all of its steps at the same instant
+		hr.noteResume() // all changes of a batch wake at the same instant; let the simulation order them
 		return s.err
 	case <-ctx.Done():
 	}
-	// A large step may take longer than any request may. If the term ended now, the next one would begin to apply the
-	// step again, and end in the same way. Each of its rounds has a deadline of its own.
+	// A large change may outlast any request, so keep waiting. If this node gave up leadership now, the next
+	// leader would apply the change from the start, and time out too. Each replication round has its own
+	// deadline.
 	if s.size > largeStepBytes {
 		<-s.done
 		return s.err
@@ -122,11 +129,12 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // end the term, because the locks are released while the step is in flight
+	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // give up leadership, because the locks are released while the change is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
-// enqueueStep adds a step to its group's log, and starts the log if it is idle. It returns false if the node is shutting down.
+// enqueueStep queues an atomic change in the [groupLog] of its keys, and starts that log's goroutine if it is
+// idle. It returns false if the node is shutting down.
 func (hr *homeRequest) enqueueStep(s *logStep) bool {
 	key, t := hr.key.Log(), hr.term
 	t.mu.Lock()
@@ -147,7 +155,8 @@ func (hr *homeRequest) enqueueStep(s *logStep) bool {
 	return true
 }
 
-// run executes replication rounds until no step is queued and all writes are applied and trimmed.
+// run executes replication rounds until no change is queued, and all committed writes are applied and removed
+// from the log.
 func (l *groupLog) run() {
 	for {
 		steps, idle := l.takeSteps()
@@ -165,8 +174,8 @@ func (l *groupLog) run() {
 	}
 }
 
-// takeSteps removes the steps for the next round from the queue and returns them. If there is no work at all,
-// it unregisters the log and reports that it is idle.
+// takeSteps dequeues the atomic changes for the next replication round. If there is no work at all, it
+// unregisters the log and reports that it is idle.
 func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
 	l.term.mu.Lock()
 	defer l.term.mu.Unlock()
@@ -211,13 +220,14 @@ func (l *groupLog) hasQueuedSteps() bool {
 	return len(l.queue) > 0
 }
 
-// commitSteps runs a replication round that commits steps and applies all pending writes.
+// commitSteps runs a replication round that commits the given atomic changes, and applies all writes that
+// earlier rounds have committed.
 func (l *groupLog) commitSteps(steps []*logStep) {
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	rep, err := r.submitRound(ctx, steps[0].home.pl, steps[0].opts)
-	if err != nil { // nothing was sent, and the log record is unchanged
+	if err != nil { // nothing was sent, and the commit log record is unchanged
 		r.refuseOpenSteps(err)
 		l.applyNext = true
 		return
@@ -243,7 +253,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	}
 }
 
-// applyPending runs a round that stores as many pending writes as fit into one transaction.
+// applyPending runs a replication round that applies as many committed writes as fit into one transaction.
 func (l *groupLog) applyPending() {
 	n, size := 1, storedBytes(l.pending[:1])
 	for ; n < min(len(l.pending), 2*message.MaxOps); n++ {
@@ -284,12 +294,12 @@ func (l *groupLog) applyPending() {
 	}
 }
 
-// finishRound waits until this node has stored the round rep too. Then it replies to the first n committed
-// steps, whose data records a quorum has after that round.
+// finishRound waits until this node has stored the replication round rep too. Then it replies to the first n
+// committed changes, which that round has applied on a quorum.
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		// later steps read this node's store, and trimming the log relies on it
+		// later changes read this node's store, so it must have the writes before they leave the log
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
@@ -297,7 +307,7 @@ func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	}
 }
 
-// replyToSteps completes the first n committed steps with success, which wakes their requests.
+// replyToSteps reports success for the first n committed changes, which wakes their requests.
 func (l *groupLog) replyToSteps(n int) {
 	for _, st := range l.committed[:n] {
 		st.finish(nil)
@@ -305,13 +315,15 @@ func (l *groupLog) replyToSteps(n int) {
 	l.committed = slices.Delete(l.committed, 0, n)
 }
 
-// mayReplyEarly reports whether the committed steps may be acknowledged while a quorum has their writes only in the log
-// record. That is safe if every read that must see the steps also reads the log record.
+// mayReplyEarly reports whether the committed changes may be acknowledged before they are applied, while a
+// quorum has them only in the commit log record. That is safe if every read that must see the changes also
+// reads that record.
 func (l *groupLog) mayReplyEarly() bool {
 	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
 		return false
 	}
-	// Only reads of a quorum check the log record. With a higher w, or an even n, a smaller read must see the step too.
+	// Only quorum reads check the commit log record. With a higher w, or an even n, a read of fewer replicas
+	// also overlaps the write and must see it, so the reply must wait until the write is applied.
 	pl := &l.last.home.pl
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false
@@ -321,9 +333,9 @@ func (l *groupLog) mayReplyEarly() bool {
 	return !takesOver && !unlisted && l.allUpgraded()
 }
 
-// applyLocally stores the pending writes in this node's store, where the next request for their keys reads them, and
-// reports whether that has succeeded. It needs no sync: the log record lists the writes until a later round has stored
-// them durably.
+// applyLocally applies the committed writes to this node's store, where the next request for their keys reads
+// them, and reports whether that has succeeded. It needs no sync, because the writes stay in the commit log
+// record until a later replication round has stored them durably.
 func (l *groupLog) applyLocally() bool {
 	pl, writes := l.last.home.pl, l.pending
 	slots := make([]kv.Slot, len(writes))
@@ -356,14 +368,16 @@ func (l *groupLog) applyLocally() bool {
 	return false
 }
 
-// upgradeCheck remembers whether all members run a release whose reads check the log record.
+// upgradeCheck remembers whether all members run release 0.4 or later, whose reads also find committed writes
+// that are not yet applied.
 type upgradeCheck struct {
 	passed atomic.Bool
 	mu     sync.Mutex
-	next   time.Time // the earliest start of another check
+	next   time.Time // the earliest time to ask the members for their releases again
 }
 
-// upgradeCheckInterval is how often the members are asked while one of them runs release 0.3 or is down.
+// upgradeCheckInterval is how often the members are asked for their releases while one of them runs release
+// 0.3 or is down.
 const upgradeCheckInterval = 5 * time.Second
 
 // allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
@@ -387,8 +401,9 @@ func (sq *Sequencer) allUpgraded() bool {
 	return false
 }
 
-// trimLog removes the applied writes from the log record. If the trim is lost, the next home applies the writes once more.
-// That is cheap unless the step is large, so only then does trim wait for the replicas.
+// trimLog removes the applied writes from the commit log record. If this update is lost, the next leader
+// applies the writes once more. That is cheap for a small change, so trimLog waits for the replicas only
+// after a large one.
 func (l *groupLog) trimLog() {
 	l.untrimmed = false
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
@@ -398,14 +413,15 @@ func (l *groupLog) trimLog() {
 	switch {
 	case err != nil || len(rep.Changes) == 0:
 	case l.last.size > largeStepBytes:
-		_ = r.awaitQuorum(ctx, rep) // the step is complete either way
+		_ = r.awaitQuorum(ctx, rep) // the change is already applied, so a failed trim does no harm
 	default:
 		rep.Detach()
 	}
 }
 
-// failCommitted ends this node's term as the home, because it no longer knows what a quorum holds, and fails
-// the waiting steps with an unknown outcome. The next home finishes the steps that were committed.
+// failCommitted fails the waiting changes with an unknown outcome. It also ends this node's term as the home
+// (leader), because the node no longer knows what a quorum holds. The next home finishes the changes that
+// were committed.
 func (l *groupLog) failCommitted(cause error) {
 	l.homes.endTerm(l.term.partition, l.term.epoch)
 	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}
@@ -419,7 +435,7 @@ func (l *groupLog) failCommitted(cause error) {
 	l.pending, l.committed, l.untrimmed = nil, nil, false
 }
 
-// requeueSteps puts steps that did not fit into a round back at the head of the queue.
+// requeueSteps puts changes that did not fit into a replication round back at the front of the queue.
 func (l *groupLog) requeueSteps(steps []*logStep) {
 	if len(steps) == 0 {
 		return

@@ -15,25 +15,26 @@ import (
 // It is large enough for the largest value.
 const MaxStepBytes = message.ObjectBytes + 1<<20
 
-// logRound is one round of a [groupLog]: a single write, which every replica stores atomically. It holds the data
-// records of writes that are committed already, and the log record with the changes of new steps.
+// logRound is one replication round of a [groupLog]: a single write, which every replica stores atomically.
+// It applies the writes that earlier rounds have committed, and commits new steps (atomic changes) by adding
+// them to the log record.
 type logRound struct {
 	log     *groupLog
 	steps   []*logStep
 	applies []kv.PendingWrite
 
-	keys  []kv.Key       // keys of the records that the round reads; the log record is first, unless the round only applies
+	keys  []kv.Key       // keys that the round reads; the commit log's key is first, unless the round only applies writes
 	index map[kv.Key]int // maps each key to its position in keys
 
 	// Decide sets the remaining fields.
-	records  []kv.Record       // the record of each key after the applied writes and the steps so far
-	blobs    []kv.Blob         // new external values of the log record's own key
-	added    []kv.PendingWrite // the newest write of each data record that the steps change
-	addedAt  map[kv.Key]int    // maps each key to the position of its write in added
-	size     int               // total size of the accepted steps, in bytes
+	records  []kv.Record       // each key's record after the writes and changes that were processed so far
+	blobs    []kv.Blob         // new large values, stored outside the record, of the key that holds the commit log
+	added    []kv.PendingWrite // the newest write of each record that this round's changes modify
+	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
+	size     int               // total size of the accepted changes, in bytes
 	accepted []*logStep
-	deferred []*logStep // steps that did not fit, and wait for the next round
-	decided  int        // number of steps that were refused, accepted or deferred
+	deferred []*logStep // changes that did not fit, and wait for the next replication round
+	decided  int        // number of changes that were refused, accepted or deferred so far
 }
 
 func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
@@ -42,8 +43,8 @@ func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logR
 		keys += len(s.keys)
 	}
 	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
-	// A round that only applies skips the log record: reading a long list of pending writes in every such
-	// round would take quadratic time.
+	// A replication round that only applies committed writes does not read the commit log record. Reading its
+	// long list of writes in every such round would take quadratic time.
 	if len(steps) > 0 || len(applies) == 0 {
 		r.addKey(l.key)
 	}
@@ -78,13 +79,13 @@ func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Op
 	return l.AssignOnce(ctx, pl, write.Request{Put: put, MaxN: max(pl.N, pl.MaxN), Fresh: true, Home: hr, LogRound: r}, nil)
 }
 
-// awaitQuorum returns once a quorum has stored the round.
+// awaitQuorum returns once a quorum has stored the records of this replication round.
 func (r *logRound) awaitQuorum(ctx context.Context, rep *write.Replication) error {
 	_, err := rep.RunMutation(ctx, rep.Plan)
 	return homeRequestOf(rep).markRivalError(err)
 }
 
-// refuseOpenSteps fails the steps that are still waiting after submitRound has failed.
+// refuseOpenSteps fails the changes that are still waiting after submitRound has failed.
 func (r *logRound) refuseOpenSteps(err error) {
 	for _, s := range slices.Concat(r.accepted, r.deferred, r.steps[r.decided:]) {
 		s.finish(err)
@@ -100,11 +101,12 @@ func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
 	return size, onlyRemoves
 }
 
-// Decide returns the records that the round stores. It is called in the store's serial order.
+// Decide returns the records that this replication round stores. The local store calls it serially with other
+// updates.
 func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]message.RecordChange, error) {
 	hr := homeRequestOf(rep)
-	// After a failed round has ended the term, the log record may list writes that this groupLog does not
-	// know, so it must not be rewritten. Applying committed writes is always safe.
+	// If this node has lost leadership, the commit log record may list writes that this groupLog does not
+	// know, so the record must not be rewritten. Applying committed writes is always safe.
 	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
@@ -126,7 +128,8 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
 	}
-	// The writes that this round applies stay listed. A repair may copy the log record before a quorum has them.
+	// Keep the writes that this round applies in the commit log record. If they were removed now, a repair
+	// could spread the trimmed record before a quorum has the writes.
 	listed := slices.DeleteFunc(slices.Clone(r.applies), func(w kv.PendingWrite) bool {
 		_, replaced := r.addedAt[w.Key]
 		return replaced
@@ -142,21 +145,21 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 // applyWrite returns the data record that results from applying a committed write to the stored record.
 func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.RecordChange {
 	m := message.RecordChange{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
-	if !w.Record.Covers(stored) { // a repair has extended the clock, or raised n
+	if !w.Record.Covers(stored) { // a repair has added to the stored record's version vector, or raised its n
 		m.Record = w.Record.Merge(stored)
 		m.Encoded = kv.AppendRecord(nil, m.Record)
 	}
 	return m
 }
 
-// decideStep refuses a step, defers it to the next round, or adds its changes to this one.
+// decideStep adds an atomic change to this replication round, defers it to the next round, or refuses it.
 func (r *logRound) decideStep(s *logStep, at message.SlotState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dropped {
 		return
 	}
-	if len(r.deferred) > 0 { // steps keep their order
+	if len(r.deferred) > 0 { // an earlier change was deferred, so defer this one too to keep their order
 		r.deferred = append(r.deferred, s)
 		return
 	}
@@ -178,8 +181,8 @@ func (r *logRound) decideStep(s *logStep, at message.SlotState) {
 	}
 }
 
-// runStep returns the writes of a step, computed from the records as the round's earlier steps have left
-// them.
+// runStep returns the writes of an atomic change. It computes them from the records as the earlier changes in
+// the same batch have left them.
 func (r *logRound) runStep(s *logStep, at message.SlotState) ([]kv.PendingWrite, error) {
 	if !s.isTakeover {
 		if err := s.home.CheckLog(r.records[0]); err != nil {
@@ -212,11 +215,11 @@ func fitsLog(writes []kv.PendingWrite) bool {
 			return false
 		}
 	}
-	return size <= MaxStepBytes // within this size, a step has far fewer than kv.MaxPendingWrites writes
+	return size <= MaxStepBytes // a change within this size is also far below the limit kv.MaxPendingWrites
 }
 
-// addWrite makes w the newest write of its record. It inherits the external values that it still refers to from
-// the write that it replaces, which may never reach a quorum.
+// addWrite makes w the newest write of its record in this round. If w still refers to large values of the
+// write that it replaces, it takes them along, because that write may never reach a quorum.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
 	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)
@@ -227,7 +230,7 @@ func (r *logRound) addWrite(w *kv.PendingWrite) {
 		r.added[i] = *w
 		return
 	}
-	if i := r.index[w.Key] - 1; i < len(r.applies) { // newLogRound lists the applies in order, after the log record
+	if i := r.index[w.Key] - 1; i < len(r.applies) { // r.keys holds the commit log's key and then the keys of r.applies, in order
 		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
 	}
 	if r.addedAt == nil {

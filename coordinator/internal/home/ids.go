@@ -39,8 +39,8 @@ func (s *idSource) buildID(n uint64) kv.WriteID {
 	})
 }
 
-// endID records that the request with the given id has ended at its sender. An attempt may still be in
-// flight; records refuse it by [kv.Home.Dropped].
+// endID records that the request with the given id has ended at its sender. If an attempt is still in flight,
+// replicas refuse it: see [kv.Home.Dropped].
 func (s *idSource) endID(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -59,8 +59,8 @@ func (s *idSource) oldestOpen() kv.WriteID {
 	return s.buildID(s.last + 1)
 }
 
-// senders records when each sending process last sent a procedure to this node. It uses only this node's clock. The zero
-// value is ready, and safe for concurrent use.
+// senders records when each remote process last sent this node a procedure (a script or command) to run. It
+// uses only this node's clock. The zero value is ready, and safe for concurrent use.
 type senders struct {
 	mu          sync.Mutex
 	lastRequest map[uint64]time.Time

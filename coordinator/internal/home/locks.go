@@ -16,9 +16,10 @@ type keyLock struct {
 }
 
 const (
-	// exclusiveWeight is the whole weight of a [keyLock].
+	// exclusiveWeight is the semaphore weight that locks a [keyLock] exclusively: its whole capacity.
 	exclusiveWeight = 1 << 20
-	// maxCaughtUp bounds each of the two generations of keys that [homeState] remembers as caught up.
+	// maxCaughtUp bounds each of the two maps in which [homeState] remembers the keys that it has merged from
+	// a quorum.
 	maxCaughtUp = 1 << 15
 )
 
@@ -29,7 +30,8 @@ type heldLock struct {
 	weight int64
 }
 
-// heldLocks are the locks of one request: one on its key, and a shared one on the key that represents its group.
+// heldLocks are the locks of one request: one on its key, and a shared one on the key's group (the keys that
+// can change atomically with it).
 type heldLocks struct{ own, group heldLock }
 
 // lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
@@ -38,7 +40,7 @@ func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 		if l.sem.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
-		defer hr.noteResume() // all requests that waited for the group's lock resume together, and then queue for their keys
+		defer hr.noteResume() // requests that waited for a key group's lock all resume at once; let the simulation order them
 		return l.sem.Acquire(ctx, weight) == nil
 	})
 }
@@ -97,8 +99,8 @@ func (h *homeState) unlock(s heldLocks) {
 	}
 }
 
-// retainLock returns the lock of a key and counts the request as its user. crowded reports that too many requests use
-// it.
+// retainLock returns the lock of a key and increments its reference count. crowded reports that too many
+// requests hold it or wait for it.
 func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -113,7 +115,7 @@ func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
 	l.count++
 	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // a group's lock is shared by requests for many keys, each of which has its own bound
+		limit = exclusiveWeight / 2 // requests for many keys share a key group's lock, and each key already limits its own queue
 	}
 	return l, l.count > limit
 }

@@ -18,18 +18,20 @@ import (
 
 // Runner runs procedures, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
 type Runner interface {
-	// Run executes procedures on the key one after the other, and stores all their changes atomically. It may
-	// stop after any procedure but must execute the first, and it returns one reply for each that it has
-	// executed. If its error matches [message.ErrChanged], it may be called again for the same procedures, so
-	// it must have no effects except through t.
+	// Run executes procedures (scripts or commands) on the key one after the other, and stores all their
+	// changes atomically. It may stop after any procedure but must execute the first, and it returns one
+	// reply for each that it has executed. If its error matches [message.ErrChanged], it may be called again
+	// for the same procedures, so it must have no effects except through t.
 	Run(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error)
 }
 
-// maxRuns bounds how often a procedure is run again because of concurrent writes to its key.
+// maxRuns bounds how often a procedure (a script or command) is run again because of concurrent writes to its
+// key.
 const maxRuns = 50
 
-// Run runs a procedure at a replica of its key, and returns the procedure's reply. All nodes try the same replica first,
-// and that replica runs the procedures on a key one at a time. The error is a [kv.Error].
+// Run runs a procedure (a script or command) atomically at a replica of its key, and returns its reply. All
+// nodes try the same replica first, and that replica runs the procedures on a key one at a time. The error is
+// a [kv.Error].
 func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte, err error) {
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
@@ -38,7 +40,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err != nil {
 		return nil, err
 	}
-	if p.N != 0 { // an explicit n counts only the first n replicas
+	if p.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
 		b.Factors = 0
 	}
 	if p.Options, err = sq.ResolveOptions(p.Key, p.Options); err != nil {
@@ -57,9 +59,9 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry}, done)
 	}
-	// A large atomic change may take longer than the timeout. While the home works on one, the procedure is
-	// sent again under its id. It is sent once more afterwards, because the change may have ended just as an
-	// attempt timed out.
+	// A large atomic change may take longer than the timeout. While the key's leader works on one, keep
+	// resending the request under the same id. Resend it once more afterwards, because the change may have
+	// ended just as an attempt timed out.
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.WithTimeout(ctx, p.Timeout)
 		err = sq.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
@@ -76,9 +78,9 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
-// ProceduresPerKey returns how many procedures on one key this node should have in flight. A higher number
-// makes the home's batches larger. But the key's record must be able to keep the replies to the procedures of
-// all members, because any of them may be retried.
+// ProceduresPerKey returns how many procedures (scripts or commands) on one key this node should have in
+// flight. A higher number lets the key's leader commit larger batches. The limit exists because the key's
+// record stores a bounded number of replies for retries, which all members share.
 func (sq *Sequencer) ProceduresPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
@@ -104,7 +106,7 @@ func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.No
 	})
 }
 
-// ServeRun runs a procedure that another node has sent to this one.
+// ServeRun runs a procedure (a script or command) that another node has sent to this one.
 func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error) {
 	if sq.Lifetime.Err() != nil {
 		return nil, fanout.ErrShuttingDown
@@ -164,29 +166,30 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	return reply, err
 }
 
-// maxBatch bounds how many procedures are committed together. The record keeps their replies along with the
-// replies of the previous batch, which may not have reached the senders yet.
+// maxBatch bounds how many procedures (scripts or commands) are committed together. A record stores their
+// replies for retries, and needs room for those of the previous batch too, which may not have reached the
+// senders yet.
 const maxBatch = kv.MaxAnswers / 2
 
-// queuedProcedure is a procedure that waits at the home of its key.
+// queuedProcedure is a script or command that waits for its turn at its key's home (leader replica).
 type queuedProcedure struct {
 	message.Procedure
 
-	since   kv.WriteID // the sender's requests with earlier ids have ended
+	since   kv.WriteID // the sender's requests with ids before this one have ended, and will not be retried
 	isRetry bool
-	next    chan struct{} // closed when the procedure has its reply, or must run the next batch
+	next    chan struct{} // closed when this request has its reply, or must run the next batch itself
 	done    bool
 	reply   []byte
 	err     error
-	finish  func(context.Context) // completes the procedure's [Effect]; nil if it has none
+	finish  func(context.Context) // completes the request's side effect (see [Effect]); nil if it has none
 }
 
-// procedureQueues holds the waiting procedures of each key. A key has an entry as long as a procedure runs on it.
+// procedureQueues holds the waiting procedures (scripts or commands) of each key. A key has an entry as long
+// as a procedure runs on it.
 //
-// Procedures on one key run one at a time, and each waits for a quorum. To share that wait, the first procedure of a queue
-// runs those behind it too: each sees the changes of the earlier ones, and all are committed atomically.
-//
-// The zero value is ready, and safe for concurrent use.
+// Procedures on one key run one at a time, and each waits for a quorum. To share that wait, the first
+// procedure of a queue runs those behind it too: each sees the changes of the earlier ones, and all are
+// committed atomically. The zero value is ready, and safe for concurrent use.
 type procedureQueues struct {
 	mu    sync.Mutex
 	byKey map[kv.Key][]*queuedProcedure
@@ -223,13 +226,14 @@ func (qs *procedureQueues) leaveQueue(q *queuedProcedure) bool {
 	return at >= 0
 }
 
-// takeBatch removes and returns up to more queued procedures that can be committed together with first.
+// takeBatch dequeues the procedures (scripts or commands) that can be committed together with the given one.
+// The argument more limits their number.
 func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []*queuedProcedure) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
 	rest := qs.byKey[first.Key][:0:0]
 	for _, q := range qs.byKey[first.Key] {
-		// a retry waits for the next batch, where it finds the stored reply
+		// keep a retry out of its original's batch, so that it finds the stored reply and does not run
 		same := func(o *queuedProcedure) bool { return !q.ID.IsZero() && o.ID == q.ID }
 		if len(batch) < more && q.Options == first.Options && !same(first) && !slices.ContainsFunc(batch, same) {
 			batch = append(batch, q)
@@ -241,8 +245,8 @@ func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []
 	return batch
 }
 
-// handOver returns the unfinished procedures to the head of the key's queue, and wakes the first procedure
-// there to run the next batch.
+// handOver puts the unfinished procedures (scripts or commands) back at the front of the key's queue, and
+// wakes the first one there to run the next batch.
 func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -255,7 +259,8 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 	close(waiting[0].next)
 }
 
-// queueProcedure runs a procedure as the home of its key, after the procedures that came before it.
+// queueProcedure runs a script or command on this node, the key's home (leader), after those that arrived
+// before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
 	q := &queuedProcedure{Procedure: req.Procedure, next: make(chan struct{})}
 	if req.Retry != nil {
@@ -273,7 +278,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 			if sq.homes.procedures.leaveQueue(q) {
 				return nil, fanout.ErrQueueTimeout
 			}
-			<-q.next // a batch has taken the procedure, and that batch has a deadline too
+			<-q.next // a running batch already includes this request, and ends by its own deadline
 		}
 	}
 	if !q.done {
@@ -285,7 +290,8 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 	return q.reply, q.err
 }
 
-// runBatch runs a procedure and those that have queued up behind it. The batch has its own timeout.
+// runBatch runs a procedure (a script or command) and those that have queued up behind it. The batch has its
+// own timeout.
 func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.Entry) {
 	ctx, cancel := sq.WithTimeout(sq.Lifetime, sq.Defaults.Timeout)
 	defer cancel()
@@ -312,14 +318,14 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 	sq.homes.procedures.handOver(first.Key, unfinished)
 }
 
-// runProcedures runs the first of the procedures, and as many of the others as fit into the same atomic
-// change.
+// runProcedures runs the first of the queued scripts or commands, and as many of the others as fit into the
+// same atomic change.
 func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure, b bucket.Entry) error {
 	fresh, err := hr.selectNew(ctx, all, &b)
 	if err != nil {
 		return err
 	}
-	if len(fresh) < len(all) { // a repair may have brought a stored reply that was never committed
+	if len(fresh) < len(all) { // some are retries with stored replies, which may be uncommitted copies from a repair
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}
@@ -347,7 +353,8 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	return nil
 }
 
-// selectNew returns the procedures that have not run before. It gives the others their stored replies, or errors.
+// selectNew returns the procedures (scripts or commands) that have not run before. The others are retries,
+// and get their stored replies or errors.
 func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure, b *bucket.Entry) ([]*queuedProcedure, error) {
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
 	if err != nil {
@@ -356,8 +363,8 @@ func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure, b 
 	var fresh []*queuedProcedure
 	for _, q := range all {
 		if q.done = hr.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, b) {
-			// The first attempt may have run under a lease, before the bucket had homes. If no home has
-			// written the key yet, any replica may hold that attempt's receipt.
+			// The first attempt may have run before the bucket was made linearizable, and left a receipt (a
+			// deduplication record). If no leader has written the key yet, any replica may hold that receipt.
 			q.err = hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, own.Home == nil && !own.Absent())
 			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
 				return nil, q.err
@@ -378,8 +385,8 @@ func procedureBodies(all []*queuedProcedure) [][]byte {
 	return list
 }
 
-// findStoredReply reports whether a procedure must not run because it has, or may have, run before. It then
-// sets the procedure's reply to the stored one, or to an error if the record may have forgotten it.
+// findStoredReply reports whether q is a retry that must not run because it has, or may have, run before. It
+// then sets q's reply to the stored one, or to an error if the record may have forgotten it.
 func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {

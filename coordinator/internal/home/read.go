@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// readAtHome reads a key's own record, and the items that query names, at the key's home. It is a
-// [read.HomeReader].
+// readAtHome reads a key's record, and the collection items that query names, at the key's home (the replica
+// that orders its writes). It is a [read.HomeReader].
 func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (read.Result, error) {
 	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true}
 	defer c.releaseID()
@@ -50,7 +50,8 @@ func (sq *Sequencer) sendExact(
 	}, done)
 }
 
-// ServeExact serves a read that another node has sent to this node as the key's home.
+// ServeExact serves a linearizable read that another node has sent here because this node is the key's home
+// (leader).
 func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
 	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
@@ -75,8 +76,8 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 	})
 }
 
-// readItems reads items directly from this node's store. ok is false if a full read is necessary: hr is nil,
-// a value is stored outside its record, or the disk may have lost a record.
+// readItems reads collection items directly from this node's store. ok is false if a full read is necessary:
+// hr is nil, a value is stored outside its record, or the disk may have lost a record.
 func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok bool) {
 	if hr == nil {
 		return nil, false
@@ -90,10 +91,10 @@ func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok 
 	return records, true
 }
 
-// A read at the home locks its key exclusively, and so waits for the writes before it. If each read took the
-// lock separately, the writes between two reads could not share a replication round with the others. Reads
-// that wait for the same key therefore take the lock together, and one confirmation of the epoch serves all
-// of them.
+// A read at a key's home (leader replica) locks the key exclusively, and so waits for the writes before it.
+// If each read took the lock separately, it would split the queued writes into small batches. Reads that wait
+// for the same key therefore take the lock together, and share one quorum check that this node is still the
+// home.
 
 // maxBatchedReads bounds the reads of one batch, and so how long the batch blocks writers of its key.
 const maxBatchedReads = 128
@@ -149,7 +150,8 @@ func (r *readBatches) sealBatch(b *readBatch) {
 	}
 }
 
-// readAsHome reads a key as its home. The reply shows every acknowledged write, and only committed ones.
+// readAsHome reads a key on this node, as the key's home (leader). The reply shows every acknowledged write,
+// and only committed ones.
 func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (message.FetchReply, error) {
 	b, index := sq.homes.reads.joinBatch(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, query)
 	if index == 0 {
@@ -181,7 +183,8 @@ func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 	return b.replies[index], nil
 }
 
-// readAll runs the reads of a batch in this node's store, and has a quorum confirm that this node is still the home.
+// readAll runs the reads of a batch in this node's store, and has a quorum confirm that this node is still
+// the key's home (leader).
 func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 	hr.homes.reads.sealBatch(b)
 	b.replies = b.replies[:0]
@@ -200,13 +203,14 @@ func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
 	}
-	hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait for the confirmation
+	hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait while a quorum confirms the leadership
 	hr.locks = heldLocks{}
 	_, err := hr.readQuorum(ctx, nil)
 	return err
 }
 
-// fetchNames returns the lists of key names from this node and from a quorum of the group's replicas.
+// fetchNames returns the lists of key names from this node and from a quorum of the replicas that store the
+// same keys.
 func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
 	pl, tally := hr.pl, hr.pl.NewTally(quorum.Quorum)
 	owners := tally.Owners()

@@ -13,22 +13,27 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket without homes, a procedure stores a receipt with its changes: an item that holds its reply. A
-// retry at another replica finds the reply there, and does not run the procedure again.
+// In a bucket that is not linearizable, a procedure (a script or command) stores a receipt with its changes:
+// a hidden record that holds its reply. A retry at another replica finds the reply there, and does not run
+// the procedure again.
 
-// receiptOf returns the item that holds the receipt of the procedure with the given id.
+// receiptOf returns the hidden item that stores the reply to the script or command with the given id, for
+// retries.
 func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
 	return message.Item{Kind: at.Kind, Name: at.Item}
 }
 
-// exclusiveReceipt is the content type of the receipt of a procedure that wrote an exclusive value.
+// exclusiveReceipt is the content type that marks the receipt (stored reply) of a script or command that
+// wrote an exclusive (set-if-absent) value.
 const exclusiveReceipt = "exclusive"
 
-// MaxReceiptBytes bounds a receipt. If a reply does not fit, a retry of its procedure ends with an unknown outcome.
+// MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If a reply does not
+// fit, a retry ends with an unknown outcome.
 const MaxReceiptBytes = 64 << 10
 
-// withReceipt returns ops plus a write of the procedure's receipt, which holds the reply and names the changed records.
+// withReceipt returns ops plus a write of the receipt: a record that deduplicates retries by storing the
+// script's reply and the names of the changed records.
 func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
 	keys := in.RecordKeys()
@@ -41,7 +46,8 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 		b = nil
 	}
 	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
-	// If an exclusive change is withdrawn, its receipt must be withdrawn too.
+	// A set-if-absent write is undone if it loses a race. Mark the receipt (the stored reply) so that it is
+	// undone too.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
 		receipt.ContentType = exclusiveReceipt
@@ -49,9 +55,9 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeatFromReceipt returns the stored reply of a procedure that has already run, once enough replicas have
-// its changes. If the procedure wrote an exclusive value, a concurrent writer may still contest it, so this
-// attempt competes as a retry of any exclusive write does.
+// repeatFromReceipt returns the stored reply of a script or command that has already run, once enough
+// replicas have its changes. If it wrote an exclusive (set-if-absent) value, a concurrent writer may still
+// win, so the retry must compete for that value again.
 func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)

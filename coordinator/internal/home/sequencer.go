@@ -15,16 +15,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// errDeposed says that this node has learned of a newer home of the key before the request did anything.
+// errDeposed says that another node has taken over as the key's home (leader replica), and that the request
+// has done nothing yet.
 var errDeposed = message.MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
 
-// Sequencer sends requests to the homes of their keys, and orders the requests for which this node is the home.
-// It is safe for concurrent use.
+// Sequencer sends each request to its key's home, the replica that orders the key's writes. It also executes
+// the requests for which this node is the home. It is safe for concurrent use.
 type Sequencer struct {
 	*write.Writer
 
-	runner       Runner         // nil if this node runs no procedures
-	leaseManager *lease.Manager // for procedures in buckets without homes
+	runner       Runner         // runs scripts and commands; nil if this node runs none
+	leaseManager *lease.Manager // locks keys for scripts in buckets that are not linearizable
 	homes        homeState
 	ids          idSource
 }
@@ -37,8 +38,8 @@ func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
 	return sq
 }
 
-// rivalsPrefix starts the error message of a home that was deposed during a request. It is part of the protocol:
-// senders match it.
+// rivalsPrefix starts the error message of a home (leader replica) that another node deposed during a
+// request. Senders match this text, so it must not change.
 const rivalsPrefix = "several nodes take themselves for the home of the key"
 
 var errRivals = &kv.Error{
@@ -46,37 +47,39 @@ var errRivals = &kv.Error{
 	Message: rivalsPrefix + ": there may be a partial network partition; try again",
 }
 
-// maxTerms bounds how often one request may make this node the home again. Two nodes that both act as the
-// home depose each other until one learns that it can reach the other.
+// maxTerms bounds how often one request may make this node the key's home (leader) again. Two nodes that both
+// act as the home depose each other until one learns that it can reach the other.
 const maxTerms = 5
 
-// homeRequest is the state of one request at the home of its key. It implements [write.Home].
+// homeRequest is the state of one request at its key's home, the replica that orders the key's writes. It
+// implements [write.Home].
 type homeRequest struct {
 	*Sequencer
 
 	pl        quorum.Plan
-	key       kv.Key // the key of the request, with no item part
+	key       kv.Key // the key of the request; it never names a collection item
 	exclusive bool   // the request holds the key's lock exclusively
 	locks     heldLocks
-	arrival   uint64 // position in the order of arrival, by which the simulation orders requests
+	arrival   uint64 // the request's arrival number, which keeps the simulation deterministic
 	term      *term
-	epoch     uint64 // epoch of term
+	epoch     uint64 // the number of the leadership term in the field term
 	caughtUp  bool   // this node holds every acknowledged change of the key
-	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
+	// seenLog is the key's commit log record as it was before the request read the key. It is nil if the
+	// request has read nothing yet.
 	seenLog *kv.Record
 
-	deposed bool // a replica has refused a write because it knows a later home
-	large   bool // the request counts as a large step: see [homeRequest.markLarge]
+	deposed bool // a replica has refused a write because it knows a newer leader
+	large   bool // the request is a large atomic change: see [homeRequest.markLarge]
 
-	ownBytes int // the size of the key's own record, which every call of a catch-up carries
-	// parent is set if this value gives a multi-key procedure access to one key of its group. It is the
-	// request that has locked the group.
+	ownBytes int // size of the key's main record; scales the timeouts of calls that copy the key
+	// parent is set if this value accesses one key on behalf of a multi-key script. It is the script's own
+	// request, which has locked all those keys.
 	parent *homeRequest
 }
 
-// runAsHome locks a key, and calls do as the key's home. If do fails without having done anything, runAsHome
-// removes the cause and calls do again: it takes the lock exclusively, takes over the group's log from an
-// earlier home, or begins a new term.
+// runAsHome locks a key, and runs the callback with this node as the key's home (leader). If the callback
+// fails without having done anything, runAsHome removes the cause and tries again: it takes the lock
+// exclusively, recommits the log of an earlier home, or begins a new term of leadership.
 func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
 	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
 	for terms := 0; ; {
@@ -125,7 +128,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)
-	if hr.exclusive { // under a shared lock, the write checks this itself in the store's serial order
+	if hr.exclusive { // under a shared lock, the write itself checks later that the local copy is up to date
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -133,8 +136,8 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 	return hr.handleError(do(hr))
 }
 
-// joinTerm sets hr.term to this node's current term as the home of the key's partition, and begins a term if
-// there is none.
+// joinTerm sets hr.term to this node's current term as the home (leader) of the key's partition, and begins a
+// term if there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition))); hr.term != nil {
 		return nil
@@ -142,7 +145,7 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
-	hr.noteResume() // the epoch depends on which request begins the term
+	hr.noteResume() // fix the order for the simulation: the new epoch depends on which request goes first
 	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
@@ -157,16 +160,17 @@ func (hr *homeRequest) noteResume() {
 }
 
 // TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports
-// whether the lock is exclusive. That saves the first write of a key a second attempt. It fails if this
-// node's term as the home has ended, which the previous holder of the lock may just have caused.
+// whether the lock is exclusive. Without it, the first write of a key would have to start again with an
+// exclusive lock. It fails if this node is no longer the key's home (leader), which the previous holder of
+// the lock may just have caused.
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
 }
 
-// prepareKey makes this node's store authoritative for a key that the request has locked exclusively. It
-// merges the key's records from a quorum. If the key's record is a log record with the pending writes of
-// another home, it also commits that record again under this home's epoch.
+// prepareKey brings this node's copy of a key up to date, by merging the key's records from a quorum. The
+// request must have locked the key exclusively. If the key's record is a commit log with unapplied writes of
+// an earlier leader, prepareKey also commits it again under this node's epoch.
 func (hr *homeRequest) prepareKey(ctx context.Context) error {
 	own, err := hr.readLocal(hr.key)
 	if err != nil || hr.CheckCaughtUp(own) != nil {
@@ -181,7 +185,7 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		hr.homes.markCaughtUp(hr.key, hr.epoch) // remember it, because requests for other keys of the group do not read this record first
+		hr.homes.markCaughtUp(hr.key, hr.epoch) // cache this, because requests for related keys check it without reading this record
 	}
 	hr.caughtUp, hr.seenLog = true, &own
 	return nil
@@ -195,8 +199,9 @@ func (hr *homeRequest) readLocal(key kv.Key) (kv.Record, error) {
 	return r, nil
 }
 
-// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first catch up with the key, whose own record is given.
-// A home writes a key's own record only after it has caught up.
+// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first merge the key from a quorum. That is
+// unnecessary if this leader wrote the key's main record (the argument own), because it merges a key before
+// writing it.
 func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
 	if !hr.caughtUp && own.HomeNumber() != hr.epoch {
 		return write.ErrNeedsLock
@@ -204,8 +209,8 @@ func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
 	return nil
 }
 
-// handleError returns the error to report for a request. It ends the term if err shows that there is a later home, or
-// that this node no longer knows what a quorum holds.
+// handleError returns the error to report for a request. It ends this node's term as the home (leader) if err
+// shows that there is a newer home, or that this node no longer knows what a quorum holds.
 func (hr *homeRequest) handleError(err error) error {
 	if err == nil || errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errTakeOver) {
 		return err
@@ -223,7 +228,7 @@ func (hr *homeRequest) handleError(err error) error {
 }
 
 // markRivalError prefixes the error of a write with rivalsPrefix if a replica has refused the write because
-// it knows a later home.
+// it knows a newer leader of the key.
 func (hr *homeRequest) markRivalError(err error) error {
 	if e, isKV := errors.AsType[*kv.Error](err); isKV && hr.deposed {
 		marked := *e
@@ -233,8 +238,8 @@ func (hr *homeRequest) markRivalError(err error) error {
 	return err
 }
 
-// readQuorum reads the key's record, and the items that query names, from a quorum. The replicas that reply
-// refuse homes with earlier epochs from then on.
+// readQuorum reads the key's record, and the collection items that query names, from a quorum. As in a Paxos
+// prepare, the replicas that reply refuse leaders with earlier epochs from then on.
 func (hr *homeRequest) readQuorum(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
 	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(query))
 	if err != nil {
@@ -248,8 +253,8 @@ func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
 	return read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
 }
 
-// confirmEpoch returns nil if the request's reads of this node's store were up to date: no repair has brought
-// another home's log record, and a quorum knows no later home.
+// confirmEpoch returns nil if the request's reads of this node's store were up to date. That requires that a
+// quorum knows no newer leader, and that no repair has delivered another leader's commit log record.
 func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
@@ -258,7 +263,7 @@ func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	return err
 }
 
-// checkOwnLog returns errTakeOver if another home has written the key's log record.
+// checkOwnLog returns errTakeOver if another home (leader replica) has written the key's commit log record.
 func (hr *homeRequest) checkOwnLog() error {
 	if log, err := hr.readLocal(hr.key.Log()); err != nil {
 		return err
@@ -268,8 +273,8 @@ func (hr *homeRequest) checkOwnLog() error {
 	return nil
 }
 
-// confirmUnchanged checks that this node was still the home when it computed the result of a request that has
-// changed nothing. If so, it returns err, which is a refusal or nil.
+// confirmUnchanged checks, for a request that has changed nothing, that this node was still the key's home
+// (leader) when it computed the result. If so, it returns err, which is a refusal or nil.
 func (hr *homeRequest) confirmUnchanged(ctx context.Context, err error) error {
 	if !hr.exclusive { // the result may depend on a write that no quorum has yet
 		return write.ErrNeedsLock
@@ -310,9 +315,9 @@ func homeRequestOf(rep *write.Replication) *homeRequest {
 	return hr
 }
 
-// markLarge marks the request as a large step until it ends, so that this node reports progress and is not
-// replaced as the home. A large step computes for seconds between its replication rounds, and the next home
-// would take as long.
+// markLarge marks the request as a large atomic change until it ends, so that this node reports progress and
+// is not replaced as the key's home (leader). Such a change computes for seconds between its replication
+// rounds, and the next home would take as long.
 func (hr *homeRequest) markLarge() {
 	if root := hr.rootRequest(); !root.large {
 		root.large = true
@@ -320,5 +325,6 @@ func (hr *homeRequest) markLarge() {
 	}
 }
 
-// rootRequest returns the request that has locked the group: the parent of hr, or hr itself.
+// rootRequest returns the request that holds the locks: the multi-key request that hr is part of, or else hr
+// itself.
 func (hr *homeRequest) rootRequest() *homeRequest { return cmp.Or(hr.parent, hr) }

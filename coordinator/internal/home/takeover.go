@@ -12,22 +12,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A log record that an earlier home wrote may or may not be committed, and equal copies prove nothing,
-// because a repair may have made them equal. Before a home relies on such a record, it takes the record over:
-// it commits the record again under its own epoch.
+// A commit log record that an earlier home (leader replica) wrote may or may not be committed. Equal copies
+// on a quorum prove nothing, because a repair may have made them equal. Before a new home relies on such a
+// record, it takes the record over: it commits the record again under its own epoch.
 
-// errTakeOver says that an earlier home may have written the log record of the key's group. This home must
-// commit that record again before it can serve the request.
+// errTakeOver says that an earlier home (leader replica) may have written the key's commit log record. This
+// home must commit that record again before it can serve the request.
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
-// isForeign reports whether the log record exists and was not written in this home's epoch.
+// isForeign reports whether the commit log record exists and was written in another term of leadership than
+// the current one.
 func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver unless a new change may follow the given log record. A change of the log
-// record's own key commits another home's record along with it. That is allowed only if the record lists no
-// pending writes, and the request has not read the key before a repair brought this record.
+// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record and it must be
+// committed again before a new change. A change of the key that holds the log commits the record implicitly.
+// That suffices only if the record lists no unapplied writes, and did not arrive by a repair after the
+// request read the key.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -38,7 +40,8 @@ func (hr *homeRequest) CheckLog(log kv.Record) error {
 	return nil
 }
 
-// takeOverGroup locks the group of key, and commits its log record again if an earlier home wrote it.
+// takeOverGroup locks all keys that share a commit log record with key, and commits that record again if an
+// earlier leader wrote it.
 func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
 	return sq.runAsHome(ctx, pl, key.Log(), true, func(hr *homeRequest) error {
 		log, err := hr.readLocal(hr.key)
@@ -49,18 +52,19 @@ func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.K
 	})
 }
 
-// largeTakeoverTime bounds the takeover of a large step, which may have to catch up with 100,000 keys.
+// largeTakeoverTime bounds how long a new leader may take to recommit a predecessor's large atomic change,
+// for which it may have to read 100,000 keys from a quorum.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver commits an earlier home's log record and its pending writes under this home's epoch. The caller
-// has locked the log record's key exclusively, and has caught up with it.
+// takeOver commits an earlier leader's commit log record, and the unapplied writes in it, under this node's
+// epoch. The caller must have locked the record's key exclusively, and merged it from a quorum.
 func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := hr.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)
 	}
 	size := storedBytes(writes)
-	if size > largeStepBytes { // a large takeover may outlast any request, and the group serves no request until it is done
+	if size > largeStepBytes { // recommitting a large change may outlast any request, and its keys are blocked until then
 		var cancel context.CancelFunc
 		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
 		defer cancel()
@@ -79,7 +83,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, onlyRemoves: true, isTakeover: true,
 		decide: func(at message.SlotState) ([]message.RecordChange, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
-				return nil, errDeposed // a repair has replaced the log record: start again
+				return nil, errDeposed // a repair has replaced the commit log record, so start again
 			}
 			return hr.reissueWrites(at.Records, writes), nil
 		},
@@ -90,9 +94,9 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	return err
 }
 
-// catchUpWith merges another key of the group from a quorum, unless this home has already done so. A takeover
-// must call it before it applies a pending write: afterwards the key's own record may have this home's epoch,
-// and the key then counts as caught up.
+// catchUpWith merges a key that shares the request's commit log from a quorum, unless this leader has already
+// done so. A takeover must call it before it applies a logged write to that key. The write stamps the key
+// with this leader's epoch, after which the key would pass as up to date.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	if key == hr.key || hr.homes.isCaughtUp(hr.term, key) {
 		return nil
@@ -103,7 +107,8 @@ func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	return err
 }
 
-// readPending decodes the pending writes of a log record, and loads their external values from this node's store.
+// readPending decodes the unapplied writes in a commit log record, and loads their large values from this
+// node's store.
 func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
 	writes := make([]kv.PendingWrite, len(log.Pending()))
 	for i, pending := range log.Pending() {
@@ -125,8 +130,8 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue returns the bytes of v, a sibling in a pending write, if they are stored outside its record.
-// It returns nil if the value is inline, or was applied with an earlier write.
+// pendingValue returns the bytes of v, a large value of an unapplied write in the commit log record. It
+// returns nil if the value is stored inline, or was applied with an earlier write.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil
@@ -143,12 +148,12 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 	return hr.FetchValueFrom(ctx, hr.pl, hr.key, log.Live[i], read.Source{ID: hr.Self})
 }
 
-// reissueWrites returns the log record, held[0], and its pending writes under new versions. The other elements of held are the
-// data records of the writes.
+// reissueWrites returns an earlier leader's commit log record, held[0], and its unapplied writes under new
+// versions. The other elements of held are the records that those writes change.
 //
-// Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If a data record has
-// a later home than the log record, that home never saw the writes, so they were never committed and all are dropped. If
-// a data record is newer than its pending write, that write is obsolete.
+// Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If one
+// of those records is from a later leader than the log record, that leader never saw the writes, so they were
+// never committed and all are dropped. If a record is newer than the write to it, that write is obsolete.
 func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.RecordChange {
 	made := []message.RecordChange{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
 	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {

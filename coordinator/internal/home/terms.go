@@ -19,17 +19,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// homeState is the in-memory state of this node as a home. It is safe for concurrent use.
+// homeState is the in-memory state that this node keeps as the home (leader replica) of keys. It is safe for
+// concurrent use.
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
 	locks map[kv.Key]*keyLock
 	// caughtUp and caughtUpOlder map the hashes of keys to the epoch in which this node merged them from a
 	// quorum. Most keys need no entry, because their records carry the epoch. When caughtUp is full it
-	// replaces caughtUpOlder, and the home catches up again with the keys that it has forgotten.
+	// replaces caughtUpOlder. Keys that are forgotten this way are merged again on their next use.
 	caughtUp, caughtUpOlder map[uint64]uint64
 
-	flights    singleflight.Group // lets concurrent requests share the start of a term, or a comparison of leaves
+	flights    singleflight.Group // lets concurrent requests share the start of a leadership term, or a Merkle tree comparison
 	procedures procedureQueues
 	arrivals   atomic.Uint64 // numbers requests in their order of arrival
 
@@ -40,24 +41,26 @@ type homeState struct {
 	reads    readBatches
 }
 
-// term is one period in which this node is the home of a partition.
+// term is one period in which this node is the home (leader) of a partition, and so orders its writes.
 type term struct {
 	partition ring.Partition
 	epoch     uint64 // number of the term; later terms have higher epochs
 	begun     time.Time
-	steps     atomic.Uint64 // last step number that was used in a record's version
+	steps     atomic.Uint64 // last sequence number used in this term; a record's version is the epoch plus such a number
 
 	mu      sync.Mutex
 	buckets map[string]bucketInTerm
 	logs    map[kv.Key]*groupLog
 }
 
-// nextStep returns the step number for a new version of a record. It is called in the store's serial order.
+// nextStep returns the next sequence number of this term, for a new version of a record. It is called inside
+// the store's serialized updates.
 func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 
-// bucketInTerm holds what a home learns about a bucket when it first serves that bucket in a term.
+// bucketInTerm holds what a partition's leader learns about a bucket when it first serves that bucket in its
+// term.
 type bucketInTerm struct {
-	equal leafSet // Merkle leaves that were equal on a quorum, whose keys need no catch-up
+	equal leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
 	since time.Time
 }
 
@@ -68,8 +71,8 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 	return b, known
 }
 
-// currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
-// none, or knows of a later home.
+// currentTerm returns this node's term as the home (leader) of a partition. It begins a new term if the node
+// has none, or knows that another node has taken over since.
 func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
 	knownEpoch := sq.Local.HomeEpoch(uint16(p))
@@ -88,7 +91,7 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	return t, cmp.Or(err, got.Err)
 }
 
-// findTerm returns this node's term as the home of a partition if that term has the given epoch, and
+// findTerm returns this node's term as the home (leader) of a partition if that term has the given epoch, and
 // otherwise nil.
 func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	h.mu.Lock()
@@ -99,9 +102,9 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	return nil
 }
 
-// justDeposed reports whether this node was deposed right after it began its term, and forgets the term. The
-// node that deposed it is alive in that case. If both began new terms they would keep deposing each other,
-// while requests time out at both.
+// justDeposed reports whether another node took over as the partition's leader right after this node did, and
+// forgets this node's term. The other node is then known to be alive, and this node should yield. Otherwise
+// the two would keep deposing each other, while requests time out at both.
 func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -113,8 +116,8 @@ func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	return time.Since(t.begun) < fanout.HomeDiskTimeout
 }
 
-// beginTerm makes this node the home of a partition. The lower 32 bits of the new epoch are random, so that
-// no other node takes the same epoch.
+// beginTerm makes this node the home (leader) of a partition under a new epoch. The lower 32 bits of the
+// epoch are random, so that no other node takes the same one.
 func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
 	if t := h.findTerm(p, sq.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
@@ -134,7 +137,7 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 	return t, nil
 }
 
-// endTerm ends this node's term as the home of a partition, if the term has the given epoch.
+// endTerm ends this node's term as the home (leader) of a partition, if the term has the given epoch.
 func (h *homeState) endTerm(p ring.Partition, epoch uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -143,7 +146,8 @@ func (h *homeState) endTerm(p ring.Partition, epoch uint64) {
 	}
 }
 
-// markCaughtUp records that this node has caught up with a key in the given epoch.
+// markCaughtUp records that this node has merged a key from a quorum during the leadership term with the
+// given epoch.
 func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -156,8 +160,9 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.caughtUp[key.Hash()] = epoch
 }
 
-// isGroupCaughtUp reports whether this node has caught up with the log record of key. The log record of a key
-// outside any group is the key's own record, which is covered by [homeState.isCaughtUp].
+// isGroupCaughtUp reports whether this node has merged from a quorum the commit log record that key shares
+// with other keys. A key that shares none holds its log in its own record, which [homeState.isCaughtUp]
+// covers.
 func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
 	log := key.Log()
 	return log == key || h.isCaughtUp(t, log)
@@ -175,9 +180,9 @@ func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
 	return h.caughtUp[hash] == t.epoch || h.caughtUpOlder[hash] == t.epoch
 }
 
-// ActiveEpoch returns the epoch in which this node writes as the home of a partition. It returns 0 if the node
-// is not the home, or has not written in its term yet. A home catches up before it writes, so a quorum refuses
-// all earlier epochs by then.
+// ActiveEpoch returns the epoch in which this node writes as the home (leader) of a partition. It returns 0
+// if the node is not the home, or has not written in its term yet. A home reads from a quorum before it
+// writes, so that quorum refuses all earlier epochs by then.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
 	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {

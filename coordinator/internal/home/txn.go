@@ -21,49 +21,52 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Txn is the transaction of a batch of procedures. It gives them exclusive access to a key, at the key's home
-// or under a lease.
+// Txn is the transaction in which a batch of procedures (scripts or commands) runs. It gives them exclusive
+// access to a key: in a linearizable bucket by running at the key's home (leader replica), and otherwise by a
+// lease.
 type Txn struct {
 	*Sequencer
 	message.Options
 	Key kv.Key
 	// Acked is how many replicas had stored the changes when [Txn.Mutate] returned.
 	Acked int
-	// Replies are the procedures' replies. Set them before [Txn.Mutate], which stores them with the changes.
-	// The reply of a procedure that has changed nothing may be nil, unless [Txn.IsRetry] holds for it.
+	// Replies holds the reply of each script or command in the batch. Set it before [Txn.Mutate], which
+	// stores the replies with the changes, for retries. A reply may be nil if its script has changed nothing,
+	// unless [Txn.IsRetry] is true for it.
 	Replies [][]byte
-	// Effects are the procedures' side effects outside the store, in the order of Replies; nil for a
-	// procedure without any. They are carried out only if [Txn.AtHome] holds.
+	// Effects holds each script's side effect outside the store, in the order of Replies, or nil for a script
+	// without one. Effects are carried out only if [Txn.AtHome] is true.
 	Effects []Effect
 
-	home       *homeRequest // nil if the procedures run under a lease
+	home       *homeRequest // the request at the key's leader; nil if a lease protects the key instead
 	bucket     bucket.Entry
 	procedures []*queuedProcedure
-	unverified []unverifiedKey // keys that were read before this node had caught up with them: see [Txn.verifyKeys]
+	unverified []unverifiedKey // keys that were read from a possibly stale local copy: see [Txn.verifyKeys]
 
 	lease     *lease.Lease
-	id        kv.WriteID        // the procedure's id; zero if no other replica is asked to run it
-	writeID   kv.WriteID        // write id of the changes: equal to id, unless an earlier run's exclusive write was withdrawn
+	id        kv.WriteID        // the request id that deduplicates retries; zero if only one replica gets the request
+	writeID   kv.WriteID        // write id of the changes; differs from id only after a set-if-absent write lost a race
 	firstRead *read.QueryResult // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
 
 	writes     bool              // the transaction has begun to write
-	openedSums []message.ItemSum // checksums of the key's items, by kind, when the procedure began
-	usedItems  []message.Item    // items that the procedure has used; before [Txn.Open], the items of its previous run
+	openedSums []message.ItemSum // a checksum of each of the key's collections when the script began
+	usedItems  []message.Item    // collection items that the script has used; before [Txn.Open], those of its previous run
 }
 
-// Effect is a side effect of a procedure outside the store, such as publishing messages. The home calls it
-// once the procedure's outcome is final, and before the next procedure on the key runs, so it must not block.
-// The home then calls finish, once and without holding the key's lock, and replies when finish returns.
+// Effect is a side effect of a script or command outside the store, such as publishing messages. The key's
+// leader calls it once the script's outcome is final, and before the next script on the key runs, so it must
+// not block. The leader then calls finish, once and without holding the key's lock, and replies when finish
+// returns.
 type Effect func() (finish func(context.Context))
 
-// KeyState is the state of a key when a procedure begins.
+// KeyState is the state of a key when a procedure (a script or command) begins.
 type KeyState struct {
 	Own   kv.Record
 	Kinds []kv.ItemKind // kinds of collections in which the key has items
-	// Items holds the items that the procedure used in its previous run.
+	// Items holds the collection items that the script used in its previous run, prefetched for this one.
 	Items  map[message.Item]kv.Record
 	TTL    time.Duration // the bucket's default TTL; 0 if it has none
-	AtHome bool          // the procedure runs at the key's home, so no other request writes the key
+	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
 }
 
 func recordsOf(all []read.Entry) []kv.Record {
@@ -74,8 +77,9 @@ func recordsOf(all []read.Entry) []kv.Record {
 	return records
 }
 
-// At returns the transaction for another key of the same group. If this node has not caught up with that key,
-// the procedure reads the local copy, which is verified before anything is stored or returned.
+// At returns the transaction for another key that can change atomically with this one. If this node has not
+// merged that key from a quorum yet, the script reads the local copy, which is verified before anything is
+// stored or returned.
 func (t *Txn) At(key kv.Key) (*Txn, error) {
 	if key == t.Key {
 		return t, nil
@@ -98,8 +102,8 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 	return &one, nil
 }
 
-// verifyKeys concurrently merges from a quorum all keys that the procedure has read from an unverified local
-// copy. It returns an error if the procedure has read outdated data, and must run again.
+// verifyKeys concurrently merges from a quorum all keys that the script has read from a possibly stale local
+// copy. It returns an error if the script has read outdated data, and must run again.
 func (t *Txn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
@@ -117,7 +121,8 @@ func (t *Txn) verifyKeys(ctx context.Context) error {
 	return nil
 }
 
-// MutateAll changes several keys of the group atomically. It may be called only once.
+// MutateAll changes several keys atomically. They must belong to the same key group: see [kv.Key.Group]. It
+// may be called only once.
 func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -138,12 +143,13 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 	return t.storeAtHome(ctx, message.Put{Ops: all}, changes)
 }
 
-// List returns a page of the keys of a bucket whose keys all form one group. The transaction must run at the
-// home of that group, so no key changes meanwhile. Only the fields Prefix, After and Limit of l are used.
+// List returns a page of the keys of a bucket in which all keys have the same home (leader replica) and can
+// change together. The transaction must run at that home, so no key changes meanwhile. Only the fields
+// Prefix, After and Limit of l are used.
 //
-// The home's own store has every change of this term, but may lack keys that it has not caught up with. A
-// quorum has those keys. So the home merges its own names with a quorum's, and where they differ it catches
-// up and reads its own store.
+// The home's store has every change that the home made, but may lack older keys that a quorum has. So the
+// home merges its own names with a quorum's. Where they differ, it copies the key from the quorum and reads
+// its own store.
 func (t *Txn) List(ctx context.Context, l list.List) (page list.Result, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
@@ -173,8 +179,8 @@ func (t *Txn) List(ctx context.Context, l list.List) (page list.Result, err erro
 	return page, nil
 }
 
-// readPresence catches up with a key of the group, and returns which kinds of data the key holds in the
-// home's store.
+// readPresence brings this node's copy of a key up to date, and returns which kinds of data (value, set,
+// hash, and so on) the key holds.
 func (t *Txn) readPresence(ctx context.Context, key kv.Key) (message.Presence, error) {
 	if err := t.home.catchUpWith(ctx, key); err != nil {
 		return message.Presence{}, err
@@ -183,8 +189,8 @@ func (t *Txn) readPresence(ctx context.Context, key kv.Key) (message.Presence, e
 	return message.PresenceOf(kinds), err
 }
 
-// checkStorable refuses operations that some member cannot store yet, and operations on lists and streams in
-// a bucket without homes.
+// checkStorable refuses operations that some member's release cannot store yet, and operations on lists and
+// streams in a bucket that is not linearizable.
 func (t *Txn) checkStorable(ctx context.Context, ops []message.Op) error {
 	if err := t.CheckLongNames(ctx, ops); err != nil {
 		return err
@@ -200,7 +206,8 @@ func (t *Txn) checkStorable(ctx context.Context, ops []message.Op) error {
 	return t.RequireLists(ctx)
 }
 
-// startEffects starts the effects of the procedures, in the order in which the procedures ran.
+// startEffects starts the side effects of the batch's scripts, such as publishing messages, in the order in
+// which the scripts ran.
 func (t *Txn) startEffects() {
 	for i, effect := range t.Effects {
 		if effect != nil {
@@ -209,13 +216,15 @@ func (t *Txn) startEffects() {
 	}
 }
 
-// IsRetry reports whether an earlier attempt at the i-th procedure may still arrive. The procedure's reply
-// must then be stored even if it changes nothing, or that attempt would run on a different state.
+// IsRetry reports whether an earlier attempt at the i-th script of the batch may still arrive. The script's
+// reply must then be stored even if it changes nothing. Otherwise that attempt would run the script again, on
+// a different state.
 func (t *Txn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
-// confirmUnchanged confirms the replies of procedures that together have changed nothing. It stores the reply of a retry,
-// because the first attempt may still arrive. It also stores the replies of procedures whose changes cancel out, such as
-// a push and a pop: another client has seen the change, so a retry must not make it again.
+// confirmUnchanged makes the replies final for a batch of scripts that together have changed nothing. It
+// stores the reply of a retry, because the first attempt may still arrive. It also stores the replies of
+// scripts whose changes cancel out, such as a push and a pop: another client has seen the change, so a retry
+// must not make it again.
 func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
@@ -233,7 +242,8 @@ func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
-// mutateAtHome stores the changes that procedures have made to the transaction's key.
+// mutateAtHome stores the changes that the batch's scripts have made to the transaction's key, when this node
+// is the key's home (leader).
 func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
 	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
@@ -241,8 +251,8 @@ func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) 
 	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: expiry}}, nil)
 }
 
-// storeAtHome stores a mutation of the key, or of several keys of its group, along with the replies of the procedures that
-// may be retried.
+// storeAtHome stores an atomic change of one or several keys, along with the replies that deduplicate retries
+// of the batch's scripts.
 func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.ApplyBucket(&t.bucket)
@@ -262,15 +272,17 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)
 	if errors.Is(err, message.ErrChanged) { // a key has expired meanwhile
-		return errDeposed // this error makes runAsHome run the procedures again
+		return errDeposed // this error makes runAsHome run the batch's scripts again
 	}
 	return err
 }
 
-// AtHome reports whether the procedures run at the home of their key, and not under a lease.
+// AtHome reports whether the transaction runs at its key's home (the leader replica in a linearizable
+// bucket). Otherwise it holds a lease on the key.
 func (t *Txn) AtHome() bool { return t.home != nil }
 
-// classifyError sets the outcome of a procedure's error. If the procedure has not begun to write, nothing was applied.
+// classifyError records in err whether the script's changes may have been applied. If the script has not
+// begun to write, nothing was applied.
 func (t *Txn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
@@ -285,7 +297,7 @@ func (t *Txn) classifyError(err error) error {
 	return e
 }
 
-// runOnce runs the procedure, or returns its stored reply if it has already run.
+// runOnce runs the script or command, or returns its stored reply if it has already run.
 func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error) {
 	if !t.id.IsZero() {
 		got, err := t.readKey(ctx)
@@ -304,12 +316,13 @@ func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error
 	return replies[0], nil
 }
 
-// newAttempt returns a fresh transaction for a procedure that must run again.
+// newAttempt returns a fresh transaction for a script or command that must run again.
 func (t *Txn) newAttempt() *Txn {
 	return &Txn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
 }
 
-// readKey makes the first read of a procedure: the key's record, the items of its previous run, and its receipt.
+// readKey makes the first read for a script. It fetches the key's record, the collection items that the
+// script used in its previous run, and any reply that an earlier attempt has stored.
 func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
 	q := read.Query{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
@@ -344,8 +357,8 @@ func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	return o, err
 }
 
-// renewDeadline gives each call of a large procedure a timeout of its own. Otherwise the procedure might
-// never reach its commit on a busy node, however often it is sent.
+// renewDeadline gives each call of a large script a timeout of its own. Otherwise the script might never
+// reach its commit on a busy node, however often it is retried.
 func (t *Txn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if t.home == nil || !t.home.rootRequest().large {
 		return ctx, func() {}
@@ -361,7 +374,7 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	return t.Sequencer.Query(ctx, q)
 }
 
-// Items returns the records of the given items of the key.
+// Items returns the records of the given collection items, such as hash fields, of the transaction's key.
 func (t *Txn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
 	if records, ok := t.home.readItems(items); ok {
 		return records, nil
@@ -409,8 +422,8 @@ func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
 }
 
-// Mutate changes the key atomically. If the key no longer matches what the procedure has read, the error
-// matches [message.ErrChanged]. Mutate may be called only once.
+// Mutate changes the key atomically. If the key no longer matches readSet, the data that the script has read,
+// the error matches [message.ErrChanged]. Mutate may be called only once.
 func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -449,9 +462,9 @@ func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.Read
 	}
 }
 
-// wasWithdrawn reports whether err says that the procedure's exclusive value lost against a concurrent writer
-// and was withdrawn. Records remember the write id of that value, so wasWithdrawn then picks a new id for the
-// next run.
+// wasWithdrawn reports whether err says that the script's exclusive (set-if-absent) write lost against a
+// concurrent one and was undone. If so, it picks a new write id for the next run, because replicas would
+// treat the old id as a duplicate.
 func (t *Txn) wasWithdrawn(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
@@ -463,7 +476,8 @@ func (t *Txn) wasWithdrawn(err error) bool {
 	return true
 }
 
-// storeUnderLease stores a mutation on the replicas, with this node as its coordinator.
+// storeUnderLease stores a mutation on the replicas while this node holds the key's lease, and coordinates
+// the write itself.
 func (t *Txn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
 	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
@@ -476,10 +490,10 @@ func (t *Txn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put
 	})
 }
 
-// Confirm checks that the reads of a procedure which has changed nothing were all valid at one moment. Otherwise the
-// error matches [message.ErrChanged].
+// Confirm checks that the reads of a read-only script were all valid at one moment. Otherwise the error
+// matches [message.ErrChanged].
 func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
-	if t.home != nil { // the home has locked the key, and confirms its epoch at the end
+	if t.home != nil { // a leader has locked the key, so the reads are consistent; it confirms its leadership later
 		return nil
 	}
 	t.rememberItems(nil, &readSet)
@@ -505,8 +519,8 @@ func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
 	return readSet.CheckKinds(ctx, t.openedSums, got.Sums)
 }
 
-// rememberItems records which items a procedure has used. If it must run again, it reads all of them together at the
-// start.
+// rememberItems records which collection items a script has used. If the script must run again, they are
+// prefetched in one read.
 func (t *Txn) rememberItems(ops []message.Op, readSet *message.ReadSet) {
 	t.usedItems = readSet.ItemsRead()
 	for i := range ops {
@@ -514,18 +528,20 @@ func (t *Txn) rememberItems(ops []message.Op, readSet *message.ReadSet) {
 			t.usedItems = append(t.usedItems, ops[i].Item)
 		}
 	}
-	t.usedItems = t.usedItems[:min(len(t.usedItems), message.MaxOps-1)] // leave room for the receipt
+	// leave room for one more item: the stored reply that deduplicates retries
+	t.usedItems = t.usedItems[:min(len(t.usedItems), message.MaxOps-1)]
 }
 
-// State returns a hash of the key and all its items, which differs after every change. It may also change
-// without a write, for example when the key gets another home. The transaction must run at the key's home.
+// State returns a hash of the key's value and collections, which differs after every change. It may also
+// change without a write, for example after a failover. The transaction must run at the key's home (leader
+// replica).
 func (t *Txn) State(ctx context.Context) (uint64, error) {
 	got, err := t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
 		return 0, err
 	}
 	own := got.Own.Record.WithoutAttachments()
-	own.Home = nil // ignore the version, which trimming the log or a takeover changes without changing data
+	own.Home = nil // ignore the record's version, which log trimming and failovers change without changing data
 	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Cutoff)), own)
 	for _, s := range got.Sums {
 		if !s.Known {
@@ -539,11 +555,12 @@ func (t *Txn) State(ctx context.Context) (uint64, error) {
 	return xxhash.Sum64(b), nil
 }
 
-// unverifiedKey is a key that a procedure has read before this node had caught up with it.
+// unverifiedKey is a key that a script has read from the local store before this node had checked it against
+// a quorum.
 type unverifiedKey struct {
 	*homeRequest
 
-	held read.Result // this node's record and item checksums before the procedure read the key
+	held read.Result // this node's record and collection checksums before the script read the key
 }
 
 // readOwnSums returns this node's own record of the key, and the checksums of its items.
@@ -551,9 +568,9 @@ func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
 	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}})
 }
 
-// isStale catches up with the key, and reports whether the procedure may have read outdated data. It also compares with
-// what this node held earlier: if a repair has arrived since, this node agrees with the quorum although the procedure's
-// read was stale.
+// isStale merges the key from a quorum, and reports whether the script may have read outdated data. It also
+// compares with the copy that this node held before the script's read, because a repair may have updated the
+// stale copy since.
 func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
 	if more, err := k.catchUp(ctx); more || err != nil {
 		return more, err

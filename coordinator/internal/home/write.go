@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// BeginWrite sends a write to the home of its key, and does not wait. The caller must call [Write.Finish].
+// BeginWrite sends a write to its key's home (leader replica), and does not wait. The caller must call
+// [Write.Finish].
 func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Factors) *Write {
 	w := sq.newHomeWrite(p, factors)
 	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) bool {
@@ -58,7 +59,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 		return done, errNotHomedYet
 	case !b.HasHomes:
 		done, err = sq.Coordinate(ctx, pl, req)
-	case req.Retry == nil: // the sender has not learned yet that the bucket has homes
+	case req.Retry == nil: // the sender has not learned yet that the bucket is linearizable
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Retry)
@@ -67,14 +68,15 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
 
-// errNotHomedYet refuses a write that is meant for a home, on a node that has not learned yet that the bucket has homes.
-// If two such nodes coordinated it without a home, an increment would be applied twice.
+// errNotHomedYet refuses a write that is meant for a key's home (leader replica), on a node that has not
+// learned yet that the bucket is linearizable. If two such nodes each coordinated the write, an increment
+// would be applied twice.
 var errNotHomedYet = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "a replica has not learned yet that the bucket has homes: try again",
 }
 
-// PutAtHome sends a validated write to the home of its key, and waits for the reply.
+// PutAtHome sends a validated write to its key's home (leader replica), and waits for the reply.
 func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutResult, err error) {
 	if err := p.CheckHome(&b, sq.Defaults.N); err != nil {
 		return done, err
@@ -84,7 +86,7 @@ func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entr
 	return sq.newHomeWrite(p, b.Factors).Finish(ctx)
 }
 
-// Write is a write on its way to the home of its key.
+// Write is a write on its way to its key's home, the replica that orders the key's writes.
 type Write struct {
 	homeCall[message.PutResult]
 
@@ -132,7 +134,7 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult
 	}
 }
 
-// Finish waits until a home has replied, or none is left to try.
+// Finish waits until the key's home (leader replica) has replied, or no replica is left to fail over to.
 func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) {
 	defer w.releaseID()
 	var need int
@@ -158,7 +160,7 @@ func (sq *Sequencer) sendWrite(
 	sq.Forward(ctx, pl, to, req, done)
 }
 
-// writeAsHome executes a write as the home of its key.
+// writeAsHome executes a write on this node, as the key's home (leader replica).
 func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutResult, err error) {
 	b, err := sq.BucketOf(req.Put.Key)
 	if err != nil {
@@ -198,8 +200,8 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 	return hr.awaitOutcome(ctx, rep)
 }
 
-// CommitInLog commits a write atomically through the log record of its key's group, and returns when the
-// write is complete.
+// CommitInLog commits a write of several records atomically, by first storing it in the key's commit log
+// record. It returns when the write is complete.
 func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
 	size := rep.SetSlots(pl)
 	st := &logStep{opts: rep.Request.Options, size: size, onlyRemoves: rep.Request.OnlyRemoves()}
@@ -213,7 +215,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		if message.ConsequenceOf(err) == message.InDoubt { // the step was not accepted: errors after acceptance are of type kv.Error
+		if message.ConsequenceOf(err) == message.InDoubt { // the change never entered the log: later failures would be of type kv.Error
 			return message.MarkNotRun(err)
 		}
 		return err
@@ -222,8 +224,8 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 	return nil
 }
 
-// awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write changed nothing,
-// it confirms the epoch instead.
+// awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write
+// changed nothing, it has a quorum confirm that this node is still the key's leader.
 func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutResult, err error) {
 	if rep.Logged && len(rep.Changes) > 0 {
 		return rep.BuildReply(), nil
@@ -240,8 +242,9 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 	return done, err
 }
 
-// recordRefusal confirms and returns the refusal of a write. If another attempt may still arrive, it also stores the
-// refusal, because that attempt could find the key changed and succeed.
+// recordRefusal returns err, the refusal of a write, once a quorum has confirmed that this node is still the
+// key's leader. If another attempt may still arrive, it also stores the refusal, because that attempt could
+// find the key changed and succeed.
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
@@ -257,14 +260,14 @@ func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err 
 }
 
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from
-// there. If the disk fails or is too slow, it ends this node's term as the home. stepBytes is the size of the
-// atomic change that the write belongs to; a large change gets more time.
+// there. If the disk fails or is too slow, this node stops being the key's home (leader). stepBytes is the
+// size of the atomic change that the write belongs to; a large change gets more time.
 func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) error {
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
 	limit := fanout.HomeDiskTimeout
-	// a large step of any group delays this write, because all groups share the store
+	// a large atomic change of any key delays this write, because all keys share the store
 	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 {
 		limit = message.MaxTimeout
 	}
@@ -289,7 +292,7 @@ var errOwnDisk = &kv.Error{
 }
 
 // CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the
-// given record. It is called in the store's serial order.
+// given record. It is called inside the store's serialized updates.
 func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
 	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
@@ -303,13 +306,13 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 		kinds = append(kinds, 0)
 	}
 	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {
-		return write.ErrNeedsLock // a concurrent request may add another kind, or remove the last item
+		return write.ErrNeedsLock // a concurrent request may add another kind of collection, or empty an existing one
 	}
 	in.KindsBefore = kinds
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, kinds)
 }
 
-// requestAtHome returns the request with which the home of a key executes a forwarded write.
+// requestAtHome converts a forwarded write into the request that the key's home (leader replica) executes.
 func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
 	in := write.NewRequest(r, hr.pl, b)
 	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Retry.EndedBefore
@@ -319,13 +322,16 @@ func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) w
 	return in
 }
 
-// switchTime bounds how long a node may go on writing without a home after a bucket's homes were turned on.
+// switchTime bounds how long a node may go on coordinating leaderless writes after a bucket was made
+// linearizable.
 const switchTime = time.Minute
 
-// checkReceipts returns an error if a replica has a receipt which shows that the mutation's increment was
-// applied before the bucket had homes. If the mutation began before or soon after the last change of the
-// bucket's properties, every replica must reply, because a silent one may have the receipt. Other mutations
-// wait only for a quorum: they are usually retried because a replica has stopped.
+// checkReceipts returns an error if the mutation's increment was already applied before the bucket was made
+// linearizable. A replica then holds a receipt (a deduplication record) for it.
+//
+// If the mutation began before or soon after the last change of the bucket's properties, every replica must
+// reply, because a silent one may have the receipt. Other mutations wait only for a quorum: they are usually
+// retried because a replica has stopped.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {
@@ -336,13 +342,15 @@ func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) err
 	return err
 }
 
-// isNearSwitch reports whether a request may have begun before all nodes knew that the bucket has homes.
+// isNearSwitch reports whether a request may have begun before all nodes knew that the bucket is
+// linearizable.
 func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
 	return id.Issued().Before(b.Last.At.Time().Add(switchTime))
 }
 
-// checkNoReceipts reads the receipts from a quorum, and returns [write.ErrAttemptedWithoutHome] if one of
-// them exists. With askAll it reads every replica, and also returns that error if a replica does not reply.
+// checkNoReceipts reads the given receipts (records that mark a request as applied) from a quorum, and
+// returns [write.ErrAttemptedWithoutHome] if one exists. With askAll it reads every replica, and also returns
+// that error if a replica does not reply.
 func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
 	q := hr.quorumRequest(&message.ItemQuery{Items: receipts})
 	if q.AwaitAll = true; askAll {
@@ -369,7 +377,7 @@ func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error
 	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}
-	// An operation changes at most an item and the record of its key.
+	// Each operation changes at most two records: a collection item and the key's main record.
 	if sq.RequireUpgrade == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
 		return nil
 	}

@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Manager acquires leases for the procedures that run on this node. It is safe for concurrent use.
+// Manager acquires leases on keys for the procedures (scripts or commands) that run on this node. It is safe
+// for concurrent use.
 type Manager struct {
 	*fanout.Pool
 
@@ -31,13 +32,15 @@ const (
 	// usableTime is how long a holder relies on a lease. The rest of the lease time is a margin for clock
 	// drift.
 	usableTime = message.LeaseTime / 8 * 7
-	// maxReuseAge is the age up to which a holder passes a lease on to its next procedure.
+	// maxReuseAge is the age up to which this node reuses a lease for the next script or command that waits
+	// for the key.
 	maxReuseAge = message.LeaseTime / 2
 
 	firstPause = 2 * time.Millisecond // first pause before a refused lease request is repeated
 )
 
-// Lease is the right to run procedures on a key, which a quorum has granted to this node.
+// Lease is the exclusive right to run procedures (scripts or commands) on a key, which a quorum has granted
+// to this node.
 type Lease struct {
 	key       kv.Key
 	id        uint64
@@ -52,8 +55,9 @@ func (l *Lease) TimeLeft(now time.Time) time.Duration {
 	return usableTime - max(now.Sub(l.requested), wall)
 }
 
-// ValidUnder reports whether the lease excludes other holders under the view v. That requires a layout that is active
-// both in v and in the view under which the lease was granted.
+// ValidUnder reports whether the lease still excludes other holders under the cluster view v. It does if v
+// shares an active ring layout with the view under which the lease was granted, because their quorums then
+// overlap.
 func (l *Lease) ValidUnder(v ring.View) bool {
 	for _, a := range l.pl.View.Active() {
 		for _, b := range v.Active() {
@@ -65,21 +69,22 @@ func (l *Lease) ValidUnder(v ring.View) bool {
 	return false
 }
 
-// keyQueues makes this node's procedures on a key run one at a time. It is safe for concurrent use.
+// keyQueues makes this node's procedures (scripts or commands) on a key run one at a time. It is safe for
+// concurrent use.
 type keyQueues struct {
 	mu     sync.Mutex
 	queues map[kv.Key]*queue
 }
 
-// queue holds the procedures that run on a key or wait for it.
+// queue holds the procedures (scripts or commands) that run on a key or wait for it.
 type queue struct {
-	free    chan *Lease // holds one element while no procedure runs: the lease that was left, or nil
-	waiting int         // number of procedures, including the running one; guarded by keyQueues.mu
+	free    chan *Lease // holds one element while the key is unlocked: the previous user's lease, or nil
+	waiting int         // number of requests that hold or wait for the key; guarded by keyQueues.mu
 }
 
-// lockKey waits until no other procedure of this node runs on the key, and returns the lease that the
-// previous procedure has left, if any. If it returns a lease along with an error, no procedure needs that
-// lease, and the caller must release it.
+// lockKey waits until no other request of this node holds the key, and returns the lease that the previous
+// request has left, if any. If it returns a lease along with an error, nobody needs that lease, and the
+// caller must release it.
 func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	qs.mu.Lock()
 	q := qs.queues[key]
@@ -109,8 +114,8 @@ func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, e
 	}
 }
 
-// unlockKey frees the key, and passes the lease to the next procedure. If the lease is too old or no
-// procedure waits, it returns the lease, which the caller must release.
+// unlockKey frees the key, and passes the lease to the next waiting request. If the lease is too old or no
+// request waits, it returns the lease, which the caller must release.
 func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *Lease) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -121,7 +126,8 @@ func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *L
 	return cmp.Or(qs.leaveQueue(q, key), unused)
 }
 
-// leaveQueue removes one procedure from the queue. If that was the last, it returns the lease that was left in the queue.
+// leaveQueue removes one request from the key's queue. If that was the last, it returns the lease that was
+// left in the queue.
 func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
 	if q.waiting--; q.waiting > 0 {
 		return nil
@@ -262,7 +268,8 @@ func (m *Manager) releaseLease(l *Lease) {
 	}
 }
 
-// OutdatedError returns the error for a replica whose release cannot run procedures.
+// OutdatedError returns the error for a replica whose release is too old to run procedures (scripts and
+// atomic commands).
 func OutdatedError(pl quorum.Plan, id kv.NodeID) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied,

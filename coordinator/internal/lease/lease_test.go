@@ -9,15 +9,15 @@ import (
 
 var cart = kv.Key{Bucket: "cart", Name: "ann"}
 
-// If the last waiting procedure gives up, the lease that its predecessor has left for it must be released.
-// Otherwise other nodes would wait until the lease expires.
+// If the last request that waits for a key gives up, the lease that its predecessor has left for it must be
+// released. Otherwise other nodes would wait until the lease expires.
 func TestAbandonedLeaseIsReleased(t *testing.T) {
 	var l keyQueues
 	q, _, err := l.lockKey(t.Context(), cart)
 	if err != nil {
 		t.Fatal(err)
 	}
-	q.waiting++ // simulate a second procedure that waits for the key
+	q.waiting++ // simulate a second request that waits for the key
 	held := &Lease{key: cart, requested: time.Now()}
 	if unused := l.unlockKey(q, cart, held); unused != nil {
 		t.Error("the lease was released although a procedure waits for it")

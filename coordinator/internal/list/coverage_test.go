@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Whichever nodes fail, the coverage calls others until enough replicas of every partition have replied in
-// every layout, or that is impossible.
+// Whichever nodes fail, a listing calls other nodes until enough replicas of every partition have replied in
+// every ring layout, or until that is impossible.
 func TestCoverage(t *testing.T) {
 	members := coordtest.Members(7)
 	old := coordtest.Layout(t, 1, nil, members[:5]...)

@@ -65,7 +65,7 @@ const (
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
-	if l.N != 0 { // an explicit n counts only the first n replicas
+	if l.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
 		b.Factors = 0
 	}
 	if err == nil {
@@ -99,7 +99,8 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		case !more:
 			out.Next = ""
 			return out, nil
-		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4: // if few keys match, return a short page
+		// also stop after a quarter of the timeout, with a short page, in case few keys match
+		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4:
 			return out, nil
 		}
 	}
@@ -108,7 +109,8 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
 // follow.
 func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Result) (more bool, err error) {
-	// The log record is read first: a pending write that leaves it meanwhile is then in the replicas' lists.
+	// Read the commit log record before the replicas' lists. A write that is applied in between then shows in
+	// both, whereas the other order could miss it in both.
 	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {
 		return false, err
@@ -139,13 +141,13 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	return more, nil
 }
 
-// SeesPending reports whether a listing sees a write of key that is committed in a log record but not yet
-// applied. It does if the log record is the key's own record, which the replicas report, or the only log
-// record of its bucket, which the listing reads.
+// SeesPending reports whether a listing sees a write of key that is in a commit log record but not yet
+// applied. It does in two cases: the log is in the key's own record, which the replicas report, or the whole
+// bucket shares one log, which the listing reads.
 func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
 
-// listPending returns the keys whose writes are committed in the log record but not yet applied, for a bucket
-// whose keys all share one log record. The names are marked as uncertain, so the listing reads each of them.
+// listPending returns the keys whose writes are committed but not yet applied, for a bucket whose keys all
+// share one commit log record. The names are marked as uncertain, so the listing reads each of them.
 func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
 	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
 		return message.ListReply{}, nil
@@ -242,9 +244,9 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// readDiffering reads the keys in names on which the replicas disagree, and sets their state. If homed is
-// set, it always looks for items too, because a key may have items that are still pending in its log record,
-// which no replica has reported.
+// readDiffering reads the keys in names on which the replicas disagree, and sets their state. In a
+// linearizable bucket (homed), it always looks for collection items too, because a key may have items that
+// are committed but not yet applied, which no replica has reported.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentReads)
@@ -259,7 +261,8 @@ func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName,
 	return reads.Wait()
 }
 
-// readPresence reads which kinds of data a key holds. It looks for collection items only if items is set.
+// readPresence reads which kinds of data (value, set, hash, and so on) a key holds. It looks for collections
+// only if the argument items is true.
 func (ls *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
 	got, err := ls.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {

@@ -12,15 +12,16 @@ type NodeList struct {
 	From kv.NodeID
 }
 
-// MergedName is a key that at least one node has listed. Unless Agreed is set, the key must be read to know its state.
+// MergedName is a key that at least one node has listed. Agreed is set if the nodes reported the same state
+// for it; otherwise the key must be read.
 type MergedName struct {
 	message.NameState
 	Agreed bool
 }
 
-// Merge merges the nodes' lists in the order of names. counts reports whether a node's reply counts for a
-// name. The result ends where the first truncated list ends, because that node has reported nothing about
-// later names.
+// Merge merges the nodes' lists in the order of names. The callback counts reports whether a node's reply
+// counts toward the quorum for a name. The result ends where the first truncated list ends, because that node
+// has reported nothing about later names.
 func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {

@@ -56,7 +56,8 @@ func drawBucket(random *rand.Rand) testBucket {
 }
 
 // Merging pages from any two of three replicas lists every key of the bucket, although one replica may have
-// missed each write. A name that is marked as agreed has its newest state.
+// missed each write. If the merge reports that the replicas agree on a key, it must return the key's newest
+// state.
 func TestMergeLists(t *testing.T) {
 	for seed := range trials.Of(5000) {
 		random := rand.New(rand.NewPCG(seed, 1))

@@ -17,26 +17,28 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
-// settleRead returns found, unless the read must be atomic and a multi-record change was in flight. In that
-// case it repeats the read at the key's home replica.
+// settleRead returns the quorum's result, found, unless the read must be atomic and a multi-record change was
+// in flight. In that case it repeats the read at the key's home (leader replica).
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.IsSettled(q.Key) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
 	e, _ := errors.AsType[*kv.Error](err)
-	// A home of release 0.3 returns no items. While such a node exists, changes are acknowledged only after a
-	// quorum has applied them, so the quorum's result is not stale. The quorum's result is also used, if no
-	// write is pending, when a full disk keeps the home from taking over.
+	// Keep the quorum's result in two cases:
+	//
+	//   - The key's leader runs release 0.3, and so returns no collection items. While such a node exists,
+	//     changes are acknowledged only after a quorum has applied them, so the result is not stale.
+	//   - A full disk keeps the leader from taking over, and no committed write is waiting to be applied.
 	if err == nil && atHome.Replies[0].ItemResult == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err
 }
 
-// IsSettled reports whether the replies show one committed state of a key. They must agree on the data, on
-// the log record that commits its changes, and on the round of tombstone garbage collection (the reap
-// number), and the log record must list no pending write of the key.
+// IsSettled reports whether the replies show one committed state of a key, with no atomic change in flight.
+// They must agree on the data, on the key's commit log record, and on the round of tombstone garbage
+// collection. The log record must also list no unapplied write of the key.
 func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
@@ -45,7 +47,7 @@ func (res *Result) IsSettled(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		if !ok { // only the value in the log record was read, or the replica runs release 0.3
+		if !ok { // no summary of the commit log: the record that was read is the log, or the replica runs 0.3
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {
@@ -58,9 +60,9 @@ func (res *Result) IsSettled(key kv.Key) bool {
 	return true
 }
 
-// hasIdleLog reports whether all replies have the same log record, without a pending write of the key. Every
-// acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not
-// stale.
+// hasIdleLog reports whether all replies have the same commit log record, and it lists no unapplied write of
+// the key. Every acknowledged write was then on a quorum before any of the replicas was read, so the merged
+// replies are not stale.
 func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
 	for i := range res.Replies {

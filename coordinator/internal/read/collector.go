@@ -17,14 +17,15 @@ type collector struct {
 	*Reader
 	quorumRead
 
-	// ctx, the key and inbox never change during a read, because calls that outlive the read still use them.
+	// ctx, the key and inbox must not change during a read, because calls to replicas still use them even
+	// after the read has returned.
 	ctx    context.Context //nolint:containedctx // the collector serves one read at a time
 	inbox  chan Reply
 	own    message.FetchReply // this node's reply
-	hasOwn atomic.Bool        // true once own is set; own does not change afterwards
+	hasOwn atomic.Bool        // true once the field own is set, which does not change afterwards
 
 	begun       []time.Time // the start times of the calls that were made
-	replyBuffer []Reply     // backs Replies, and is reused by later reads
+	replyBuffer []Reply     // storage for the field Replies, which later reads reuse
 }
 
 // acquireCollector returns an idle collector, or a new one.
@@ -49,7 +50,7 @@ func (c *collector) growBuffers() {
 // release returns the collector for reuse. A collector with outstanding calls is not reused, because their callbacks
 // still refer to it.
 func (c *collector) release() {
-	if c == nil || len(c.Replies) < len(c.begun) { // a result from the key's home has no collector
+	if c == nil || len(c.Replies) < len(c.begun) { // c is nil for a result that was read at the key's leader, not from a quorum
 		return
 	}
 	rd := c.Reader
@@ -58,8 +59,9 @@ func (c *collector) release() {
 	rd.collectors.Put(c)
 }
 
-// Collect reads a key from as many replicas as q needs, and from one more whenever a replica is late or fails. If
-// q.Timeout is set, it fails only if a node knows newer layouts, which may name other replicas.
+// Collect reads a key from as many replicas as q needs, and from one more whenever a replica is late or
+// fails. If q.Timeout is set, too few replies are not an error: Collect then fails only if a node knows newer
+// ring layouts, which may name other replicas.
 func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
 	if q.Timeout != nil {
 		var cancel context.CancelFunc
@@ -136,7 +138,7 @@ func (c *collector) run() error {
 	}
 }
 
-// rescueLate handles overdue replies, and counts the additional calls.
+// rescueLate calls further nodes because replies are overdue, and adds those calls to the statistics.
 func (c *collector) rescueLate() {
 	before := len(c.calls)
 	c.handleDelay()
@@ -151,7 +153,8 @@ func (c *collector) hedgeNow() {
 	}
 }
 
-// hedgeDelay returns the longest hedge delay among the replicas that are called first.
+// hedgeDelay returns how long to wait before calling an extra replica: the longest
+// [fanout.Latencies.HedgeDelay] among the replicas that are called first.
 func (c *collector) hedgeDelay() time.Duration {
 	longest := fanout.HedgeFloor
 	for _, a := range c.calls {
@@ -162,7 +165,7 @@ func (c *collector) hedgeDelay() time.Duration {
 	return longest
 }
 
-// sendPending makes the calls that the state machine has added since sendPending last ran.
+// sendPending makes the calls to replicas that [quorumRead] has requested since sendPending last ran.
 func (c *collector) sendPending() {
 	for _, a := range c.calls[len(c.begun):] {
 		begun := time.Now()
@@ -223,14 +226,15 @@ func (c *collector) observeUnanswered() {
 	}
 }
 
-// readTimers holds the times at which a waiting read calls more nodes: one replica within the hedge budget
-// (hedge), or all that could help (rescue). One timer serves both, so that their order is deterministic.
+// readTimers holds the two times at which a waiting read calls more nodes. At the hedge time it calls one
+// more replica, if its budget allows. At the rescue time it calls all that could help. One timer serves both,
+// so that their order is deterministic.
 type readTimers struct {
 	hedgeEvery, rescueEvery time.Duration
 	hedge, rescue           time.Time
 }
 
-// start sets both times, and returns the delay until the earlier one.
+// start sets the two times at which the read calls more nodes, and returns the delay until the earlier one.
 func (t *readTimers) start(now time.Time) time.Duration {
 	t.rescue = now.Add(t.rescueEvery)
 	t.hedge = now.Add(t.hedgeEvery)
@@ -239,7 +243,8 @@ func (t *readTimers) start(now time.Time) time.Duration {
 
 func (t *readTimers) rescueDue(now time.Time) bool { return !now.Before(t.rescue) }
 
-// advance reschedules whatever was due, and returns the delay until the next event.
+// advance reschedules each timer that is due, and returns the delay until the next one fires. It ignores the
+// hedge timer unless the argument hedges is true.
 func (t *readTimers) advance(now time.Time, hedges bool) time.Duration {
 	if t.rescueDue(now) {
 		t.rescue = now.Add(t.rescueEvery)

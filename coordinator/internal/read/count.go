@@ -9,8 +9,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// FillKinds sets found.Kinds to the kinds of data that a key holds. found must come from a read that counted
-// the items of all kinds. If further reads are needed, they use the options o.
+// FillKinds sets found.Kinds to the kinds of data (value, set, hash, and so on) that a key holds. The
+// argument found must come from a read that counted the items of all collections. If further reads are
+// needed, they use the options o.
 func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
 	pr := &presenter{Reader: rd, ctx: ctx, query: Query{Key: key, NoValues: true}, found: *found}
 	got, err := pr.presentOwn()
@@ -24,15 +25,17 @@ func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, 
 	return err
 }
 
-// Limits on how often Count repeats a read until the replicas' counts match. While items change, one replica
-// may be slightly ahead. If many items would have to be read instead, more tries are worthwhile.
+// Limits on how often Count repeats a read until the replicas report the same number of items. During writes,
+// one replica may be slightly ahead. If the counts never match, Count must read all items, so it tries longer
+// for a large collection.
 const (
 	countTries     = 3
 	countTriesMany = 100
-	countPause     = time.Millisecond // pause between tries, after the first countTries
+	countPause     = time.Millisecond // pause between tries, once countTries tries have failed
 )
 
-// Count returns how many items of a kind a key has. The error is a [kv.Error].
+// Count returns the size of a key's collection of the given kind, such as its number of hash fields. The
+// error is a [kv.Error].
 func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	for try, tries := 0, countTries; try < tries; try++ {
 		got, err := rd.Query(ctx, Query{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
@@ -71,10 +74,10 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 type KindCount struct {
 	visible  uint64
 	Known    bool
-	NonEmpty bool // every replica that replied has at least one such item
+	NonEmpty bool // every replica that replied has at least one item of this kind
 }
 
-// countKinds returns the counts of the requested kinds.
+// countKinds returns the number of items in each of the key's collections of the given kinds.
 func (pr *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	all := make([]KindCount, len(kinds))
 	for i := range all {
@@ -84,7 +87,8 @@ func (pr *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	return all
 }
 
-// countKind returns the count of the i-th requested kind. It is known if the replicas that replied agree on it.
+// countKind returns the number of items in the i-th collection that the query counts. known is true if the
+// replicas that replied agree on it.
 func (pr *presenter) countKind(i int) (n uint64, known bool) {
 	var first *message.ItemCount
 	for at := range pr.found.Replies {
@@ -102,15 +106,15 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 		if !first.Alike(count.Items) {
 			return first.Shown, false
 		}
-		if !known { // a later replica may be able to give the exact count
+		if !known { // no exact count yet, but this replica's reply may give one
 			n, known = count.Count(pr.cutoff)
 		}
 	}
 	return n, known
 }
 
-// allShowKind reports whether every replica that replied has visible items of the i-th kind. The key then has some,
-// even if the replicas differ.
+// allShowKind reports whether every replica that replied has visible items in the i-th collection that the
+// query counts. That collection is then not empty, even if the replicas hold different items.
 func (pr *presenter) allShowKind(i int) bool {
 	return !slices.ContainsFunc(pr.found.Replies, func(r Reply) bool {
 		if r.Err != nil || !r.InSync || r.ItemResult == nil {
@@ -139,8 +143,8 @@ func (rd *Reader) KindsOf(ctx context.Context, o message.Options, key kv.Key) (k
 	return append(kinds, items...), err
 }
 
-// ListKinds returns the kinds of which a key has items. If the replicas disagree on the count of a kind, it reads that
-// kind's first item.
+// ListKinds returns the kinds of collections (set, hash, and so on) in which a key has items. If the replicas
+// disagree on the size of a collection, it reads that collection's first item.
 func (rd *Reader) ListKinds(ctx context.Context, q Query, counts []KindCount) (kinds []kv.ItemKind, err error) {
 	first := Query{Options: q.Options, Key: q.Key, NoValues: true}
 	for i, n := range counts {

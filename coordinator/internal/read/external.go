@@ -15,7 +15,7 @@ import (
 
 var errBadValue = errors.New("the value does not match its checksum")
 
-// Source is a node that may have an external value, which is a large value stored outside its record.
+// Source is a node from which to fetch a large value that is stored outside its record.
 type Source struct {
 	ID       kv.NodeID
 	fallback bool
@@ -91,7 +91,8 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Ta
 	return e
 }
 
-// FetchBlob fetches the large value that has the dot d in the read result known.
+// FetchBlob fetches a large value that is stored outside its record. d is the value's dot (version), and the
+// argument known is the read result that refers to it.
 func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)

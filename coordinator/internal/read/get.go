@@ -18,15 +18,16 @@ import (
 type Get struct {
 	message.Options
 	Key kv.Key
-	// Floor is the clock from the client's token. The result must reflect all writes that it covers.
+	// Floor is the version vector from the client's context token. The result must reflect all writes that it
+	// covers.
 	Floor vclock.Clock
-	// FloorReap is the round of tombstone garbage collection (the reap number) in which the client's token
+	// FloorReap is the number of the tombstone garbage collection round in which the client's context token
 	// was issued.
 	FloorReap uint64
-	// Monotonic delays the result until enough replicas hold it that every later read with the same r reflects it.
+	// Monotonic makes the read write its result back to enough replicas that no later read with the same r
+	// returns an older value.
 	Monotonic bool
-	// Exact reads at the key's home, the replica that orders its writes, so that no later read contradicts
-	// the result.
+	// Exact makes the read linearizable, by serving it at the key's home, the replica that orders its writes.
 	Exact bool
 	// NoValues skips fetching large values that are stored outside their records, as for an HTTP HEAD.
 	NoValues bool
@@ -35,13 +36,13 @@ type Get struct {
 	Memory MemoryBudget
 
 	policy  bucket.Policy
-	inGroup bool // the bucket has homes, and another key's log record commits this key's writes
-	atomic  bool // the read also checks the log record for pending writes: see [ReadsAtomically]
+	inGroup bool // the key's writes are committed through a log record that it shares with other keys
+	atomic  bool // the read also checks for committed writes that are not yet applied: see [ReadsAtomically]
 }
 
 // MemoryBudget bounds the memory that replies to clients may use.
 type MemoryBudget interface {
-	// Reserve grows the reservation of one reply to a total of the given bytes. Its error ends the read.
+	// Reserve grows the memory reserved for one reply to the given total size. An error aborts the read.
 	Reserve(bytes int) error
 }
 
@@ -53,7 +54,7 @@ type SharingBudget interface {
 	Share(ctx context.Context, key kv.Key, v kv.Version, fetch func() ([]byte, error)) ([]byte, error)
 }
 
-// Value is a sibling with its bytes.
+// Value is one of a key's concurrent values (siblings), with its data.
 type Value struct {
 	kv.Version
 	Data []byte // nil if the values were not requested
@@ -78,7 +79,7 @@ func (rd *Reader) Get(ctx context.Context, g Get) (GetResult, error) {
 		return GetResult{}, message.WithoutOutcome(err)
 	}
 	g.policy = b.Policy()
-	if g.N != 0 { // an explicit n counts only the first n replicas
+	if g.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
 		b.Factors = 0
 	}
 	if g.Options, err = rd.ResolveOptions(g.Key, g.Options); err != nil {
@@ -108,7 +109,7 @@ func (rd *Reader) Get(ctx context.Context, g Get) (GetResult, error) {
 func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (GetResult, error) {
 	q := Request{Key: g.Key, Need: g.requiredCount(), Sloppy: g.Sloppy, Hedge: g.Hedge, Floor: g.Floor}
 	if g.atomic {
-		q.ItemQuery = new(message.ItemQuery) // an empty item query makes replicas add a summary of the log record
+		q.ItemQuery = new(message.ItemQuery) // an empty item query makes replicas also report any committed but unapplied writes
 	}
 	differed := false
 	defer func() {
@@ -126,7 +127,7 @@ func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (GetRes
 			return GetResult{}, err
 		}
 		got, err := rd.buildGetResult(ctx, g, found)
-		if err == nil && !g.Monotonic { // the write-back of a monotonic read may still use the result
+		if err == nil && !g.Monotonic { // a monotonic read keeps the buffers, because its writes to stale replicas may still use them
 			found.release()
 		}
 		if !errors.Is(err, message.ErrReadAgain) || rd.Sleep(ctx, pause) != nil {
@@ -141,8 +142,9 @@ func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (GetRes
 	}
 }
 
-// settleGet is [Reader.settleRead] for a value. It also reads at the home if the replicas lack a write that the client's
-// token covers, because that write may still be pending in its group's log record.
+// settleGet is [Reader.settleRead] for a value. It also repeats the read at the key's home (leader replica)
+// if the replicas lack a write that the client's token covers, because that write may be committed but not
+// yet applied.
 func (rd *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request, found Result) (Result, error) {
 	if g.inGroup && !g.Sloppy && !found.Merged.Clock.Dominates(g.Floor) {
 		return rd.readAtHome(ctx, p, g.Key, nil)
@@ -234,7 +236,7 @@ func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Ge
 		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
-	g.Floor = nil // the home has every acknowledged write
+	g.Floor = nil // the key's leader has every acknowledged write, so the client's token needs no check
 	err = rd.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
 		found, err := rd.readAtHome(ctx, pl.WithFactors(b.Factors), g.Key, nil)
 		if err == nil {
@@ -245,13 +247,13 @@ func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Ge
 	return got, err
 }
 
-// NeverReaped is a special reap number (round of tombstone garbage collection) for a token. It says that
-// reads must never assume that the writes which the token covers were garbage-collected. Such a token may
-// cover a write that only a fallback node holds, so it proves nothing if all replicas lack that write.
+// NeverReaped takes the place of the tombstone garbage collection round in a context token. It forbids reads
+// to conclude that a write which all replicas lack was garbage-collected. That is needed if the token may
+// cover a write that only a fallback node holds.
 const NeverReaped = math.MaxUint64
 
-// TokenReap returns the round of tombstone garbage collection to record in a new token. That is the given
-// round, or [NeverReaped] for a sloppy request.
+// TokenReap returns the round of tombstone garbage collection to record in a new context token. That is the
+// given round, or [NeverReaped] for a request with a sloppy quorum.
 func TokenReap(sloppy bool, number uint64) uint64 {
 	if sloppy {
 		return NeverReaped
@@ -259,10 +261,10 @@ func TokenReap(sloppy bool, number uint64) uint64 {
 	return number
 }
 
-// confirmReaped reports whether the writes that the client's token covers, and that found lacks, were
-// garbage-collected after the token was issued. That is proven if every node that could ever have held the
-// key replies, is in sync, and knows of a later round of garbage collection. It returns the replies of those
-// nodes.
+// confirmReaped is called if a read result lacks writes that the client's token covers. It reports whether
+// those writes were garbage-collected after the token was issued. That is proven if every node that could
+// ever have held the key replies, is in sync, and knows of a later round of garbage collection. It returns
+// the replies of those nodes.
 func (rd *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
 	if g.Sloppy || found.maxReap <= g.FloorReap {
 		return Result{}, false

@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// requiredCount returns how many replicas must reply. For a monotonic read, that many must also hold the result, so
-// that every later read with the same r includes one of them. Quorums overlap anyway, but a later local quorum may be
-// in any zone.
+// requiredCount returns how many replicas must reply. For a monotonic read, that many must also hold the
+// result, so that every later read with the same r includes one of them. That can be more than r: a later
+// read with local_quorum, for example, may use any zone.
 func (g Get) requiredCount() quorum.Count {
 	switch {
 	case g.Monotonic && g.R.IsNumber():
@@ -25,8 +25,8 @@ func (g Get) requiredCount() quorum.Count {
 	return g.R
 }
 
-// writeBack sends the merged record to replicas that returned less, until need replicas that are in sync hold it in
-// every active layout.
+// writeBack sends the merged record to the replicas that returned stale ones. It stops when the record is on
+// as many in-sync replicas as the argument need requires, in every active ring layout.
 func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
 	held, lacking := found.countHolders(need)
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.Pool, len(lacking))
@@ -86,7 +86,7 @@ func tooFewHoldersError(found Result, held *quorum.Tally) error {
 const monotonicRemedy = "; monotonic=true needs the fewest replicas with r=quorum: use that, wait until more replicas are reachable, " +
 	"or read without monotonic=true"
 
-// explainError adds to the error of a monotonic read why it needed so many replicas.
+// explainError extends the error of a monotonic read with the reason why the read needed so many replicas.
 func (g Get) explainError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || !g.Monotonic || e.Code != kv.CodeQuorumUnreached && e.Code != kv.CodeTimeout {

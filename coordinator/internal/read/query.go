@@ -16,30 +16,30 @@ type Query struct {
 	message.Options
 	Key    kv.Key
 	Items  []message.Item
-	Ranges []message.Range // the limit of a range counts only visible items
+	Ranges []message.Range // ranges of collection items to read; their limits do not count removed items
 	// NoValues and Memory are as in [Get].
 	NoValues bool
 	Memory   MemoryBudget
-	// Kinds asks which kinds of items the key has, in case none of the requested items exists. If no items are
-	// requested, it applies when the key has no value.
+	// Kinds requests the kinds of collections (set, hash, and so on) that the key has. They are reported only
+	// if none of the requested items exists or, for a query without items, if the key has no value.
 	Kinds bool
-	// Absence, if not nil, is filled in with the replicas' records when the query finds no visible data. It
-	// requires Kinds.
+	// Absence, if not nil, receives the details of why a query found no visible data, such as a tombstone or
+	// an expiry. The field Kinds must be set too.
 	Absence *Absence
 
-	Counts      []kv.ItemKind // kinds of items to count: see [Reader.Count]
-	scores      *kv.Scores    // range of scores to list: see [Reader.ByScore]
+	Counts      []kv.ItemKind // kinds of collections whose items to count: see [Reader.Count]
+	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]
 	WithRecords bool          // also return the record of each entry
-	withTails   bool          // also load the full long names of the first Items, up to maxPageBytes
+	withTails   bool          // also load the rest of item names that are too long for their records, up to maxPageBytes
 	Atomic      bool          // the query must not see part of a multi-record change: see [ReadsAtomically]
 }
 
 // Absence describes the records of a key that has no visible data. It lets the caller distinguish a deleted
 // key, an expired key, and a key that never existed.
 type Absence struct {
-	Own    kv.Record           // the key's own record, merged from the replicas
-	Cutoff kv.HLC              // data of the key with an earlier timestamp has expired
-	Items  []message.ItemCount // item counts, one for each replica and kind
+	Own    kv.Record           // the record of the key's value, merged from the replicas
+	Cutoff kv.HLC              // data of the key that was written before this time has expired
+	Items  []message.ItemCount // the size of each of the key's collections on each replica
 }
 
 // QueryResult is the result of a [Query].
@@ -48,19 +48,19 @@ type QueryResult struct {
 	Expiry int64       // the key's expiry time, in Unix milliseconds; 0 if it has none
 	Items  []Entry     // the items requested by name, in the order of the request
 	Pages  []EntryPage // one page for each requested range
-	Cutoff kv.HLC      // data of the key with an earlier timestamp has expired
+	Cutoff kv.HLC      // data of the key that was written before this time has expired
 	Kinds  []kv.ItemKind
 
-	Counts    []KindCount       // item counts, in the order of the requested kinds
-	Sums      []message.ItemSum // checksums of the items, for the same kinds as Counts
+	Counts    []KindCount       // sizes of the collections that the query counts, in the order of the request
+	Sums      []message.ItemSum // a checksum of each collection in Counts
 	positions scorePositions
 }
 
 // Entry is a value or a collection item as a client sees it: the latest version, with all increments applied.
 type Entry struct {
-	Name string // the name as it is stored, which shortens a long name
-	// NameTail is the rest of a long name: see [kv.FullName]. It may be missing if the item was requested by
-	// name.
+	Name string // the name in its stored form; a long name is shortened, and NameTail holds the rest
+	// NameTail is the rest of a name that is too long for the field Name: see [kv.FullName]. It may be left
+	// empty if the caller requested the item by name.
 	NameTail    string
 	Exists      bool // if false, only Name is set
 	Data        []byte
@@ -77,7 +77,7 @@ type EntryPage struct {
 	Next  string
 }
 
-// Bounds of one query.
+// Size limits for the pages that a query reads.
 const (
 	// MinPage is the minimum number of records to request for a range, since some may be tombstones.
 	MinPage = 32
@@ -115,13 +115,13 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 }
 
 // PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. It returns the
-// replication factors under which the query must reach its quorum.
+// additional values of n under which the query must reach a quorum while the bucket's n changes.
 func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, error) {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.BucketOf(q.Key)
-	if q.N != 0 { // an explicit n counts only the first n replicas
+	if q.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
 		b.Factors = 0
 	}
 	if err == nil {
@@ -157,7 +157,8 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	if got.Items, err = pr.presentItems(q.Items); err != nil {
 		return QueryResult{}, err
 	}
-	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 { // otherwise the replicas have skipped the counts
+	// replicas skip the counts if the query wants only the key's type and it has a value
+	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 {
 		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
 		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
 	}
@@ -171,8 +172,8 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	return got, nil
 }
 
-// queryOnce makes one quorum read for a query. For each range it requests at least minRecords records, and
-// more than the range's limit, because replicas also list removed items.
+// queryOnce makes one quorum read for a query. For each range of collection items it requests more records
+// than the range's limit, and at least minRecords, because some may be tombstones.
 func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
@@ -193,8 +194,8 @@ func (q *Query) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// CountIfEmpty stays off for Absence, because it makes replicas skip the item counts of a key with an expired
-	// value.
+	// Leave CountIfEmpty off if the caller wants q.Absence. It would make replicas skip the item counts of a
+	// key with an expired value, and Absence needs those counts.
 	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
@@ -254,8 +255,8 @@ func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 	return &r
 }
 
-// fillPage reads until the i-th range has as many visible items as requested, or ends. The reads grow, to get past long
-// runs of removed items.
+// fillPage reads the i-th range of a query until it has as many visible items as requested, or the range
+// ends. Each read requests more records than the last, to get past long runs of tombstones.
 func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (EntryPage, error) {
 	page, err := pr.mergePage(i, r)
 	for minRecords := MinPage; err == nil && page.Next != "" && len(page.Items) < r.Limit && pr.bytes < maxPageBytes; {
@@ -267,7 +268,7 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 			break
 		}
 		i = 0
-		if n, known := pr.countKind(0); known && n == 0 { // all remaining items are removed
+		if n, known := pr.countKind(0); known && n == 0 { // the collection has no visible items, so only tombstones remain to be read
 			return EntryPage{Items: page.Items}, nil
 		}
 		var more EntryPage
@@ -277,15 +278,15 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 	return page, err
 }
 
-// readNextPage reads the next page of a range. In a quorum read, replicas must list removed items, because
-// another replica may have missed the removal. A replica that is known to be up to date can skip them. So
-// after a page of mostly removed items, readNextPage reads from the key's home, or from this node if a quorum
-// has just reported the same items.
+// readNextPage reads the next page of a range of collection items. In a quorum read, replicas must list
+// tombstones, because another replica may have missed the removal. A replica that is known to be up to date
+// can skip them. So after a page of mostly tombstones, readNextPage reads from the key's home (leader
+// replica), or from this node if a quorum has just reported the same items.
 func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
 	case !skipRemoved || q.LocalOnly:
 	case q.Atomic:
-		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
+		// If the key's leader fails, or runs release 0.3 and so returns no items, fall back to a quorum read.
 		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].ItemResult != nil {
 			return found, nil
 		}
@@ -386,7 +387,8 @@ func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 
 func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Entry, err error) {
 	defer func() { pr.bytes += len(entry.Data) }()
-	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW // an item has one visible value, whatever the bucket's conflict policy
+	// a collection item is always last-write-wins, whatever the bucket's conflict policy
+	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW
 	// a receipt, which deduplicates retries, stays valid after its key has expired
 	if key.Kind == kv.ItemReceipt {
 		cutoff = 0
@@ -413,7 +415,8 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 	return entry, err
 }
 
-// loadNameTail completes an item whose name is too long to be stored in its record.
+// loadNameTail fetches the rest of a collection item's name, if the name is too long to be stored in the
+// item's record.
 func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Entry) error {
 	if !entry.Exists || !key.HasLongName() {
 		return nil
@@ -431,8 +434,9 @@ func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Entry) error 
 	return nil
 }
 
-// offerDigests adds a checksum of this node's own items to each range that covers a whole collection. Replicas nearly
-// always hold the same items, and one with the same checksum sends no list.
+// offerDigests adds a checksum of this node's own items to each requested range that covers a whole
+// collection. A replica with the same checksum then omits its list of items. That saves traffic, because
+// replicas nearly always agree.
 func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
 	if !p.Owns(rd.Self) {
 		return false
@@ -447,8 +451,8 @@ func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range
 	return offered
 }
 
-// fillMatchingPages copies this node's own pages into the replies that reported a matching checksum. It returns false
-// if that is necessary and this node has not replied.
+// fillMatchingPages restores the item lists that replicas omitted because their checksum matched this node's,
+// by copying this node's own lists. It returns false if that is necessary and this node has not replied.
 func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 	var own *message.ItemResult
 	for _, r := range res.Replies {
@@ -474,7 +478,8 @@ func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 	return true
 }
 
-// matchingPage returns the i-th page if it is the same in all replies.
+// matchingPage returns the page of items for the i-th requested range, if checksums show that all replies
+// have the same one.
 func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 	listed := 0
 	for _, r := range res.Replies {
@@ -482,7 +487,7 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 			return nil, false
 		}
 		if page = &r.ItemResult.Pages[i]; !page.DigestMatch {
-			listed++ // only this node's own reply should lack the mark
+			listed++ // only this node should list items; the others report a matching checksum
 		}
 	}
 	return page, listed == 1 && len(res.Replies) > 1

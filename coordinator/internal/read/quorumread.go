@@ -19,16 +19,16 @@ type Request struct {
 	Need     quorum.Count // how many replicas must reply
 	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
-	Floor    vclock.Clock // wait for additional replies until the result covers this clock
-	Reap     uint64       // round of tombstone garbage collection (reap number) that replicas must learn before they reply
-	AwaitAll bool         // wait for all calls, even if they cannot satisfy Need
+	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
+	Reap     uint64       // tombstone garbage collection round that replicas must learn of before they reply
+	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
 	ItemQuery *message.ItemQuery // collection items to read along with the key's record, or nil
-	CountSelf kv.NodeID          // this node's id, if it counts toward Need without a call because the caller merges its record later
+	CountSelf kv.NodeID          // if set, this node, which counts toward Need without a call; the caller merges its record
 	LocalOnly bool               // read only this node, which is known to be up to date
-	Epoch     uint64             // epoch of the home replica that makes the read; 0 for other reads
+	Epoch     uint64             // if the key's home (leader) makes the read, its epoch; otherwise 0
 }
 
 // quorumRead is the state machine of one read. It decides which nodes to call, merges their replies, and
@@ -39,18 +39,19 @@ type quorumRead struct {
 	Result
 
 	calls      []fetchCall  // calls made or still to be made; at most one for each node
-	callBuffer [4]fetchCall // backs calls for the usual number of replicas
+	callBuffer [4]fetchCall // storage for the field calls, to avoid an allocation with the usual number of replicas
 	owners     []kv.NodeID  // replicas not called yet, best first
 	fallbacks  []kv.NodeID  // fallback nodes not called yet
-	uncounted  []Reply      // replies of fallback nodes that do not count yet
+	uncounted  []Reply      // replies of fallback nodes, which count toward r only once some reply has a record
 	timeUp     bool         // the read waits for no further replies
 }
 
-// fetchCall is a call to node, whose reply counts for the replica owner. The two differ if node is a fallback
-// node.
+// fetchCall is one call of a read. The field node is the node that is called, and owner is the replica for
+// which its reply counts. The two differ if a fallback node stands in for the replica.
 type fetchCall struct{ node, owner kv.NodeID }
 
-// start lists the first calls, and returns the replicas that they go to. owners are all replicas, best first.
+// start plans the first calls of a read, and returns the replicas that they go to. owners holds all replicas,
+// best first.
 func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first []kv.NodeID) {
 	r.Request = q
 	r.Result = Result{Plan: p, Tally: p.NewTally(q.Need), minReap: q.Reap}
@@ -66,7 +67,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 		owners = slices.DeleteFunc(owners, func(id kv.NodeID) bool { return id == q.CountSelf })
 	}
 	first, r.owners = r.chooseOwners(owners)
-	for _, id := range first { // this node comes first, so that the others need not send a record that it already has
+	for _, id := range first { // call this node first, so that the others can omit a record that it already has
 		r.addCall(id, id)
 	}
 	for _, id := range r.Tally.Owners() {
@@ -78,8 +79,8 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 	return first
 }
 
-// chooseOwners splits the replicas into those to call first and the others. Unless the request hedges with all of them,
-// it chooses as few as can satisfy r.
+// chooseOwners splits the replicas into those to call first and the others. It chooses as few as can satisfy
+// r, unless the request asks to call all replicas at once.
 func (r *quorumRead) chooseOwners(owners []kv.NodeID) (first, others []kv.NodeID) {
 	if r.Hedge == message.HedgeAll {
 		return owners, nil
@@ -117,14 +118,14 @@ func (r *quorumRead) progress() quorum.Progress {
 		r.callAll()
 	case r.timeUp || allReplied && state == quorum.Lost:
 		return quorum.Lost
-	case allReplied: // all calls have succeeded, but one layout still lacks replies
+	case allReplied: // all calls have succeeded, but one of the active ring layouts still lacks a quorum
 		r.callNext()
 	}
 	return quorum.Pending
 }
 
-// handleReply counts a reply, and calls other nodes if it does not count. It returns an error only if the node knows
-// newer layouts, in which case the read must restart.
+// handleReply counts a reply toward r, or calls other nodes if the reply does not count. It returns an error
+// only if the node knows newer ring layouts, in which case the read must restart.
 func (r *quorumRead) handleReply(a Reply) error {
 	r.Replies = append(r.Replies, a)
 	if a.Err != nil {
@@ -143,7 +144,8 @@ func (r *quorumRead) handleReply(a Reply) error {
 	case a.InSync:
 		r.Tally.Yes(a.Owner)
 	default:
-		// The record is valid, but the replica may have lost newer versions.
+		// The replica is recovering from data loss. Its record is valid but may be old, so it does not count
+		// toward r.
 		r.replaceOwner(a.Owner, quorum.ErrNotInSync)
 	}
 	return nil
@@ -160,7 +162,7 @@ func (r *quorumRead) handleFallbackReply(a Reply) {
 	}
 }
 
-// countFallbacks counts the replies of fallback nodes once some reply has a record.
+// countFallbacks counts the replies of fallback nodes toward r, once any reply has a record.
 func (r *quorumRead) countFallbacks() {
 	if r.Merged.Absent() {
 		return
@@ -171,7 +173,7 @@ func (r *quorumRead) countFallbacks() {
 	r.uncounted = nil
 }
 
-// replaceOwner records that a replica does not count, and calls other nodes in its place.
+// replaceOwner records that a replica does not count toward r, and calls other nodes in its place.
 func (r *quorumRead) replaceOwner(owner kv.NodeID, reason error) {
 	r.Tally.No(owner, reason)
 	r.callNext()
@@ -227,8 +229,8 @@ func (r *quorumRead) callAll() {
 	r.owners = nil
 }
 
-// callFallback calls a fallback node in place of the replica owner, if one is left. It does so only if owner
-// counts toward r, or may hold writes that the client's token covers.
+// callFallback calls a fallback node, if one is left, in place of the given replica. It does so only if that
+// replica counts toward r, or may hold writes that the client's token covers.
 func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return
@@ -242,8 +244,8 @@ func (r *quorumRead) addCall(node, owner kv.NodeID) {
 	r.calls = append(r.calls, fetchCall{node, owner})
 }
 
-// BestEffort returns q as a read of all replicas that succeeds with whatever arrives in time. Its timeout leaves room
-// for a short second read.
+// BestEffort returns q changed to read all replicas and succeed with whatever replies arrive in time. It
+// stops waiting early enough for the request to make a short second read.
 func (q Request) BestEffort() Request {
 	q.Hedge, q.Timeout = message.HedgeAll, func(ctx context.Context) time.Duration { return fanout.ReplicaDelay(ctx) / 8 * 7 }
 	return q

@@ -28,24 +28,25 @@ type Result struct {
 	Tally   *quorum.Tally
 	Merged  kv.Record
 	Replies []Reply        // replies in order of arrival, including failures
-	minReap uint64         // round of tombstone garbage collection (reap number) that replicas had to learn before they replied
-	maxReap uint64         // latest garbage collection round reported by a replica that is in sync
+	minReap uint64         // tombstone garbage collection round that replicas had to learn of before they replied
+	maxReap uint64         // latest tombstone garbage collection round that an in-sync replica has reported
 	Items   []message.Item // the items that were requested by name
 
-	FromHome bool // the only reply is from the key's home replica, and no later read can contradict it
+	FromHome bool // the only reply is from the key's home (leader replica), so the result is linearizable
 
 	collector *collector    // owns the buffers of the result, and gets them back on release
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
 }
 
-// HasReplyFrom reports whether a node has replied and is in sync. Only such replies take part in comparisons.
+// HasReplyFrom reports whether a node has replied and is in sync (is not recovering from data loss). Only
+// such replies are compared with each other.
 func (res *Result) HasReplyFrom(id kv.NodeID) bool {
 	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.InSync })
 }
 
-// Merge merges a reply into the result. A replica that is in sync has confirmed every round of tombstone
-// garbage collection, so it returns no collected data even if it does not know the number of the latest
-// round. Any other replica may have a rolled-back disk, and is ignored if its round number is lower.
+// Merge merges a reply into the result, unless the reply could bring back data whose tombstones were
+// garbage-collected. A replica that is in sync has confirmed every round of that collection, so its reply is
+// always safe. Any other replica may have a rolled-back disk, and is ignored if it reports an older round.
 func (res *Result) Merge(r Reply) {
 	if r.InSync && r.Reap > res.maxReap {
 		res.maxReap = r.Reap
@@ -64,13 +65,13 @@ func (res *Result) mergeRecord(r Reply) {
 	}
 }
 
-// isMergeable reports whether a reply may be part of the merge.
+// isMergeable reports whether a reply may be merged into the result: see [Result.Merge].
 func (res *Result) isMergeable(r Reply) bool {
 	return r.Err == nil && r.Reap >= res.minReap && (r.InSync || r.Reap >= res.maxReap)
 }
 
-// ReapNumber returns the round of tombstone garbage collection under which the merged record may be stored:
-// the lowest among the replies that went into it.
+// ReapNumber returns the oldest tombstone garbage collection round among the merged replies. The merged
+// record must be sent with that number, so that replicas which have collected more since then can refuse it.
 func (res *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
 	for _, r := range res.Replies {
@@ -81,8 +82,8 @@ func (res *Result) ReapNumber() uint64 {
 	return lowest
 }
 
-// StaleOwners returns the replicas whose replies lack part of the merge. It leaves out nodes beyond the largest n that
-// the key was written with.
+// StaleOwners returns the replicas whose records lack part of the merged record. It leaves out nodes beyond
+// the largest n that the key was written with.
 func (res *Result) StaleOwners() []kv.NodeID {
 	var ids []kv.NodeID
 	for _, r := range res.Replies {
@@ -109,8 +110,8 @@ func (res *Result) shortfallError(code kv.Code) error {
 // release returns the buffers of the result to the reader. The result must not be used afterwards.
 func (res *Result) release() { res.collector.release() }
 
-// isMostlyRemoved reports whether a replica has listed more removed items than visible ones in the i-th
-// range.
+// isMostlyRemoved reports whether a replica has listed more tombstones than visible items in the i-th
+// requested range.
 func (res *Result) isMostlyRemoved(i int) bool {
 	return slices.ContainsFunc(res.Replies, func(r Reply) bool {
 		if !res.isMergeable(r) || r.ItemResult == nil || i >= len(r.ItemResult.Pages) {
@@ -147,7 +148,7 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	return held, lacking
 }
 
-// ItemSums returns a checksum of the key's items for each kind that the read has counted. A checksum is
+// ItemSums returns a checksum of each of the key's collections that the read has counted. A checksum is
 // marked as known only if the replicas agree on it.
 func (res *Result) ItemSums() (all []message.ItemSum) {
 	first := true
@@ -170,7 +171,8 @@ func (res *Result) ItemSums() (all []message.ItemSum) {
 	return all
 }
 
-// RecordAt returns the result for one of the requested records. Index 0 is the key's own record, and the items follow.
+// RecordAt returns the result for one of the requested records. Index 0 is the record of the key's value, and
+// the requested collection items follow.
 func (res *Result) RecordAt(i int) Result {
 	if i == 0 {
 		return *res
@@ -183,7 +185,7 @@ func (res *Result) RecordAt(i int) Result {
 	})
 }
 
-// Project returns the result for the one record that the function record selects from each reply.
+// Project narrows a result of several records to a single one, which the callback selects from each reply.
 func (res *Result) Project(record func(*message.ItemResult) kv.Record) Result {
 	out := Result{Plan: res.Plan, Tally: res.Tally, minReap: res.minReap, Replies: make([]Reply, 0, len(res.Replies))}
 	for _, r := range res.Replies {
@@ -197,8 +199,8 @@ func (res *Result) Project(record func(*message.ItemResult) kv.Record) Result {
 	return out
 }
 
-// findDot finds the value with the dot d, in the record of key or of a requested item. i is its index among that
-// record's siblings, or -1.
+// findDot finds the value with the dot (version) d, in the record of key or of a requested collection item. i
+// is its index among that record's siblings, or -1.
 func (res *Result) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found Result, i int) {
 	for n := range len(res.Items) + 1 {
 		found = res.RecordAt(n)

@@ -16,7 +16,8 @@ func (rd *Reader) SampleQuery(ctx context.Context, q Query) {
 	if _, err := rd.PrepareQuery(ctx, &q); err != nil {
 		return
 	}
-	// Leave out ranges in which each replica chooses its own start, because their pages cannot be compared.
+	// Leave out ranges with a random start: each replica starts at a different item, so their pages cannot be
+	// compared.
 	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.RandomStart != 0 })
 	var items *message.ItemQuery
 	if len(q.Items)+len(ranges) > 0 {
@@ -39,14 +40,15 @@ func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.ItemQ
 		if slices.ContainsFunc(replies, func(r Reply) bool { return message.IsStaleView(r.Err) }) {
 			return
 		}
-		rd.Spawn(func() { // long pages take a while to compare
+		rd.Spawn(func() { // use a goroutine, because comparing long pages of items takes a while
 			s.Replies = surveyAnswers(p.Groups[0], replies, items)
 			rd.Sampling.Ledger.Add(key.Bucket, rd.Now(), s.Counts())
 		})
 	})
 }
 
-// planSample returns the plan and the options of a read, unless the read is refused or cannot be sampled.
+// planSample returns the replicas and the resolved options for a read that is to be sampled. ok is false if
+// the read is invalid or cannot be sampled.
 func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
 	b, err := rd.BucketOf(key)
 	if err == nil {

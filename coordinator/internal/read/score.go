@@ -19,20 +19,20 @@ type ScoreQuery struct {
 
 // ScoredMember is a member of a sorted set, with its score.
 type ScoredMember struct {
-	Name     string // the name as it is stored, which shortens a long name
+	Name     string // the name in its stored form; a long name is shortened, and NameTail holds the rest
 	NameTail string // the rest of a long name: see [kv.FullName]
 	Score    kv.Number
 }
 
-// Place returns the member's position in the order of scores.
+// Place returns the member's sort key in its sorted set: its score and its name.
 func (s *ScoredMember) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
 // ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
 // further members follow. If names are long, it may return fewer members than the limit even then, but at
 // least one.
 //
-// The replicas list positions from their indexes, and one of them may be stale. So every member that any of
-// them lists is looked up, and returned with its current score.
+// The replicas list members from their score indexes, which may be stale. So every member that any of them
+// lists is looked up, and returned with its current score.
 func (rd *Reader) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMember, more bool, err error) {
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
@@ -56,8 +56,9 @@ func (rd *Reader) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMemb
 	}
 }
 
-// loadNameTails completes the members whose names are too long to be stored in their records. It leaves out
-// members that were removed meanwhile, and truncates the list where the names become too large for one page.
+// loadNameTails fetches the rest of the member names that are too long to be stored in their records. It
+// leaves out members that were removed meanwhile, and truncates the list where the names become too large for
+// one page.
 func (rd *Reader) loadNameTails(
 	ctx context.Context, q ScoreQuery, members []ScoredMember,
 ) (complete []ScoredMember, truncated bool, err error) {
@@ -92,7 +93,7 @@ func (rd *Reader) loadNameTails(
 
 func (rd *Reader) pageByScore(ctx context.Context, q ScoreQuery) (found []ScoredMember, more bool, err error) {
 	asked := q.Scores
-	// the limit grows, to get past long runs of removed members
+	// each read requests more members than the last, to get past long runs of removed ones
 	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) {
 		got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
@@ -118,8 +119,8 @@ func (rd *Reader) pageByScore(ctx context.Context, q ScoreQuery) (found []Scored
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// skipMembers returns the position of the last member that q skips, or nil if there are fewer. If the replicas agree,
-// the skipped members are not read.
+// skipMembers returns the score and name of the last member that q's offset skips, or nil if the range has
+// fewer members. If the replicas' indexes agree, the skipped members are not read.
 func (rd *Reader) skipMembers(ctx context.Context, q ScoreQuery) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
@@ -189,30 +190,32 @@ func (rd *Reader) lookUpMembers(ctx context.Context, q ScoreQuery, names []strin
 	return found, nil
 }
 
-// scorePositions is the merge of the replicas' lists by score.
+// scorePositions is the merge of the sorted-set members that the replicas have listed from their score
+// indexes.
 type scorePositions struct {
 	names     []string // names of the listed members, without duplicates
-	end       kv.Place // if truncated is set, the last position that all lists cover
+	end       kv.Place // if a list was truncated, the last score and name that all lists reach
 	truncated bool
 
 	first  kv.Place
-	within uint64 // the number of members in the range, if requested
-	agreed bool   // several replicas returned the same positions; a single one may have a wrong index after a crash
-	atHome bool   // the reply is from the key's home, which has checked its index against the members
+	within uint64 // the number of members in the score range, if requested
+	agreed bool   // at least two replicas listed the same; a single index may be wrong after a crash
+	atHome bool   // the reply is from the key's leader, which has checked its score index against the members
 }
 
-// hasExactPositions reports whether the replicas' indexes can be trusted without reading the members. That
-// applies to the number of members in a range, and to the position after the skipped members.
+// hasExactPositions reports whether the replicas' score indexes can be trusted without reading the members
+// themselves. If so, they give the number of members in a score range, and the member at an offset.
 func (res *QueryResult) hasExactPositions() bool {
 	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }
 
-// covers reports whether all lists reach the position p.
+// covers reports whether every replica's list of members extends to p, a position in the sorted set.
 func (s *scorePositions) covers(q *kv.Scores, p kv.Place) bool {
 	return !s.truncated || q.Order(p, s.end) <= 0
 }
 
-// noteAgreement sets agreed if at least two replicas have replied, all with the same positions.
+// noteAgreement sets s.agreed if at least two replicas have replied, and all listed the same members and
+// scores.
 func (s *scorePositions) noteAgreement(q *kv.Scores, results []*message.ItemResult) {
 	for _, f := range results {
 		if q.Limit == 0 && !f.HasScoreCount || f.ScoreCount != results[0].ScoreCount || !slices.Equal(f.Places, results[0].Places) {

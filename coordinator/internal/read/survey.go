@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Survey returns the records of a key's first n replicas in every active layout, for read repair. It leaves out
-// replicas that do not reply in time. ctx must have a deadline.
+// Survey returns the records of a key's first n replicas in every active ring layout, for read repair. It
+// leaves out replicas that do not reply in time. ctx must have a deadline.
 func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
 	err = rd.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
 		found, err := rd.Collect(ctx, p, Request{Key: key}.toAllOwners())

@@ -10,9 +10,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Visible returns the values that a read of r shows at now, and whether r holds a tombstone: see
-// [kv.Record.Visible]. Under last write wins, the latest version hides all earlier ones, even after it has
-// expired. If r holds a counter, its total is the first value, under a synthetic dot that r does not hold.
+// Visible returns the values that a client sees in the record r at the given time, and whether r holds a
+// tombstone: see [kv.Record.Visible]. Under last write wins, the latest version hides all earlier ones, even
+// after it has expired. If r holds a counter, its total is the first value, under a synthetic dot that r does
+// not hold.
 func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
@@ -41,8 +42,8 @@ func hasCounterOrExpiry(r *kv.Record) bool {
 	return false
 }
 
-// applyCountersAndExpiry returns values with the record's increments and its expiry applied. Siblings of a counter stay
-// visible.
+// applyCountersAndExpiry returns the given values with the record's increments added and its expiry applied.
+// Values that were written concurrently with a counter stay visible as its siblings.
 func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
 	if r.Overridden(now) {
 		for i := range values {
@@ -59,8 +60,9 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// counterValue returns the value of a counter. In a bucket with siblings, on is the dot of the value that the increments
-// were added to, if any. ok is false if no increment counts, or if the last write wins and is not a number.
+// counterValue returns the value of a counter. In a bucket that keeps siblings, the second result is the dot
+// of the value that the increments were added to, if any. ok is false if no increment is in effect, or if the
+// bucket is last-write-wins and the last write is not a number.
 func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {
 		return n, on, false
@@ -72,14 +74,16 @@ func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number,
 	return n, on, err == nil
 }
 
-// counterVersion returns the value of a counter as a version.
+// counterVersion wraps a counter's total n in a synthetic [kv.Version], so that it can be returned like any
+// other value.
 func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	text := []byte(n.String())
 	v := kv.Version{Value: kv.Sibling{
 		Kind: kv.KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,
 		Length: uint64(len(text)), Checksum: kv.Checksum(text), Inline: text,
 	}}
-	// An ETag derives from the dot of a write. A counter has many writes, so its dot is a hash of theirs.
+	// A value's ETag derives from the dot (version) of its write. A counter is the sum of many writes, so its
+	// dot is a hash of their dots.
 	name := text
 	for _, live := range r.Live {
 		name = vclock.AppendDot(name, live.Dot)
@@ -91,8 +95,8 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	return v
 }
 
-// EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. last is the
-// version that holds the value, or zero if increments were added to it.
+// EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. The result
+// last is the version that holds the value, or zero for a counter that was incremented since.
 func EntryOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Entry, last kv.Version) {
 	last, exists := r.Latest(cutoff)
 	n, _, added := counterValue(policy, r, cutoff)

@@ -14,21 +14,23 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Assignment is the result of applying a write to the local records.
+// Assignment is the result of applying a write to the local records, which assigns the write its dot
+// (version).
 type Assignment struct {
 	record kv.Record
 	dot    vclock.Dot
 	token  vclock.Token
-	// repeated says that an earlier attempt had already been assigned the dot.
+	// repeated says that the write is a retry, and reuses the dot (version) of an earlier attempt.
 	repeated bool
-	// reap is the round of tombstone garbage collection under which the record is sent.
+	// reap is the tombstone garbage collection round in which the record was read. It is sent to the replicas
+	// with the record.
 	reap uint64
 	// Changes are the records that the write changes. The first of them is also in the field record.
 	Changes []message.RecordChange
 	// The remaining fields are set only for a mutation.
 	ops       []message.OpDone
 	expiry    int64        // the key's expiry time after the mutation
-	exclusive []vclock.Dot // dots of the values that were written with exclusive=true
+	exclusive []vclock.Dot // dots (versions) of the values that were written exclusively, that is, set-if-absent
 }
 
 // checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
@@ -48,14 +50,13 @@ func catchingUpError() error {
 }
 
 // errUnseen says that the client's token covers writes that the local record lacks, so other replicas must be
-// read first.
+// read first. The record needs the ids of those writes. Without them it would mistake a late retry of one for
+// a new write, and let it replace newer values.
 //
-// A record's clock should not cover writes that the record never held, because it would not know their write
-// ids. It would mistake late attempts at those writes for new writes, and let them replace newer values.
-//
-// If no replica that holds such a write replies, the clock covers it all the same. A late attempt then shows
-// as a sibling until one of those replicas is reached, and nothing is lost. Refusing the write would let one
-// silent node block it, and a token that listed the ids would grow with every write of the key.
+// If no replica that holds such a write replies, the new write supersedes it anyway. A late retry then shows
+// as a sibling until one of those replicas is reached, and nothing is lost. The alternatives are worse:
+// refusing the write would let one silent node block it, and a token that listed the ids would grow with
+// every write of the key.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
@@ -65,7 +66,8 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 	base := at.Records[0]
 	if in.PreRead != nil {
 		if !base.Covers(in.PreRead.Merged) && in.PreRead.ReapNumber() < at.Reap {
-			// The records of the other replicas may have been garbage-collected since they were read.
+			// Tombstones were garbage-collected after the other replicas were read, so merging their records
+			// could bring back deleted data.
 			return Assignment{}, &message.StaleReapError{Number: at.Reap}
 		}
 		base = base.Merge(in.PreRead.Merged)
@@ -98,9 +100,9 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the clock of the versions that the write replaces, besides the versions that
-// [Request.dropOverwritten] removes. Normally that is the clock of the client's token. An overwrite without a
-// write id has no late attempts, so it covers the whole record.
+// supersededClock returns the version vector of the versions that the write replaces, besides those that
+// [Request.dropOverwritten] removes. Normally it comes from the client's token. An overwrite without a write
+// id cannot be a late retry, so it replaces everything in the record.
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -117,16 +119,16 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
 // dropOverwritten removes from base the versions that an overwrite or conditional write with an id replaces
-// although its token does not cover them: the values that its condition names, and all versions that are not
-// newer than the id.
+// although its token does not cover them. These are the values that its condition names, and all versions
+// written no later than the id was issued.
 //
-// Newer versions must stay, because this may be a late attempt at a write that another replica acknowledged
-// long ago. If a later write has replaced the first attempt, this attempt is hidden too, and any version that
-// it had removed would be lost.
+// Newer versions must stay, because this may be a late retry of a write that another replica acknowledged
+// long ago. If a later write has replaced the first attempt, the retry is hidden too, and any version that it
+// had removed would be lost.
 //
 // In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write
-// without this bound, and none with it and exact clocks. A clock that is behind leaves siblings; a clock that
-// is ahead widens the bound.
+// without this time limit, and none with it and exact clocks. A clock that is behind leaves siblings; a clock
+// that is ahead lets the write replace more.
 func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base
@@ -136,9 +138,10 @@ func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	})
 }
 
-// forgetBefore returns the issue time before which the record may forget write ids. It uses the earlier of this
-// replica's clock and the id's, because a single clock that runs ahead would make all replicas forget attempts that may
-// still arrive. A write without an id adds no id to the record, and so removes none.
+// forgetBefore returns a time such that the record may forget the write ids that were issued before it. It is
+// based on the earlier of this replica's clock and the timestamp in this write's id. Otherwise a single clock
+// that runs ahead would make all replicas forget ids whose retries may still arrive. A write without an id
+// adds no id to the record, and so removes none.
 func (in *Request) forgetBefore(now time.Time) time.Time {
 	if in.WriteID.IsZero() {
 		return time.Time{}
@@ -217,8 +220,8 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 				(-age).Round(time.Second)),
 		}
 	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.DroppedAnswer(id):
-		// The outcome is unknown, which stops the failover: a node that never saw the earlier attempt would apply the
-		// write again.
+		// Report an unknown outcome, which stops the sender from trying another node. A node that never saw
+		// the earlier attempt would apply the write again.
 		return &kv.Error{
 			Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 			Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
@@ -231,7 +234,8 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 // checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that
 // increases neither always passes, so that clients can resolve conflicts.
 func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
-	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() { // the rest of a long name is stored as a sibling too
+	// exempt items with long names, which store the rest of the name as an extra sibling
+	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() {
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
 			Message: fmt.Sprintf("%v has %d siblings: read it and write the merged value with the context of that read", key, len(old.Live)),
@@ -247,10 +251,10 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 	return nil
 }
 
-// tokenAfter returns the context token for the reply to a write. The token's Floor is the record's whole
-// clock, which later reads must reflect. Its Seen is the whole clock only if no other writer's value is
-// visible at now. Tombstones, expired values and values that last-write-wins hides do not matter, since a
-// reader's token would cover them too.
+// tokenAfter returns the context token for the reply to a write. The token's Floor, which later reads must
+// reflect, is the record's whole version vector. Its Seen, which the client's next write replaces, is the
+// whole vector only if no other writer's value is visible. Tombstones, expired values and values that
+// last-write-wins hides do not matter, since a reader's token would cover them too.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {

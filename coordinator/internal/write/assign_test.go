@@ -40,7 +40,7 @@ func (d *testReplica) newID(at time.Time) kv.WriteID {
 	return kv.NewWriteID(at, func() uint64 { return d.issued << 2 })
 }
 
-// assign applies the write in at the given time, and keeps the new record if it succeeds.
+// assign applies a write at the given time, and keeps the new record if it succeeds.
 func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
@@ -86,8 +86,8 @@ func TestAssignSiblingLimit(t *testing.T) {
 		!strings.Contains(e.Message, "b/k has 100 siblings") {
 		t.Errorf("sibling %d: got %v, want too_many_siblings", message.SiblingsMax+1, err)
 	}
-	// A write that replaces a sibling is accepted even above the limit, which a record can exceed because
-	// repairs ignore it.
+	// A write that replaces a sibling is accepted even if the record is above the sibling limit. A record can
+	// get there because repairs ignore the limit.
 	var other testReplica
 	other.minted = 1000
 	other.mustAssign(t, putOf("from elsewhere"))
@@ -181,8 +181,8 @@ func TestTokenAfterWrite(t *testing.T) {
 	}
 }
 
-// neededBlobs returns the large values of a record under their dots, and the write's own value under its new
-// dot. It does not require values that the old record already held.
+// neededBlobs returns the large values that must be stored with a new record, each under its dot (version),
+// including the write's own value. It must not require values that the old record already held.
 func TestAssignmentBlobs(t *testing.T) {
 	var d testReplica
 	large := func(b byte) Request {
@@ -290,8 +290,8 @@ func (d *testReplica) oldUnusedID() kv.WriteID {
 	return d.newID(baseTime.Add(-time.Second))
 }
 
-// A record forgets a write id only if the id is old by both the replica's clock and the clock that issued the
-// current write's id.
+// A record forgets a write id only if the id is old by two clocks: the replica's, and that of the node which
+// issued the current write's id.
 func TestAssignForgetsByTwoClocks(t *testing.T) {
 	const year = 365 * 24 * time.Hour
 	for _, tt := range []struct {
@@ -370,8 +370,8 @@ func TestAssignConditions(t *testing.T) {
 				}
 			}
 		}
-		// A failed condition has the outcome not_applied only if all replicas were read, because any of them
-		// may hold an earlier attempt under the write id.
+		// A failed condition is reported as certainly not applied only if all replicas were read, because any
+		// of them may hold an earlier attempt with the same write id.
 		in := putOf("b")
 		in.Condition, in.WriteID, in.Fresh = tt.c, held.newID(baseTime), false
 		for _, in.ReadAll = range []bool{false, true} {

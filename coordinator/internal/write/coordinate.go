@@ -16,8 +16,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Coordinate gives a write its dot at this node, and replicates the record. If req names an unreachable
-// replica, this node acts as the fallback for that replica.
+// Coordinate executes a write with this node as its coordinator: it assigns the dot (version) locally, and
+// replicates the record. If req names an unreachable replica, this node acts as the fallback for that
+// replica.
 func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutResult, error) {
 	if !req.Put.Sloppy {
 		if err := wr.CheckReachable(ctx, pl, req.Put); err != nil {
@@ -36,7 +37,8 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	return wr.Replicate(ctx, pl, rep)
 }
 
-// Replicate waits until enough replicas have stored a write that has its dot, and returns the reply.
+// Replicate waits until enough replicas have stored a write that was already assigned its dot (version), and
+// returns the reply.
 func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replication) (message.PutResult, error) {
 	if len(rep.Request.Ops) > 0 {
 		return rep.RunMutation(ctx, pl)
@@ -49,8 +51,8 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 	return rep.Run(ctx)
 }
 
-// AssignIf gives a write its dot, provided that its condition holds. It first reads a quorum if the write depends on
-// more than the local record.
+// AssignIf applies a write locally and gives it its dot (version), provided that its condition holds. It
+// first reads a quorum if the write depends on more than the local record.
 func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
 	if in.Home != nil {
@@ -69,7 +71,7 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
-			q.CountSelf = wr.Self // this node needs no call: the store checks later that it is in sync
+			q.CountSelf = wr.Self // count this node without reading it; the local update checks that it has lost no data
 		}
 		return wr.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -80,8 +82,8 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 			return rep, err
 		}
 	}
-	// The write must replace values that another replica accepted a moment ago, and have a later stamp. So it first
-	// reads the replicas that it can reach.
+	// The write must replace values that another replica accepted a moment ago, and have a later timestamp
+	// than they do. So it first reads the replicas that it can reach.
 	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
@@ -103,9 +105,9 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 // intervened. The rounds of a partition are minutes apart.
 const maxReapRounds = 3
 
-// AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot. If this
-// node has confirmed a round of garbage collection since the read, the merge could bring back deleted data. The read is
-// then repeated, and makes the replicas learn of the round first.
+// AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
+// (version). If tombstones were garbage-collected on this node since the read, the merge could bring back
+// deleted data. The read is then repeated, and first tells the replicas about that collection.
 func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
@@ -133,7 +135,8 @@ func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 	}
 }
 
-// checkPreconditions returns an error if the write must not go ahead, given the result of its read.
+// checkPreconditions returns an error if preRead, the data read from the replicas before a write, shows that
+// the write must not go ahead.
 func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *read.Result) error {
 	switch {
 	case in.ReadAll && preRead.Tally.Progress() != quorum.Reached:
@@ -162,7 +165,7 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 	q.Need, q.WithHints = quorum.One, true
 	found, err := wr.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
-		r.Owner = 0 // the reply counts for no replica, because it includes records kept for others
+		r.Owner = 0 // the reply counts toward no quorum, because it includes hinted records kept for other nodes
 		preRead.Replies = append(preRead.Replies, r)
 		preRead.Merge(r)
 	}
@@ -234,14 +237,14 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 	return e
 }
 
-// checkKinds determines which kinds of data the key holds, and returns an error if the mutation's
-// precondition does not hold for them.
+// checkKinds determines which kinds of data (value, set, hash, and so on) the key holds, and returns an error
+// if the mutation's precondition does not allow them.
 func (wr *Writer) checkKinds(ctx context.Context, in *Request, found *read.Result) error {
 	if err := wr.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
 		return err
 	}
 	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Precondition == message.PreconditionExists) {
-		return ErrNeedsLock // a concurrent request may add another kind, or remove the last item
+		return ErrNeedsLock // a concurrent request may add another kind of collection, or empty an existing one
 	}
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, found.Kinds)
 }

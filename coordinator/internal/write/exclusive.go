@@ -13,26 +13,25 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// errRivalValue says that an exclusive write (one that requires the key to have no value) has lost against a
-// concurrent one, its rival.
+// errRivalValue says that an exclusive (set-if-absent) write has lost against a concurrent one, its rival.
 //
 // An exclusive value is written only if a quorum shows no value, and each replica that stores it reports
-// whether it has a sibling. Concurrent writers therefore meet at some replica. All but the writer with the
-// earliest timestamp withdraw their values. That writer waits, and stores its value again: it succeeds only
-// if w replicas then show no sibling. A read would not suffice, because a later writer must find the value at
-// these replicas.
+// whether it has a sibling. At least one replica therefore sees both of two concurrent writers. All but the
+// writer with the earliest timestamp withdraw their values. That writer waits, and stores its value again: it
+// succeeds only if w replicas then show no sibling. A read would not suffice, because a later writer must
+// find the value at these replicas.
 //
 // A write with an id may have several attempts in flight. Before an attempt withdraws the value, it makes
 // sure that no other attempt has won or can still win: see [kv.Author.Claim].
 var errRivalValue = errors.New("another value was written concurrently")
 
 const (
-	rivalPause   = 5 * time.Millisecond   // first wait for concurrent exclusive writers to withdraw their values
-	rivalTimeout = 500 * time.Millisecond // total wait for concurrent exclusive writers to withdraw their values
+	rivalPause   = 5 * time.Millisecond   // first pause while concurrent set-if-absent writers withdraw their values
+	rivalTimeout = 500 * time.Millisecond // total wait for concurrent set-if-absent writers to withdraw their values
 )
 
-// noteRival records a replica's report that a concurrent exclusive write has stored a value too, which is not
-// a failure of the call. It returns any other error unchanged.
+// noteRival returns nil if err only reports that a concurrent set-if-absent write has stored a value too, and
+// records that conflict. It returns any other error unchanged.
 func (rep *Replication) noteRival(err error) error {
 	b, ok := errors.AsType[*message.SiblingError](err)
 	if !ok {
@@ -45,8 +44,8 @@ func (rep *Replication) noteRival(err error) error {
 	return nil
 }
 
-// awaitExclusive returns nil once w replicas have stored the write's exclusive values without a concurrent
-// sibling.
+// awaitExclusive returns nil once w replicas have stored the write's exclusive (set-if-absent) values without
+// a concurrent sibling.
 func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	pause := rivalPause
 	for waited := time.Duration(0); ; waited += pause {
@@ -69,8 +68,9 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	}
 }
 
-// isExclusiveHere reports whether this node's own store shows no sibling of the exclusive values. Until the
-// local commit succeeds it reports true, because this node is not among the counted replicas then.
+// isExclusiveHere reports whether this node's own store shows no sibling of the write's exclusive
+// (set-if-absent) values. Until the local commit succeeds it reports true, because this node does not count
+// toward w before then.
 func (rep *Replication) isExclusiveHere() bool {
 	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
@@ -96,7 +96,7 @@ func (rep *Replication) isExclusiveHere() bool {
 	return true
 }
 
-// isExclusive reports whether a record is one that an exclusive operation has written.
+// isExclusive reports whether an exclusive (set-if-absent) operation of this write has produced the record m.
 func (in *Request) isExclusive(m message.RecordChange) bool {
 	for i := range in.Ops {
 		if in.Ops[i].Exclusive && in.Ops[i].Item.Of(in.Key) == m.Slot.Key {
@@ -106,7 +106,7 @@ func (in *Request) isExclusive(m message.RecordChange) bool {
 	return false
 }
 
-// lostAttempt is an attempt at an exclusive write that has lost against a concurrent writer.
+// lostAttempt is an attempt at an exclusive (set-if-absent) write that has lost against a concurrent writer.
 type lostAttempt struct {
 	id     kv.WriteID
 	claims map[message.Item]vclock.Dot
@@ -126,7 +126,8 @@ func (l *lostAttempt) withdrawValue(item message.Item, r kv.Record) (kv.Record, 
 	return r, nil
 }
 
-// withdrawAndFail withdraws the exclusive values of an attempt that has lost, and returns the client's error.
+// withdrawAndFail undoes a set-if-absent write that has lost against a concurrent one, and returns the error
+// for the client.
 func (rep *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) error {
 	e := &kv.Error{
 		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: rep.Request.MaxN,
@@ -139,7 +140,8 @@ func (rep *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) err
 	return e
 }
 
-// withdrawValues removes the exclusive values, unless another attempt at the write still claims them.
+// withdrawValues removes the values of a set-if-absent write that has lost, unless another attempt with the
+// same write id may still win with them.
 func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err error) {
 	lost := &lostAttempt{id: rep.Request.WriteID, claims: make(map[message.Item]vclock.Dot)}
 	for _, m := range rep.Changes {
@@ -156,9 +158,10 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
-// storeAbandonMarkers stores markers which say that a lost attempt at an exclusive write has given up, and
-// returns the records of a quorum of replicas that hold them. Any attempt that can still win stored its claim
-// at one of these replicas before the markers arrived.
+// storeAbandonMarkers records on the replicas that an attempt at a set-if-absent write has lost and given up.
+// It returns the records of a quorum that holds these markers. They show every other attempt of the same
+// write that can still win, because such an attempt must have reached one of these replicas before the
+// markers did.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -178,7 +181,8 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 	}
 }
 
-// followUp returns the write that applies verb to every item that the lost attempt has claimed.
+// followUp returns a write that cleans up after a set-if-absent write that has lost. It applies the operation
+// verb (abandon or withdraw) to every item that the lost attempt has claimed.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost}
 	in.WriteID, in.Ops, in.ReadSet = kv.WriteID{}, nil, nil
@@ -198,8 +202,8 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 	return err
 }
 
-// holdsAbandonMarkers reports whether w of the replicas that replied have recorded that the lost attempt has
-// given up all its claims.
+// holdsAbandonMarkers reports whether w of the replicas in f have recorded that a losing attempt at a
+// set-if-absent write has given up all its values.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
@@ -216,9 +220,9 @@ func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	return t.Progress() == quorum.Reached
 }
 
-// exclusiveDots returns the dots of the write's exclusive values.
+// exclusiveDots returns the dots (versions) of the values that the write sets only if absent.
 func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot) {
-	if in.Home != nil { // the key's home replica allows no concurrent write
+	if in.Home != nil { // a leader orders all writes of the key, so there can be no concurrent one to detect
 		return nil
 	}
 	for i := range in.Ops {
@@ -233,8 +237,8 @@ func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot
 	return dots
 }
 
-// exclusiveToken returns the token for an exclusive write of the key's value. It does not cover a value that has
-// replaced an earlier attempt.
+// exclusiveToken returns the context token for a set-if-absent write of the key's value. If another writer's
+// value has replaced an earlier attempt of this write, the token does not cover that value.
 func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }

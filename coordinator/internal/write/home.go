@@ -16,16 +16,17 @@ import (
 // data that the request does not write.
 var ErrNeedsLock = errors.New("the request needs an exclusive lock on its key")
 
-// Home is the replica that orders the writes of a key in a linearizable bucket, as one write sees it. The
-// methods that take a record are called in the store's serial order, and must not block.
+// Home is a write's interface to the key's home: the replica that orders the key's writes in a linearizable
+// bucket. The methods that take a record are called inside the store's serialized updates, and must not
+// block.
 type Home interface {
 	Term
 
-	// CheckCaughtUp returns an error if the home must first merge the key's records from a quorum. own is the
-	// key's own record.
+	// CheckCaughtUp returns an error if this node's copy of the key may be stale, and must first be merged
+	// from a quorum. The argument is the key's main record.
 	CheckCaughtUp(own kv.Record) error
-	// CheckLog returns an error if an earlier home wrote the given log record, and this home must first
-	// commit it again.
+	// CheckLog returns an error if an earlier leader wrote the given commit log record, so that this leader
+	// must first commit it again.
 	CheckLog(log kv.Record) error
 	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
 	// given record.
@@ -34,8 +35,8 @@ type Home interface {
 	HoldsLock() bool
 	// TryLock locks the key exclusively if no other request holds it, and reports whether it is locked.
 	TryLock() bool
-	// CommitInLog commits the write atomically through the log record of its key's group, and returns when
-	// the write is complete.
+	// CommitInLog commits a write of several records atomically, by first storing it in the key's commit log
+	// record. It returns when the write is complete.
 	CommitInLog(s *Replication, pl quorum.Plan) error
 }
 
@@ -43,32 +44,34 @@ type Home interface {
 type Term interface {
 	// Epoch returns the number of the term. Later terms have higher epochs.
 	Epoch() uint64
-	// NextStep returns the next step number. With the epoch, it forms a record's new version.
+	// NextStep returns the next sequence number of the term. With the epoch, it forms a record's new version.
 	NextStep() uint64
-	// ServedSince returns when the term first served the bucket.
+	// ServedSince returns when this node first served the bucket in its current term as leader.
 	ServedSince(bucket string) time.Time
-	// SilentFor returns how long the sender of a request has sent nothing.
+	// SilentFor returns how long ago the process that issued the write id last sent a request.
 	SilentFor(id kv.WriteID) time.Duration
 	// NoteProgress records that a quorum has stored a write.
 	NoteProgress()
-	// NoteDeposed records that a replica has refused a write because it knows a later home.
+	// NoteDeposed records that a replica has refused a write because it knows a newer leader of the key.
 	NoteDeposed()
 }
 
-// Round is a write that carries one replication round of a group's log. It commits several atomic changes
-// (steps), or stores the data records of earlier ones.
+// Round is one replication round of a commit log, in which a leader replica batches atomic changes (steps). A
+// round commits new changes to the log, applies earlier ones to the data, or does both.
 type Round interface {
 	// RecordKeys returns the keys of the records that the round reads.
 	RecordKeys() []kv.Key
-	// HasSteps reports whether the round commits changes, as opposed to only applying or trimming them.
+	// HasSteps reports whether the round commits new changes. Otherwise it only applies earlier ones, or
+	// removes them from the log.
 	HasSteps() bool
 	// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
 	EstimateSize() (size int, onlyRemoves bool)
-	// Decide returns the records that the round stores. It is called in the store's serial order.
+	// Decide returns the records that this replication round stores. The local store calls it serially with
+	// other updates.
 	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
 }
 
-// epoch returns the epoch of the home that decides the write, or 0 if there is none.
+// epoch returns the term number of the home (leader replica) that orders the write, or 0 if there is none.
 func (in *Request) epoch() uint64 {
 	if in.Home == nil {
 		return 0
@@ -76,20 +79,20 @@ func (in *Request) epoch() uint64 {
 	return in.Home.Epoch()
 }
 
-// errNeedsLog says that a write must queue in its group's log, because the log record lists committed writes
-// that are not yet applied.
+// errNeedsLog says that a write must wait in the queue of its key's commit log, because the log has committed
+// writes that are not yet applied.
 var errNeedsLog = errors.New("the log record has pending writes")
 
-// ErrKindsUnknown says that the item counts are not available, so the items must be read to know which kinds a key
-// holds.
+// ErrKindsUnknown says that the sizes of a key's collections are not available, so their items must be read
+// to know which collections exist.
 var ErrKindsUnknown = errors.New("the item counts are not available")
 
-// isStep reports whether the write is a new change that a home orders, as opposed to a copy of existing
-// records or a replication round of the group's log.
+// isStep reports whether the write is a new change that the key's leader orders. Copies of existing records,
+// and the replication rounds of a commit log, are not.
 func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
 
-// needsLog reports whether the write must queue in its group's log. A write that touches only the log record
-// is committed by storing that record, and needs no other round.
+// needsLog reports whether the write must go through the queue of its key's commit log to be atomic. A write
+// that changes only the record which holds the log need not: storing that one record commits it.
 func (in *Request) needsLog() bool {
 	if !in.isStep() {
 		return false
@@ -99,8 +102,8 @@ func (in *Request) needsLog() bool {
 		len(in.ReadSet.ItemsRead()) > 0
 }
 
-// checkDirect returns an error if a write may not bypass the queue and be stored directly into its log
-// record.
+// checkDirect returns an error if a write must wait in the commit log's queue, although it changes only the
+// record that holds the log.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -121,9 +124,9 @@ var ErrRefusedBefore = &kv.Error{
 	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
-// hasEnded reports whether the request of a stored reply can no longer be retried. A node that was killed never reports
-// its requests as ended, so its large replies are dropped after a silence. Otherwise they would be rewritten with every
-// change of the key.
+// hasEnded reports whether the request for which the reply a is stored can no longer be retried, so that the
+// reply may be dropped. A killed node never reports its requests as ended, so its large replies are dropped
+// once it has been silent for a while. Otherwise they would be rewritten with every change of the key.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
@@ -131,21 +134,23 @@ func (in *Request) hasEnded(a kv.Answer) bool {
 	return in.BatchSince != nil && len(a.Data) > largeReply && in.Home.SilentFor(a.ID) > 2*in.Timeout
 }
 
-// isEarlierID reports whether id is from the same process as since, and earlier. Its request has ended in that case.
+// isEarlierID reports whether both write ids are from the same process, and the first is earlier than the
+// second.
 func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
-// largeReply is about the size of a record without stored replies, in bytes.
+// largeReply is the size in bytes above which a reply that is stored for retries is dropped early if its
+// sender is silent. It is about the size of a record without such replies.
 const largeReply = 128
 
-// StampVersion returns next as the successor of old: with the home's next version number, and with the given
-// replies stored for retries.
+// StampVersion returns the record next, prepared to replace the record old. It adds the leader's next version
+// number, and stores the given replies for retries.
 func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
-// checkAtHome runs the home's checks before a mutation. repeated reports that an earlier attempt has already
-// applied the mutation.
+// checkAtHome runs the checks that a key's home (leader replica) makes before a mutation. repeated reports
+// that an earlier attempt has already applied the mutation.
 func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (repeated bool, err error) {
 	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
@@ -198,7 +203,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	case changed < 0 || in.Replies != nil: // a retry of a procedure looks for its reply in the key's own record
+	case changed < 0 || in.Replies != nil: // a retried script looks for its stored reply in the key's main record, not in an item
 		next[0].repeated, changed = true, 0
 	}
 	for i := range next {
@@ -215,7 +220,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 	return nil
 }
 
-// differsFrom reports whether the record must be stored in place of was.
+// differsFrom reports whether the record must be stored in place of old.
 func (m *mutatedRecord) differsFrom(old *kv.Record) bool { return m.repeated || !old.Covers(m.record) }
 
 // firstChange returns the index of the first record that changes, or -1.
@@ -228,7 +233,8 @@ func firstChange(base []kv.Record, next []mutatedRecord) int {
 	return -1
 }
 
-// repliesToKeep returns the replies to store with the changes.
+// repliesToKeep returns the replies to store with the changes, so that a retry gets the same reply and is not
+// applied again.
 func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Answer {
 	if in.Replies != nil || in.ReplyID.IsZero() {
 		return in.Replies
@@ -243,19 +249,21 @@ func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
 	return d.Ops, d.Expiry, rd.Close()
 }
 
-// ErrAttemptedWithoutHome is the error for a mutation that was attempted before the bucket's homes were turned on, and is
-// retried afterwards. The first attempt has stored no reply, only a write id or, for an increment, a receipt. The home
-// must not apply the mutation again.
+// ErrAttemptedWithoutHome is the error for a mutation that was first attempted before its bucket was made
+// linearizable, and is retried afterwards. The mutation must not be applied again, but its reply is unknown,
+// because the first attempt has stored only its write id or a deduplication receipt.
 var ErrAttemptedWithoutHome = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",
 }
 
-// ErrReceipts says that a retried increment may have been applied before the bucket had homes. The home must
-// look for the increment's receipt on the replicas before it applies the increment.
+// ErrReceipts says that a retried increment may have been applied before the bucket was made linearizable.
+// The key's leader must look for the increment's receipt (its deduplication record) on the replicas before it
+// applies the increment.
 var ErrReceipts = errors.New("the increment may have been applied without a home")
 
-// checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied without a home.
+// checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied
+// before the bucket was made linearizable.
 func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	if in.Fresh || in.ReplyID.IsZero() {
 		return nil
@@ -270,14 +278,15 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
 		return nil
 	}
-	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory { // all such write ids have expired
+	// write ids from before the bucket became linearizable have expired by now
+	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
 		return nil
 	}
 	return ErrReceipts
 }
 
-// ReceiptItems returns the items in which the mutation's increments would have stored their receipts in a
-// bucket without homes.
+// ReceiptItems returns the hidden items that would record the mutation's increments as applied, if they had
+// run before the bucket was made linearizable.
 func (in *Request) ReceiptItems() (items []message.Item) {
 	for i := range in.Ops {
 		if in.Ops[i].Verb == message.VerbAdd {

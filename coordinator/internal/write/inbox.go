@@ -16,8 +16,8 @@ type sendResult struct {
 	err       error
 }
 
-// inbox collects the results of one broadcast. It wakes the request's goroutine only after a failure, or once there may
-// be enough successes, so most writes sleep only once.
+// inbox collects the results of sending one write to its replicas. It wakes the request's goroutine only
+// after a failure, or once there may be enough successes, so most writes sleep only once.
 type inbox struct {
 	wake      chan struct{} // signaled when there may be results for the reader to act on
 	enough    int           // the number of successes that may satisfy w
@@ -27,7 +27,7 @@ type inbox struct {
 	mu        sync.Mutex
 	results   []sendResult // results not yet taken by the reader, in order of arrival
 	successes int          // number of successes, including those that the reader has taken
-	failed    bool         // after a failure, every result wakes the reader
+	failed    bool         // a send has failed; from then on, every result wakes the reader
 	buffer    [4]sendResult
 }
 
@@ -98,7 +98,7 @@ type localCommit struct {
 	mu    sync.Mutex
 	ended bool
 	err   error
-	inbox *inbox        // the inbox of the current broadcast
+	inbox *inbox        // receives the commit's result, along with the results of the sends to other replicas
 	done  chan struct{} // closed when the commit ends; allocated on demand
 }
 
@@ -114,8 +114,8 @@ func (c *localCommit) end(err error) {
 	target.addResult(sendResult{err: err})
 }
 
-// reportTo directs the result to the inbox of a new broadcast. If the commit has ended, it delivers the result
-// immediately.
+// reportTo directs the commit's result to a new inbox, for a write that is being sent to its replicas. If the
+// commit has ended, it delivers the result immediately.
 func (c *localCommit) reportTo(target *inbox) {
 	c.mu.Lock()
 	c.inbox = target
@@ -149,7 +149,7 @@ func (c *localCommit) doneChan() <-chan struct{} {
 // lifetime is the reference-counted context of a write's calls to replicas. It has the request's deadline,
 // but may outlive the request.
 type lifetime struct {
-	ctx   context.Context // points to own
+	ctx   context.Context // points to the context stored in the field own
 	own   deadline.Context
 	users atomic.Int32
 }

@@ -13,9 +13,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// assignLocally gives a write its dot in this node's record, and fetches large values that the record lacks.
-// When it returns, the record is on its way to the other replicas while the local commit may still be
-// running. A write therefore takes only as long as the slowest of its w replicas.
+// assignLocally applies a write to this node's record, which gives the write its dot (version), and fetches
+// large values that the record lacks. When it returns, the record is on its way to the other replicas while
+// the local commit may still be running. A write therefore takes only as long as the slowest of its w
+// replicas.
 func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	fetched := newBlobs(&in)
 	for {
@@ -42,7 +43,7 @@ func newBlobs(in *Request) []kv.Blob {
 	if in.Tombstone || len(in.Value) <= kv.InlineLimit || len(in.Ops) > 0 {
 		return nil
 	}
-	return []kv.Blob{{Data: in.Value}} // the value's dot is not known yet
+	return []kv.Blob{{Data: in.Value}} // the blob's dot (version) stays zero until the write is assigned one
 }
 
 // stage is the progress of a write in the local store.
@@ -55,7 +56,8 @@ const (
 	stageWithdrawn
 )
 
-// ErrSlowDisk is the error for a write that was withdrawn because the local store did not reach it in time.
+// ErrSlowDisk is the error for a write that was canceled because it waited too long in the local store's
+// queue.
 var ErrSlowDisk = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "the node's disk is overloaded: try again in a moment",
@@ -63,8 +65,9 @@ var ErrSlowDisk = &kv.Error{
 
 var errWithdrawn = errors.New("the write was withdrawn before the store applied it")
 
-// AssignOnce applies a write in one read-modify-write of the local store, which also sends the record to the other
-// replicas. If the store does not reach the write in time, the write is withdrawn, and has certainly done nothing.
+// AssignOnce applies a write in one read-modify-write of the local store, which also sends the record to the
+// other replicas. If the write waits too long in the store's queue, it is canceled, and has certainly done
+// nothing.
 func (wr *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, fetched []kv.Blob) (*Replication, error) {
 	rep := &Replication{Writer: wr, Context: ctx, Request: in, blobs: fetched}
 	if in.needsLog() {
@@ -79,7 +82,7 @@ func (wr *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, fe
 
 // prepareBroadcast sets up the first broadcast of the write to its replicas.
 func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
-	// sample only client writes, not rounds that only apply or trim the log
+	// sample only client writes, not the housekeeping writes of a commit log
 	if rep.Request.LogRound == nil || rep.Request.LogRound.HasSteps() {
 		rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
 	}
@@ -117,8 +120,8 @@ func (rep *Replication) SetSlots(pl quorum.Plan) (size int) {
 	return size
 }
 
-// decideChanges computes the changed records and starts sending them. It is called in the store's serial
-// order.
+// decideChanges computes the changed records and starts sending them. The local store calls it serially with
+// other updates.
 func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordChange, error) {
 	if rep.Context.Err() != nil || !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
@@ -138,7 +141,7 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	return rep.Changes, nil
 }
 
-// MakeChanges applies the write to the records in its slots, and sets the assignment.
+// MakeChanges applies the write to the given local records, and stores the result in rep.Assignment.
 func (rep *Replication) MakeChanges(at message.SlotState) (err error) {
 	rep.Request.ClockOffset = rep.Clock.Ahead()
 	switch {
@@ -152,7 +155,7 @@ func (rep *Replication) MakeChanges(at message.SlotState) (err error) {
 	return rep.makeWrite(at)
 }
 
-// makeWrite applies a put or a delete to the key's own record.
+// makeWrite applies a put or a delete to the record of the key's value.
 func (rep *Replication) makeWrite(at message.SlotState) error {
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err
@@ -181,7 +184,8 @@ func (rep *Replication) makeWrite(at message.SlotState) error {
 	return nil
 }
 
-// advanceStage moves the write from one stage to another. It returns false if the write is not in the stage from.
+// advanceStage moves the write from one stage to another. It returns false if the write is not in the
+// expected stage.
 func (rep *Replication) advanceStage(from, to stage) bool {
 	rep.mu.Lock()
 	defer rep.mu.Unlock()
@@ -195,10 +199,10 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it keeps waiting
-// until enough replicas have replied or one has failed, for a limited time. If the store has not begun the
-// write by then, AwaitDot withdraws the write and returns [ErrSlowDisk]. At a key's home, it withdraws the
-// write early only if the store hangs.
+// AwaitDot returns nil once the store has given the write its dot (version). To save a wakeup, it keeps
+// waiting for a limited time until enough replicas have replied or one has failed. If the store has not begun
+// the write by then, AwaitDot cancels the write and returns [ErrSlowDisk]. At a key's home (leader replica),
+// it cancels the write early only if the store hangs.
 func (rep *Replication) AwaitDot() error {
 	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the forwarding node tries another replica
 	if rep.Request.Home != nil {
@@ -209,7 +213,7 @@ func (rep *Replication) AwaitDot() error {
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
 	var closing <-chan struct{}
-	if rep.Request.LogRound != nil { // no client waits for a round of the log, so Close must not wait for it either
+	if rep.Request.LogRound != nil { // a write of the commit log runs in the background, so stop waiting when the node closes
 		closing = rep.Lifetime.Done()
 	}
 	for {
@@ -234,8 +238,8 @@ func (rep *Replication) AwaitDot() error {
 	}
 }
 
-// awaitBusyStore continues AwaitDot at a key's home whose store is late. It waits until the deadline, unless
-// the store hangs.
+// awaitBusyStore continues AwaitDot at a key's home (leader replica) whose store is late. It waits until the
+// deadline, unless the store hangs.
 func (rep *Replication) awaitBusyStore() error {
 	if assigned, err := rep.hasDot(); assigned || err != nil {
 		return err
@@ -260,13 +264,13 @@ func (rep *Replication) awaitBusyStore() error {
 	}
 }
 
-// tryWithdraw withdraws the write if the store has not begun it, and reports whether it did.
+// tryWithdraw cancels the write if the store has not begun it, and reports whether it did.
 func (rep *Replication) tryWithdraw() bool { return rep.advanceStage(stageWaiting, stageWithdrawn) }
 
-// hasDot reports whether the write has its dot, or returns the reason why it will get none. If the store is deciding
-// the write right now, it wakes the write's goroutine when it is done.
+// hasDot reports whether the write was assigned its dot (version), or returns the reason why it never will
+// be. Otherwise it asks the store to wake the write's goroutine at the next change of stage.
 func (rep *Replication) hasDot() (bool, error) {
-	ended, err := rep.commit.result() // read first, because the stage changes before the commit ends
+	ended, err := rep.commit.result() // read this before the stage, so that an ended commit is never paired with an outdated stage
 	rep.mu.Lock()
 	defer rep.mu.Unlock()
 	if rep.stage == stageAssigned {
@@ -279,8 +283,8 @@ func (rep *Replication) hasDot() (bool, error) {
 	return false, nil
 }
 
-// neededBlobs returns the large values, stored outside the record, that the new record refers to and old does
-// not. The write's own value gets its new dot.
+// neededBlobs returns the large values, stored outside the record, that the new record refers to and the old
+// one does not. It labels the write's own value with the newly assigned dot (version).
 func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, error) {
 	var out []kv.Blob
 	var missing []vclock.Dot

@@ -10,7 +10,7 @@ import (
 type Mutation struct {
 	message.Options
 	Key          kv.Key
-	Ops          []message.Op // 1 to MaxOps operations, each on a different item
+	Ops          []message.Op // 1 to MaxOps operations, each on a different collection item
 	WriteID      kv.WriteID
 	First        bool // no earlier attempt under WriteID can have been applied: see [message.Put]
 	Precondition message.Precondition
@@ -21,17 +21,19 @@ type MutationResult struct {
 	Ops     []message.OpDone // results of the operations, in the order of the request
 	Acked   []string
 	WriteID kv.WriteID
-	// Token and ETag identify an exclusive write of the key's value. They let the client delete that value and no later
-	// one.
+	// Token and ETag identify the value that a set-if-absent write has stored. They let the client delete
+	// that value and no later one, as when it releases a lock.
 	Token vclock.Token
 	ETag  uint64
-	// Expiry is the key's expiry time, before the removal of its last item may have cleared it.
+	// Expiry is the key's expiry time. If the mutation has removed the key's last item, which clears the
+	// expiry, it is the time from before that.
 	Expiry int64
-	// Kinds lists the kinds of data that the key held before a mutation with a precondition. Kind 0 is the key's value.
+	// Kinds lists the kinds of data (set, hash, and so on) that the key held before the mutation. It is set
+	// only if the mutation has a precondition. Kind 0 is the key's value.
 	Kinds []kv.ItemKind
 }
 
-// ToPut returns the write that carries the mutation.
+// ToPut converts the mutation into a [message.Put], the form in which it is routed and forwarded.
 func (m Mutation) ToPut() message.Put {
 	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.First, Precondition: m.Precondition}
 }
@@ -66,7 +68,7 @@ func (m Mutation) ValidateOps() error {
 	}
 	type name struct {
 		message.Item
-		expiry bool // a request may change both the key's expiry and its value
+		expiry bool // lets an operation on the key's expiry coexist with one on its value
 	}
 	seen := make(map[name]bool, len(m.Ops))
 	for _, op := range m.Ops {

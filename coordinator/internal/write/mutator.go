@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// mutator applies the operations of a mutation to the records of a key, at the replica that assigns the dots.
-// It applies no operation twice, whatever earlier attempts have done. It does no I/O.
+// mutator applies the operations of a mutation to the records of a key, at the coordinating replica. It skips
+// operations that an earlier attempt has already applied. It does no I/O.
 type mutator struct {
 	*Request
 
@@ -23,7 +23,7 @@ type mutator struct {
 type mutatedRecord struct {
 	record   kv.Record
 	repeated bool       // an earlier attempt of the write has already made this change
-	earlier  vclock.Dot // dot of the exclusive value that an earlier attempt wrote, which may still have a rival
+	earlier  vclock.Dot // version of a set-if-absent value from an earlier attempt, which may still lose a race
 }
 
 // newDot returns the dot that the mutation has added to a record with the given clock, or the zero dot.
@@ -78,8 +78,8 @@ func (m *mutator) applyOps(held []kv.Record) ([]mutatedRecord, []message.OpDone,
 	return next, done, nil
 }
 
-// honorReceipts applies the increment receipts among the records to their counters, so that an increment
-// which was applied twice counts once. A replica does the same when it stores a receipt.
+// honorReceipts corrects counters to which the same increment was applied twice, using the increments'
+// receipts (deduplication records) among the given records. A replica does the same when it stores a receipt.
 func honorReceipts(keys []kv.Key, records []mutatedRecord) {
 	for i, key := range keys {
 		counter, _, ok := key.Received()
@@ -117,13 +117,13 @@ func (m *mutator) applyOp(op *message.Op, at *mutatedRecord) (done message.OpDon
 	return done, err
 }
 
-// claimEarlierValue lets a retry of an exclusive write compete for the value that an earlier attempt has
-// written. The stored value does not prove success: the earlier attempt may have met a concurrent writer, and
-// may still withdraw the value.
+// claimEarlierValue lets a retry of an exclusive (set-if-absent) write compete for the value that an earlier
+// attempt has written. The stored value does not prove success: the earlier attempt may have met a concurrent
+// writer, and may still withdraw the value.
 func (m *mutator) claimEarlierValue(op *message.Op, live kv.Record, at *mutatedRecord) error {
 	i := slices.IndexFunc(live.Live, func(v kv.Version) bool { return v.Value.WriteID == m.WriteID })
 	switch {
-	// the procedure wrote no value here, or the value was replaced
+	// the script's first attempt wrote no value to this item, or the value was replaced
 	case i < 0 && op.Verb == message.VerbResend && op.Item.Kind != kv.ItemReceipt:
 		return nil
 	case i < 0:
@@ -137,7 +137,8 @@ func (m *mutator) claimEarlierValue(op *message.Op, live kv.Record, at *mutatedR
 	return message.WithOutcome(checkKeyLimits(op.Item.Of(m.Key), live, at.record, message.SiblingsMax), kv.Unknown)
 }
 
-// isRepeat reports whether an earlier attempt has applied the operation to r. lives is the unexpired part of r.
+// isRepeat reports whether an earlier attempt has applied the operation to r. The argument live is the
+// unexpired part of r.
 func (m *mutator) isRepeat(op *message.Op, r, live kv.Record) (bool, error) {
 	switch op.Verb {
 	case message.VerbResend:
@@ -175,7 +176,7 @@ func (m *mutator) addOnce(op *message.Op, at, receipt *mutatedRecord) (done mess
 	return done, err
 }
 
-// applyAll applies the operations of a write that changes one key, or several keys of a group atomically.
+// applyAll applies the operations of a write, which changes either one key or several keys atomically.
 func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []message.OpDone, err error) {
 	if m.GroupChanges == nil {
 		return m.applyOps(held)
@@ -204,8 +205,8 @@ func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []messa
 	return next, nil, nil
 }
 
-// applyChange applies the operations on one key of a multi-key write. indexes are the positions of that key's
-// records in held and next.
+// applyChange applies the operations on one key of a multi-key write. indexes locates that key's records in
+// the slices held (before the write) and next (after it).
 func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRecord, indexes []int) error {
 	req := *m.Request
 	req.Key, req.Ops, req.GroupChanges = change.Key, change.Ops, nil
@@ -224,10 +225,12 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 	return err
 }
 
-// isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the procedure has read.
+// isReadSetIntact reports whether the given records, listed by [Request.RecordKeys], still match what the
+// script that makes this write has read.
 func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(m.author.Stamp)
-	if own.End() != m.ReadSet.Expiry || m.Home != nil { // the home has locked the key, so only the expiry can have changed
+	// a leader keeps the key locked during a script, so only the expiry can have changed
+	if own.End() != m.ReadSet.Expiry || m.Home != nil {
 		return own.End() == m.ReadSet.Expiry
 	}
 	cutoff, item := held[0].Over(m.author.Stamp), 1
@@ -251,7 +254,7 @@ func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 	return !slices.ContainsFunc(m.ReadSet.Reads, func(r message.ItemRead) bool { return !same(r.Item, &read, r.Stamp) })
 }
 
-// makeMutation applies the write's operations to the local records, and sets the assignment.
+// makeMutation applies the write's operations to the local records, and stores the result in rep.Assignment.
 func (rep *Replication) makeMutation(at message.SlotState) error {
 	if !at.InSync {
 		return catchingUpError()
@@ -301,7 +304,7 @@ func (rep *Replication) makeMutation(at message.SlotState) error {
 // they may not have reached enough replicas.
 func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord) ([]message.RecordChange, error) {
 	var all []message.RecordChange
-	if len(next) > message.MaxOps { // a slice that grows by appending allocates five times its size
+	if len(next) > message.MaxOps { // preallocate: growing a large slice by appending allocates five times its final size
 		all = make([]message.RecordChange, 0, len(next))
 	}
 	var missing []vclock.Dot
@@ -344,8 +347,9 @@ func (rep *Replication) findValue(v kv.Version, fromPeer bool) ([]byte, bool) {
 	return rep.Request.findExternal(v)
 }
 
-// mergePreRead merges the replies in f, which may be nil, into the local records. It fails if a reply that
-// adds data was read before the round of tombstone garbage collection with the number reap.
+// mergePreRead merges f, the replies read from other replicas before a write, into the local records. f may
+// be nil. It fails if a reply that adds data predates the tombstone garbage collection round reap, because
+// the reply could bring back deleted data.
 func mergePreRead(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil

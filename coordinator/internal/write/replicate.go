@@ -19,36 +19,36 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Replication is a write at the node that gives it its dot. The local store computes the new record and starts sending
-// it to the replicas. The request's goroutine counts their acknowledgements.
+// Replication is the state of a write at its coordinating node. The local store computes the new record and
+// starts sending it to the replicas. The request's goroutine counts their acknowledgements.
 type Replication struct {
 	*Writer
-	*Broadcast // the broadcast under the current view
-	Assignment // set once the write has its dot
+	*Broadcast // the sends to the replicas under the current cluster view
+	Assignment // set once the local store has applied the write and assigned its dot (version)
 
 	Context      context.Context //nolint:containedctx // a Replication lives for one request
 	Request      Request
 	blobs        []kv.Blob // large values that the write brings or has fetched
 	Slots        []kv.Slot // the records that the write may change
 	slotBuffer   [1]kv.Slot
-	changeBuffer [1]message.RecordChange // backs Changes for a write that is not a mutation
+	changeBuffer [1]message.RecordChange // storage for Changes, which saves an allocation for a plain put or delete
 
 	mu          sync.Mutex
 	stage       stage
-	wakeOnStage bool          // the request's goroutine waits for the next change of stage
-	Waited      time.Duration // the time spent waiting for the dot, which counts toward the wait for the replicas
+	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
+	Waited      time.Duration // time spent waiting for the local store, which shortens the wait for the replicas
 
-	Logged bool // the write went through its group's log, and is complete
+	Logged bool // the write went through its key's commit log, and is complete
 
 	commit    localCommit
 	lifetime  lifetime
-	hasRival  atomic.Bool // a replica has reported a concurrent sibling of an exclusive value
-	rivalWins atomic.Bool // a concurrent exclusive value has an earlier timestamp, so this write loses
+	hasRival  atomic.Bool // a replica has reported a concurrent value that conflicts with this set-if-absent write
+	rivalWins atomic.Bool // a concurrent set-if-absent write has an earlier timestamp, so this write loses
 	first     Broadcast
 	reported  reportedOwners
 }
 
-// Broadcast sends a write to its replicas under one view, and counts the results.
+// Broadcast sends a write to its replicas under one cluster view, and counts the results.
 type Broadcast struct {
 	Plan      quorum.Plan
 	inbox     inbox
@@ -57,14 +57,15 @@ type Broadcast struct {
 	open      int // number of outstanding results, including that of the local commit
 }
 
-// beginBroadcast makes r the write's current broadcast.
+// beginBroadcast makes r track the write's sends to the replicas in pl, in place of any earlier [Broadcast].
 func (rep *Replication) beginBroadcast(r *Broadcast, pl quorum.Plan) {
 	rep.Broadcast, r.Plan = r, pl
 	r.inbox.init(pl.RepliesNeeded(rep.Request.W))
 	rep.commit.reportTo(&r.inbox)
 }
 
-// reportedOwners is the set of replicas that were reported to lack the write. It is safe for concurrent use.
+// reportedOwners is the set of replicas that were reported, for hinted handoff, to lack the write. It is safe
+// for concurrent use.
 type reportedOwners struct {
 	mu     sync.Mutex
 	owners []kv.NodeID
@@ -81,7 +82,8 @@ func (r *reportedOwners) add(owner kv.NodeID) bool {
 	return true
 }
 
-// startSends starts sending the changed records to the replicas. It is called in the store's serial order.
+// startSends starts sending the changed records to the replicas. It is called inside the store's serialized
+// updates.
 func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
 	rep.lifetime.begin(rep.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
@@ -89,8 +91,8 @@ func (rep *Replication) startSends() {
 	rep.sendAll()
 }
 
-// Run returns once w replicas have stored the record in every active layout. The remaining sends continue until the
-// request's deadline.
+// Run returns once w replicas have stored the record, in every active ring layout. The remaining sends
+// continue until the request's deadline.
 func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 	defer rep.lifetime.release()
 	for range fanout.MaxRestarts {
@@ -117,7 +119,7 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 	return message.PutResult{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster layout")
 }
 
-// restartUnder sends the write again, under the newer view that a replica has returned.
+// restartUnder sends the write again, to the replicas of the newer cluster view that a replica has returned.
 func (rep *Replication) restartUnder(stale *message.StaleViewError) error {
 	pl, err := rep.replanWrite(stale)
 	if err != nil {
@@ -128,7 +130,7 @@ func (rep *Replication) restartUnder(stale *message.StaleViewError) error {
 	return nil
 }
 
-// replanWrite learns a replica's newer view, and returns the write's plan under it.
+// replanWrite learns a replica's newer cluster view, and returns the write's replicas and quorums under it.
 func (rep *Replication) replanWrite(stale *message.StaleViewError) (quorum.Plan, error) {
 	if err := rep.LearnView(stale); err != nil {
 		return quorum.Plan{}, err
@@ -189,7 +191,7 @@ func (rep *Replication) listTargets(pl quorum.Plan) []kv.NodeID {
 // awaitQuorum returns once w is reached, or cannot be reached any more. In the second case it still waits briefly for
 // the other replicas, so that the error says which of them have the write.
 func (rep *Replication) awaitQuorum(ctx context.Context) error {
-	if reached, err := rep.countAll(); reached || err != nil { // w is nearly always reached already
+	if reached, err := rep.countAll(); reached || err != nil { // fast path: by now, w replicas have nearly always replied
 		return err
 	}
 	var ctxDone <-chan struct{} // set only after the timer has fired, which saves an allocation: see [fanout.Pool.WithTimeout]
@@ -256,7 +258,7 @@ func (rep *Replication) CountSuccesses() bool {
 		if !ok {
 			return false
 		}
-		_ = rep.countResult(r) // a success causes no error
+		_ = rep.countResult(r) // countResult cannot fail for a successful result
 	}
 	return true
 }
@@ -272,7 +274,7 @@ func (rep *Replication) replaceSilent() {
 	}
 }
 
-// countSelf counts the local commit.
+// countSelf counts the result of the local commit toward w.
 func (rep *Replication) countSelf(err error) {
 	owner := cmp.Or(rep.Request.fallbackFor, rep.Self)
 	switch {
@@ -315,8 +317,8 @@ func (rep *Replication) countFailure(owner kv.NodeID, reason error) {
 	rep.sendToFallback(owner)
 }
 
-// sendToFallback sends the record to the next fallback node for the replica owner, if the request is sloppy
-// and that replica counts toward w.
+// sendToFallback sends the record to the next fallback node in place of the given replica, if the request
+// allows a sloppy quorum and that replica counts toward w.
 func (rep *Replication) sendToFallback(owner kv.NodeID) {
 	if !rep.tally.Counts(owner) {
 		return
@@ -344,7 +346,8 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 	})
 }
 
-// buildStoreRequest returns the first request that a node gets for the record.
+// buildStoreRequest returns the request that first sends the write's record to a node. A retry may add data
+// that the node turns out to lack.
 func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) message.StoreRequest {
 	first := &rep.Changes[0]
 	req := message.StoreRequest{
@@ -366,13 +369,14 @@ func (rep *Replication) endSend() {
 	rep.EndWork()
 }
 
-// reportMissed reports in the background that the replica owner lacks the write, for hinted handoff.
+// reportMissed reports in the background that the given replica lacks the write, for hinted handoff.
 func (rep *Replication) reportMissed(owner kv.NodeID) {
 	pl := rep.Plan
 	rep.Spawn(func() { rep.reportAfterCommit(pl, owner) })
 }
 
-// reportAllMissed reports every replica that has not acknowledged the write itself.
+// reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even if a
+// fallback node has in its place.
 func (rep *Replication) reportAllMissed() {
 	for _, id := range rep.listTargets(rep.Plan) {
 		if v, ok := rep.tally.VoteOf(id); !ok || !v.Yes || v.Fallback != 0 {
@@ -381,8 +385,8 @@ func (rep *Replication) reportAllMissed() {
 	}
 }
 
-// reportAfterCommit reports once that the replica owner lacks the write. It first waits for the local commit,
-// so that a repair which reads the record afterwards finds the write.
+// reportAfterCommit reports once, for hinted handoff, that the given replica lacks the write. It first waits
+// for the local commit, so that a repair which reads the record afterwards finds the write.
 func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	select {
 	case <-rep.commit.doneChan():
@@ -396,8 +400,8 @@ func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	}
 }
 
-// shortfallError returns the error for a write that has its dot but did not reach w. The outcome is unknown: the write
-// may become visible, now or later.
+// shortfallError returns the error for a write that was sent but did not reach w replicas. The outcome is
+// unknown: the write may become visible, now or later.
 func (rep *Replication) shortfallError(code kv.Code, why string) error {
 	e := rep.Plan.ShortfallError(code, rep.tally)
 	e.Outcome, e.W = kv.Unknown, rep.tally.Need()
@@ -428,7 +432,7 @@ func (rep *Replication) BuildUnchangedReply() message.PutResult {
 	}
 }
 
-// addOtherRecords adds the mutation's other records, and their external values, to req.
+// addOtherRecords adds the mutation's records after the first, and their large values, to req.
 func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	for i := range rep.Changes[1:] {
 		req.Blobs = append(slices.Clip(req.Blobs), rep.Changes[1+i].Blobs...)
@@ -443,15 +447,16 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 	err = rep.retryStore(rep.lifetime.ctx, broadcast.Plan, to, rep.buildStoreRequest(broadcast.Plan, to, owner), err)
 	err = rep.noteRival(err)
 	broadcast.inbox.addResult(sendResult{to: to, owner: owner, err: err})
-	// If the replica knows a newer view, it needs no hint, because the whole broadcast is repeated.
+	// A replica that knows a newer cluster view needs no hint, because the write is sent to all replicas
+	// again under that view.
 	if err != nil && to == owner && message.NewerView(broadcast.Plan, err) == nil {
 		rep.reportAfterCommit(broadcast.Plan, owner)
 	}
 }
 
-// retryStore repeats a store that has failed with err, and adds the view or the large values that the replica
-// lacked. If the replica knows a later round of tombstone garbage collection, the records are read again
-// after that round and then sent.
+// retryStore repeats a store call that has failed with err, and adds the cluster view or the large values
+// that the replica lacked. If the replica knows a later round of tombstone garbage collection, this node
+// learns of that round, and reads the records again before it sends them.
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for tries := 1; ; tries++ {
@@ -471,9 +476,9 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 	}
 }
 
-// readAgain makes this node learn of the garbage collection round with the given number, and then reads the changed
-// records again. Nothing that it holds then was collected in that round, because a round completes only after every
-// member has confirmed it, and so has learned its number.
+// readAgain makes this node learn of the given round of tombstone garbage collection, and then reads the
+// changed records again. They cannot contain data that the round has collected, because a round completes
+// only after every member, including this one, has confirmed it.
 func (rep *Replication) readAgain(
 	ctx context.Context, pl quorum.Plan, number uint64,
 ) (again []message.RecordChange, reap uint64, err error) {
@@ -511,8 +516,8 @@ func (rep *Replication) awaitCommit(ctx context.Context) error {
 	}
 }
 
-// loadExternal returns the external value with the dot d in one of the records. It waits for the local commit if
-// necessary.
+// loadExternal returns a large value that is stored outside one of the records, identified by its dot
+// (version) d. It waits for the local commit if necessary.
 func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, records []message.RecordChange, d vclock.Dot) ([]byte, error) {
 	if d == rep.dot && len(rep.Request.Ops) == 0 {
 		return rep.Request.Value, nil

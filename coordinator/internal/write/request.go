@@ -15,38 +15,39 @@ import (
 // Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
 type Writer struct{ *read.Reader }
 
-// Request is a write at the node that is to give it its dot.
+// Request is a write as the coordinating node executes it.
 type Request struct {
 	message.Put
 	MaxN        int       // the bucket's largest replication factor, which the record remembers
 	fallbackFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
 	// PreRead is the result of reading other replicas before the write, or nil.
 	PreRead *read.Result
-	// ReadAll says that PreRead covers all n replicas.
+	// ReadAll says that all n replicas were read before the write, into PreRead.
 	ReadAll bool
-	// Fresh says that no earlier attempt can have run.
+	// Fresh says that no earlier attempt with this write id can have run.
 	Fresh bool
-	// Searched says that other replicas were read for the writes that the token covers.
+	// Searched says that other replicas were already searched for writes that the client's token covers and
+	// the local record lacks.
 	Searched bool
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock, which issues write ids.
 	ClockOffset time.Duration
 
 	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
-	lost      *lostAttempt      // the lost exclusive write on which VerbAbandon and VerbWithdraw act
+	lost      *lostAttempt      // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 
 	// Home is the replica that orders the key's writes, or nil in a bucket without homes. The fields from
 	// here to BatchSince apply only if it is set.
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
-	Replies         []kv.Answer   // replies to store instead of the write's own: those of procedures, or a refusal
+	Replies         []kv.Answer   // replies to store for retries in place of the write's own: those of scripts, or a refusal
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write copies existing records, and keeps their versions
-	viaLog          bool          // the write must go through the group's log, although it changes only the log record
-	ReceiptsChecked bool          // the home has checked that no attempt was applied before the bucket had homes
-	LogRound        Round         // if not nil, the write carries this replication round of a group's log
-	GroupChanges    []Change      // changes of several keys of the group that Key represents
+	viaLog          bool          // forces the write through the commit log's queue, although it changes only the log's record
+	ReceiptsChecked bool          // it was verified that no attempt was applied before the bucket became linearizable
+	LogRound        Round         // if not nil, the write is this replication round of a commit log
+	GroupChanges    []Change      // changes of several keys that are stored atomically; Key then represents their group
 	Since           kv.WriteID    // the sender's requests with earlier ids have ended, so their stored replies may be dropped
-	BatchSince      []kv.WriteID  // the value of Since for each procedure of a batch
+	BatchSince      []kv.WriteID  // for a batch of scripts, each script's own value of the field Since
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
@@ -62,17 +63,17 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 }
 
-// Change is a procedure's change of one key. A procedure may change several keys atomically if they form a group: see
-// [kv.Key.Group].
+// Change is the part of a multi-key script's write that concerns one key. A script may change several keys
+// atomically if they form a group: see [kv.Key.Group].
 type Change struct {
 	Key    kv.Key
 	Ops    []message.Op
-	Expiry int64 // the key's expiry time as the procedure read it
+	Expiry int64 // the key's expiry time as the script read it
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
-// key's own record, the items of the operations, the receipts that deduplicate increments, and the items that
-// a procedure has only read.
+// key's main record, the collection items of the operations, the receipts that deduplicate increments, and
+// the items that a script has only read.
 func (in *Request) RecordKeys() []kv.Key {
 	if in.LogRound != nil {
 		return in.LogRound.RecordKeys()
@@ -97,8 +98,8 @@ func (in *Request) RecordKeys() []kv.Key {
 	return keys
 }
 
-// groupKeys is [Request.RecordKeys] for a write of several keys. It returns the key that represents the group, and
-// then, for each change, the key's own record and its items.
+// groupKeys is [Request.RecordKeys] for an atomic write of several keys. It returns the key that holds their
+// shared commit log, and then each changed key followed by its collection items.
 func (in *Request) groupKeys() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
@@ -134,7 +135,8 @@ func (in *Request) OnlyRemoves() bool {
 	return !slices.ContainsFunc(in.Ops, func(o message.Op) bool { return o.Verb == message.VerbSet || o.Verb == message.VerbAdd })
 }
 
-// ItemsToRead returns the query for the items that a mutation must read before it is applied.
+// ItemsToRead returns the query for the collection items that a mutation must read from other replicas before
+// it is applied.
 func (in *Request) ItemsToRead() *message.ItemQuery {
 	keys := in.RecordKeys()[1:]
 	u := &message.ItemQuery{Items: make([]message.Item, len(keys))}
@@ -171,7 +173,8 @@ func (in *Request) readOptions() message.Options {
 	return o
 }
 
-// kindsForReply returns the kinds of data that the key held before the write, if a precondition has determined them.
+// kindsForReply returns the kinds of data (value, set, hash, and so on) that the key held before the write,
+// if checking a precondition has determined them.
 func (in *Request) kindsForReply() []kv.ItemKind {
 	if in.PreRead == nil {
 		return in.KindsBefore
@@ -185,7 +188,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if err != nil {
 		return p, b, err
 	}
-	if p.N != 0 { // an explicit n counts only the first n replicas
+	if p.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
 		b.Factors = 0
 	}
 	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
@@ -195,6 +198,6 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
-	p.R = quorum.Quorum // r does not affect a write, and an older node may not know the default's name
+	p.R = quorum.Quorum // r does not affect a write, and an older node may not understand the default r, so send quorum
 	return p, b, err
 }

@@ -14,11 +14,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Route finds a replica of the key to coordinate a write, in a bucket without homes, and returns its reply. p
-// must be validated, and ctx must have a deadline.
+// Route finds a replica of the key to coordinate a write, in a bucket that is not linearizable, and returns
+// its reply. p must be validated, and ctx must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Factors) (done message.PutResult, err error) {
 	r := &router{Writer: wr, put: p, newID: p.FirstAttempt}
-	need := p.W.Number() // 0 for a named value such as quorum, until there is a plan
+	need := p.W.Number() // replies needed; 0 for a symbolic w such as quorum, until the replicas are known
 	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
@@ -65,9 +65,10 @@ func selfFirst(ids []kv.NodeID, self kv.NodeID) []kv.NodeID {
 
 type attempt = fanout.Outcome[candidate, message.PutResult]
 
-// router finds a node that coordinates a write. It tries the next candidate if one has certainly done nothing, and also
-// if one is disconnected or stays silent. That is safe because every forwarded write has a write id, under which two
-// dots count as one write. If this node is a replica, it tries itself first, with no concurrent attempt.
+// router finds a node that coordinates a write. It tries the next candidate if one has certainly done
+// nothing, and also if one is disconnected or stays silent. That is safe because every forwarded write has a
+// write id, by which replicas merge duplicates into one write. If this node is a replica, it tries itself
+// first, with no concurrent attempt.
 type router struct {
 	*Writer
 	put        message.Put // the write, whose id is the same in all attempts
@@ -77,12 +78,12 @@ type router struct {
 	tried      int
 	refused    []kv.Failure
 	first      *kv.Error // the first refusal that was a kv.Error
-	sameCode   bool      // every candidate so far was unreachable, or refused with the same code as first
+	sameCode   bool      // every candidate so far was unreachable, or refused with the error code of the first refusal
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
 
 func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
-	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts under an older view may still run
+	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts made under an older cluster view may still take effect
 	r.candidates, r.calls = nil, nil
 	for pause := firstPause; ; pause *= 2 {
 		done, err := r.tryAll(ctx, pl)
@@ -139,7 +140,7 @@ func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.Pu
 	return r.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
 }
 
-// openAttempts returns how many attempts under the current view have not ended.
+// openAttempts returns how many attempts under the current cluster view are still in flight.
 func (r *router) openAttempts() int {
 	if r.calls == nil {
 		return 0
@@ -155,7 +156,8 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 	delay := fanout.RescueDelay(ctx)
 	timer := r.AcquireTimer(delay)
 	defer r.ReleaseTimer(timer)
-	// There is no case for ctx: each attempt ends with it, and reports its own outcome.
+	// The loop does not watch ctx: when ctx ends, each attempt ends too, and reports whether it may have been
+	// applied.
 	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
 		select {
 		case a := <-r.calls.Results:
@@ -177,7 +179,8 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 	return message.PutResult{}, r.exhaustedError(ctx, pl)
 }
 
-// rescueLate tries the next candidate while earlier attempts are still silent.
+// rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
+// time.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 	before := r.tried
 	r.tryNext(ctx, pl)

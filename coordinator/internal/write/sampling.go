@@ -25,7 +25,8 @@ type stopwatch struct {
 	open    []kv.NodeID // replicas that have not replied; empty until the write is sent
 }
 
-// startStopwatch returns a stopwatch for one write in [whatif.SampleInterval], and nil for the others.
+// startStopwatch samples one of every [whatif.SampleInterval] writes. It returns a stopwatch for those, and
+// nil for the others.
 func (wr *Writer) startStopwatch(pl quorum.Plan, key kv.Key, w quorum.Count) *stopwatch {
 	if !wr.Sampling.Writes.ShouldSample() || !pl.CanSample() {
 		return nil
