@@ -10,8 +10,8 @@ import (
 type Reply struct {
 	From   kv.NodeID
 	Record kv.Record
-	// InSync is false while the replica is catching up after data loss. ReapNumber is the latest round of
-	// tombstone garbage collection that the replica had applied to the key's partition.
+	// InSync is false while the replica is catching up after data loss. ReapNumber is the number of the
+	// latest tombstone garbage collection round that the replica has applied to the key's partition.
 	InSync     bool
 	ReapNumber uint64
 }
@@ -37,7 +37,7 @@ func planRepairs(replies []Reply) []Repair {
 			continue
 		}
 		if len(complete) > 0 {
-			// Spread the stale replicas evenly over the complete ones.
+			// Spread the load of the repairs evenly over the replicas that have the complete record.
 			from := complete[len(repairs)%len(complete)]
 			repairs = append(repairs, Repair{Target: r.From, Sources: []kv.NodeID{from.From}})
 			continue
@@ -47,9 +47,9 @@ func planRepairs(replies []Reply) []Repair {
 	return repairs
 }
 
-// maybeRolledBack returns a predicate for the replies that may come from a rolled-back disk. Such a replica
-// is out of sync, and has seen fewer rounds of tombstone garbage collection than a replica that is in sync.
-// Repairing from it could resurrect deleted values.
+// maybeRolledBack returns a predicate that reports whether a reply may come from a disk that was rolled back
+// to an older state. Such a replica is catching up after data loss, and has applied fewer tombstone garbage
+// collection rounds than a healthy replica. Repairing from it could resurrect deleted values.
 func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {
@@ -60,8 +60,8 @@ func maybeRolledBack(replies []Reply) func(Reply) bool {
 	return func(r Reply) bool { return !r.InSync && r.ReapNumber < highest }
 }
 
-// pickSources returns replicas that together have everything that r lacks. Each of them adds something that
-// the earlier ones do not have.
+// pickSources chooses replicas that together have every version of the key that the stale replica r lacks.
+// Each of them adds a version that the earlier ones do not have.
 func pickSources(r Reply, replies []Reply) (from []kv.NodeID) {
 	known := r.Record
 	for _, other := range replies {

@@ -24,15 +24,16 @@ const (
 
 // Owners reads a key from all of its replicas.
 type Owners interface {
-	// Survey reads key from its first n replicas in every active layout. It omits the replicas that do not
-	// reply in time.
+	// Survey reads key from its first n replicas. While the cluster rebalances, it does so for both the old
+	// and the new ring layout. It omits the replicas that do not reply in time.
 	Survey(ctx context.Context, key kv.Key, n int) ([]Reply, error)
 }
 
 // Peers sends repair requests to other nodes.
 type Peers interface {
-	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. held reports, per key,
-	// whether the result is durable on that node. A busy node returns an error, or a room of 0.
+	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. The result held
+	// reports, per key, whether the merged record is durable on that node. The result room is the number of
+	// keys that the node would accept next. A busy node returns an error, or a room of 0.
 	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)
 }
@@ -95,8 +96,8 @@ func (r *Repairer) Stats() Stats {
 	}
 }
 
-// Enqueue schedules a repair of the first n replicas of key, after a read found that they differ. It does not
-// block.
+// Enqueue schedules a repair of the first n replicas of key, after a read found that they hold different
+// versions. It does not block.
 func (r *Repairer) Enqueue(key kv.Key, n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

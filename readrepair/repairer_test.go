@@ -129,8 +129,8 @@ func (w *world) expect(t *testing.T, want Stats) {
 	}
 }
 
-// TestRepair checks that repeated reports of a key lead to one delayed survey, and that every stale replica
-// is repaired.
+// TestRepair checks that enqueuing a key repeatedly causes only one delayed read of its replicas, and that
+// every stale replica is repaired.
 func TestRepair(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() {
@@ -155,7 +155,7 @@ func TestRepair(t *testing.T) {
 			}
 		}
 		w.expect(t, Stats{Surveys: 1, Behind: 3, Repaired: 3})
-		w.Enqueue(key(1), 3) // the replicas are equal now
+		w.Enqueue(key(1), 3) // all replicas are up to date now, so this must repair nothing
 		time.Sleep(2 * recheckDelay)
 		w.expect(t, Stats{Surveys: 2, Behind: 3, Repaired: 3})
 	})

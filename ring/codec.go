@@ -28,8 +28,8 @@ import (
 //	          the member's index, 2 bytes, big-endian
 const layoutEncoding = 1
 
-// maxLayoutLen is an upper bound on the size of an encoded layout: a table of 2 MiB, plus 4,096 members of
-// about 400 bytes each.
+// maxLayoutLen is an upper bound on the size of an encoded ring layout: 2 MiB for the table of partition
+// owners, plus 4,096 members of about 400 bytes each.
 const maxLayoutLen = 4 << 20
 
 // ErrEncoding is matched by the error for an encoding version that this release does not support.

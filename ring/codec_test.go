@@ -48,7 +48,7 @@ func TestLayoutFormat(t *testing.T) {
 	}, 2, nil)
 	want := "01" + // version of the encoding
 		"c1000000000000000000000000000005" + // cluster id
-		"01" + "00" + // layout version 1, and no ancestors
+		"01" + "00" + // layout version 1, derived from no earlier layouts
 		"02" + // two members
 		"0000000000000001" + "0161" + "03613a31" + "00" + "ac02" + "00" +
 		"0000000000000002" + "0162" + "03623a32" + "017a" + "ac02" + "01" +

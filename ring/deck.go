@@ -2,10 +2,10 @@ package ring
 
 import "slices"
 
-// assignHoles gives each empty slot an owner. It first tries the partition's previous owners. Then it draws
-// from a shuffled deck for each position, which holds each member once for every slot that the member lacks
-// there. If no card fits, it takes the eligible member with the least excess load, and balance corrects that
-// later.
+// assignHoles gives an owner to each empty slot (entry) of the partition owner table. It first tries the
+// partition's previous owners. Then it draws members from a shuffled [deck]. Each position in the owner list
+// has its own deck, which holds a member once for every slot that it lacks at that position. If no drawn
+// member fits, it takes the least overloaded eligible member, and [stage.balance] corrects that later.
 func (st *stage) assignHoles(holes []int) {
 	holes = st.fillHoles(holes, st.findPreviousOwner)
 	decks := make([]*deck, st.n-st.first)
@@ -19,8 +19,8 @@ func (st *stage) assignHoles(holes []int) {
 	st.fillHoles(holes, st.leastLoaded)
 }
 
-// fillHoles assigns each empty slot to the member that choose returns. It returns the slots for which choose
-// returned none.
+// fillHoles assigns each empty slot (entry) of the partition owner table to the member that the function
+// choose returns. It returns the slots for which choose found no member.
 func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []int) {
 	for _, slot := range holes {
 		if m := choose(slot); m != none {
@@ -32,9 +32,9 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 	return left
 }
 
-// findPreviousOwner returns a previous owner of the partition that can fill the empty slot, or none. A member
-// that was among the first n, and was displaced by an earlier stage, already has the data. A member from
-// further back in the list must copy data for this n like any other, but saves a copy for larger n.
+// findPreviousOwner returns a member that owned the partition in the previous layout and can fill its empty
+// slot in the owner table, or none. Such a member saves copying. If it was among the first n owners, it
+// already has the data. If it was further back, it already has the keys with a larger replication factor.
 func (st *stage) findPreviousOwner(slot int) uint16 {
 	row, pos := st.rowOf(slot)[:st.n], st.positionOf(slot)
 	for i, m := range st.oldRow(slot / st.width) {
@@ -52,7 +52,8 @@ func (st *stage) findPreviousOwner(slot int) uint16 {
 	return none
 }
 
-// leastLoaded returns the member that is eligible for the slot and has the lowest load relative to its quota.
+// leastLoaded returns the member with the lowest load relative to its target load, among those that may fill
+// the given slot (entry) of the partition owner table.
 func (st *stage) leastLoaded(slot int) uint16 {
 	row, best := st.rowOf(slot)[:st.n], none
 	for _, zone := range st.zones {
@@ -65,18 +66,19 @@ func (st *stage) leastLoaded(slot int) uint16 {
 	return best
 }
 
-// deck is a shuffled pile of member indexes ("cards"). Shuffling makes each member share partitions with many
-// others, which can then all help to rebuild it after a failure. A card that does not fit a partition is set
-// aside by zone until it fits another.
+// deck is a shuffled pile of member indexes ("cards"), from which partition owners are drawn. Shuffling makes
+// each member share partitions with many others, which can then all help to rebuild it after a failure. A
+// member that cannot own the current partition is set aside, grouped by zone, and tried again for later
+// partitions.
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // cards that were set aside, by zone
-	zones   []int      // zones that have cards set aside
+	waiting [][]uint16 // drawn members that did not fit a partition yet, by zone
+	zones   []int      // zones that have members in the field waiting
 }
 
-// lookahead limits how many of a zone's set-aside cards are searched for a member that does not own the
-// partition yet.
+// lookahead limits how many of a zone's set-aside members are tried when looking for one that does not own
+// the partition yet.
 const lookahead = 16
 
 func newDeck(short, zoneOf []int, seed uint64) *deck {
@@ -90,8 +92,9 @@ func newDeck(short, zoneOf []int, seed uint64) *deck {
 	return d
 }
 
-// drawCard removes and returns a card for which fits returns true, or none if there is no such card. It
-// prefers the zone with the most cards set aside, and otherwise draws from the pile.
+// drawCard removes from the deck and returns a member that satisfies the predicate fits, or none. It first
+// tries the members that earlier draws set aside, preferring the zone with the most of them. Otherwise it
+// draws from the shuffled pile.
 func (d *deck) drawCard(fits func(uint16) bool) uint16 {
 	zone, card := -1, 0
 	for _, z := range d.zones {

@@ -25,7 +25,7 @@ const (
 	MaxOwners     = 16      // maximum number of owners of a partition, and so the largest replication factor
 	MaxMembers    = 4096    // maximum number of members in a layout
 	MaxPartitions = 1 << 16 // maximum number of partitions in a layout
-	MaxAncestors  = 1024    // maximum number of ancestors that a layout lists; it keeps the most recent
+	MaxAncestors  = 1024    // maximum number of earlier layouts that a layout lists; the oldest are dropped
 	MaxNameLen    = 64      // maximum length in bytes of a member name or a zone name
 	MaxAddressLen = 255     // maximum length in bytes of a member's address
 )
@@ -79,13 +79,14 @@ type Layout struct {
 	partitions int      // number of partitions, a power of two
 	width      int      // number of owners per partition
 
-	slots  []uint16    // owner table: slots[p*width:][:width] are the indexes in members of partition p's owners
-	owners []kv.NodeID // the owner table as node ids, so that a lookup copies nothing
+	slots  []uint16    // partition p's owners, as indexes into members, are slots[p*width:][:width]
+	owners []kv.NodeID // same table as slots, but with node ids, so that a lookup copies nothing
 	shift  uint        // 64 - log2(partitions); the top bits of a hash select its partition
 	hash   Hash
 }
 
-// newLayout computes the derived fields of l. The fields up to slots must be set and valid.
+// newLayout computes the derived fields of l, such as its hash. The fields declared up to and including
+// l.slots must be set and valid.
 func newLayout(l Layout) *Layout {
 	l.shift = uint(64 - bits.TrailingZeros(uint(l.partitions)))
 	l.owners = make([]kv.NodeID, len(l.slots))

@@ -73,8 +73,8 @@ func loads(l *Layout, n int) map[kv.NodeID]int {
 	return sum
 }
 
-// quotasOf returns the target load of each member of l among the first n owners, rounded toward its load in
-// the layout was.
+// quotasOf returns, for each member of l, the number of partitions in which it should be among the first n
+// owners. Fractions are rounded toward the member's load in the previous layout, the argument was.
 func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	load := make([]int, len(l.members))
 	carried := loads(was, n)
@@ -136,9 +136,9 @@ func leastMoved(from, to *Layout, n int) int {
 	return sum
 }
 
-// zoneViolations counts the prefixes of owner lists that break the zone rule: they have two more owners from
-// one zone than from another zone that still has unused members. For n up to the number of zones, that means
-// two owners in the same zone.
+// zoneViolations counts the prefixes of partition owner lists that are spread unevenly over zones. A prefix
+// is uneven if it has two more owners from one zone than from another zone that still has unused members. If
+// it is no longer than the number of zones, that means two owners in the same zone.
 func zoneViolations(l *Layout) int {
 	number, zone := make(map[string]int), make(map[kv.NodeID]int)
 	var size []int // number of members in each zone

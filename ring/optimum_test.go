@@ -7,10 +7,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// optimalMoves returns the minimum number of replicas that must be copied to get from the layout from to any
-// table that has the loads in quota and obeys the zone rule. It returns -1 if there is no such table. It is a
-// slow but exact reference for Compute, and solves a minimum-cost flow from partitions through zones to
-// members.
+// optimalMoves returns the minimum number of partition replicas that must be copied to turn the old layout
+// (the argument from) into any assignment that has the loads in quota and spreads owners evenly over zones.
+// It returns -1 if there is no such assignment. It is a slow but exact reference for Compute, and solves a
+// minimum-cost flow from partitions through zones to members.
 func optimalMoves(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 	n = min(n, to.width)
 	pop := newPopulation(to.members, to.partitions)
@@ -24,7 +24,8 @@ func optimalMoves(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 		g.addArc(source, partition+p, n, 0)
 		for z, ms := range pop.zones {
 			pz := zone + p*zones + z
-			// A large negative cost forces the owners that the zone rule requires.
+			// A large negative cost forces the flow to give each zone its minimum number of the partition's
+			// owners.
 			g.addArc(partition+p, pz, rule.least[z], -demand)
 			g.addArc(partition+p, pz, rule.most[z]-rule.least[z], 0)
 			forced += rule.least[z]

@@ -6,10 +6,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The following methods answer ownership questions across all active layouts of a view. The zero View has no
-// partitions, members or owners.
+// The following methods look up partition owners and members across all ring layouts that are in use
+// (active). There is more than one while the cluster rebalances. The zero View has no partitions, members or
+// owners.
 
-// Newest returns the newest active layout, or nil if there is none.
+// Newest returns the newest of the ring layouts that are in use (active), or nil if there is none.
 func (v View) Newest() *Layout {
 	if len(v.active) == 0 {
 		return nil
@@ -34,8 +35,9 @@ func (v View) Partition(hash uint64) Partition {
 	return v.active[0].Partition(hash)
 }
 
-// Owners returns the union of the first n owners of p in all active layouts, starting with those of the
-// newest layout. It returns nil if there is no partition p. The caller must not modify the slice.
+// Owners returns the nodes that are among the first n owners of p in any ring layout in use, starting with
+// those of the newest layout. It returns nil if there is no partition p. The caller must not modify the
+// slice.
 func (v View) Owners(p Partition, n int) []kv.NodeID {
 	if int(p) >= v.Partitions() {
 		return nil
@@ -44,7 +46,7 @@ func (v View) Owners(p Partition, n int) []kv.NodeID {
 	for _, l := range v.active[1:] {
 		for _, id := range l.firstOwners(p, n) {
 			if !slices.Contains(owners, id) {
-				owners = append(owners, id) // this copies, because a layout's owner slice has no spare capacity
+				owners = append(owners, id) // cannot modify the layout, whose slice has no spare capacity
 			}
 		}
 	}

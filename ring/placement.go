@@ -72,7 +72,8 @@ func ancestorsAfter(prev *Layout) []Hash {
 	return all[max(0, len(all)-MaxAncestors):]
 }
 
-// computeTable returns the owner table for l, changing as little as possible from prev.
+// computeTable returns the table of partition owners for the layout l. It differs as little as possible from
+// the table of the previous layout, prev.
 func computeTable(l, prev *Layout) []uint16 {
 	pl := &placement{
 		population: newPopulation(l.members, l.partitions),
@@ -100,8 +101,8 @@ func samePlacement(members, before []Member) bool {
 	})
 }
 
-// translateTable returns the owner table of prev with its entries converted to indexes into members. Owners
-// that have left or now have weight 0 become none.
+// translateTable returns the partition owner table of the previous layout, with each owner converted to its
+// index in the new member list. Owners that have left or now have weight 0 become the constant none.
 func translateTable(prev *Layout, members []Member) []uint16 {
 	now := make(map[kv.NodeID]uint16, len(members))
 	for i, m := range members {
@@ -128,7 +129,7 @@ func translateTable(prev *Layout, members []Member) []uint16 {
 // replication factor of 3, so balance and data movement at n=3 take priority over any other n.
 const setSize = 3
 
-// none marks a slot without an owner. It is never a valid member index.
+// none marks an entry of the partition owner table that has no owner. It is never a valid member index.
 const none = uint16(MaxMembers)
 
 // placement is an owner table under construction. The table has one row for each partition. A slot is one
@@ -137,7 +138,7 @@ type placement struct {
 	*population
 	width    int
 	seeds    []uint64 // shuffle seed of each member, derived from its id
-	old      []uint16 // the previous table, in current member indexes; none for a member that owns nothing now
+	old      []uint16 // previous owner table, in current member indexes; former owners are [none]
 	oldWidth int
 	table    []uint16 // table[p*width:][:width] are the owners of partition p
 }
@@ -160,7 +161,7 @@ func (pl *placement) fillTable() {
 	}
 }
 
-// chooseOwners chooses the owners at positions first to n-1 of every partition.
+// chooseOwners chooses the members at the positions [first, n) in the owner list of every partition.
 func (pl *placement) chooseOwners(first, n int) {
 	st := pl.newStage(first, n)
 	st.open, st.limit = true, pl.width
@@ -170,7 +171,8 @@ func (pl *placement) chooseOwners(first, n int) {
 	st.balance()
 }
 
-// orderOwners chooses which of the owners at positions n-1 to set-1 takes position n-1.
+// orderOwners performs one step of ordering each partition's leading owners, which were chosen as an
+// unordered set. It chooses which of the owners at the positions [n-1, set) takes position n-1.
 func (pl *placement) orderOwners(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
@@ -185,19 +187,20 @@ func (pl *placement) rowOf(slot int) []uint16 { return pl.row(slot / pl.width) }
 
 func (pl *placement) oldRow(p int) []uint16 { return pl.old[p*pl.oldWidth:][:pl.oldWidth] }
 
-// stage chooses the owners at positions first to n-1 of all partitions, so that each member appears among the
-// first n owners as often as its quota says. It does not change earlier positions.
+// stage is one step of computing the partition owner table. It chooses the members at the positions [first,
+// n) in the owner list of every partition, and leaves earlier positions unchanged. Its goal is that each
+// member appears among the first n owners as often as its target load (quota) says.
 type stage struct {
 	*placement
-	rule     zoneRule // zone constraints on the first n owners
+	rule     zoneRule // how many of a partition's first n owners each zone may supply
 	first, n int
-	limit    int  // members at positions n to limit-1 may be swapped into the stage's positions
-	open     bool // whether a member that is not in a row may be added to it
+	limit    int  // owners at the positions [n, limit) may be swapped into [first, n)
+	open     bool // whether a partition may get an owner that is not in its list yet
 
-	load, quota []int   // for each member, its actual and its target number of slots among the first n positions
-	deficit     [][]int // quota minus load, indexed by position (counted from first) and by member
-	slots       [][]int // for each member, the table indexes of its slots at positions first to n-1
-	index       []int   // for each table index, its index in the owner's list in slots
+	load, quota []int   // for each member, in how many partitions it is, and should be, among the first n owners
+	deficit     [][]int // deficit[i][m] is member m's target load minus its load at position first+i
+	slots       [][]int // for each member, the indexes of its table entries at the positions [first, n)
+	index       []int   // inverse of slots: where each table entry is in its owner's list
 	tally       []int   // scratch counter for each zone; zero between uses
 }
 
@@ -214,8 +217,9 @@ func (pl *placement) newStage(first, n int) *stage {
 	}
 }
 
-// evictInvalid clears the slots at positions first to n-1 whose owner has left, appears twice in the row, or
-// breaks the zone rule. It returns all empty slots at those positions.
+// evictInvalid clears the invalid entries (slots) of the partition owner table at the positions [first, n).
+// An entry is invalid if its member has left, owns the partition twice, or breaks the [zoneRule]. It returns
+// all empty entries at those positions.
 func (st *stage) evictInvalid() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -229,9 +233,10 @@ func (st *stage) evictInvalid() (holes []int) {
 	return holes
 }
 
-// reorderForZones swaps into position n-1 the first owner, from that position on, that the zone rule allows.
-// One always exists in the set: the first n-1 owners have too few members of some zone for the rule at n, and
-// the whole set has enough of them.
+// reorderForZones reorders each partition's owners so that the first n are spread over zones as the
+// [zoneRule] requires. It swaps into position n-1 the first suitable owner from that position on. One always
+// exists, because the whole set of leading owners obeys the rule: it contains a member of any zone that the
+// first n-1 lack.
 func (st *stage) reorderForZones() {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -243,8 +248,8 @@ func (st *stage) reorderForZones() {
 	}
 }
 
-// canJoin reports whether m can be added to owners, a partial list of a partition's first n owners, so that
-// the remaining slots can still be filled under the zone rule.
+// canJoin reports whether the member m can be added to a partial list of a partition's first n owners. It
+// must remain possible to complete the list with an even spread over zones (see [zoneRule]).
 func (st *stage) canJoin(owners []uint16, m uint16) bool {
 	if slices.Contains(owners, m) {
 		return false
@@ -274,7 +279,8 @@ func (st *stage) clearTally(owners []uint16) {
 	}
 }
 
-// countLoads initializes each member's load, quota and list of slots.
+// countLoads initializes, for each member, its number of entries in the partition owner table (load), its
+// target number (quota), and the list of those entries.
 func (st *stage) countLoads() {
 	for p := range st.partitions {
 		for _, m := range st.row(p)[:st.first] {
@@ -293,8 +299,9 @@ func (st *stage) countLoads() {
 	}
 }
 
-// countPosition adds the slots at position pos to the loads, and raises the quotas to those for pos+1 owners.
-// It returns each member's deficit at that position.
+// countPosition adds the owners at position pos of every partition to the members' loads, and raises their
+// target loads to those for pos+1 owners. It returns how far each member is below its target at that
+// position.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -312,10 +319,12 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// positionOf returns the position of slot in its row, relative to the stage's first position.
+// positionOf converts an index into the owner table to a position in its partition's owner list, counted from
+// st.first.
 func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
-// excessLoad returns the load of m minus its quota, which is negative if m has too few slots.
+// excessLoad returns how many more partitions the member m owns than its target (quota). It is negative if m
+// owns too few.
 func (st *stage) excessLoad(m uint16) int { return st.load[m] - st.quota[m] }
 
 func (st *stage) attachSlot(slot int, m uint16) {
@@ -324,15 +333,15 @@ func (st *stage) attachSlot(slot int, m uint16) {
 	st.slots[m] = append(st.slots[m], slot)
 }
 
-// fillSlot assigns an empty slot to m.
+// fillSlot assigns an empty slot (entry) of the partition owner table to the member m.
 func (st *stage) fillSlot(slot int, m uint16) {
 	st.attachSlot(slot, m)
 	st.load[m]++
 	st.deficit[st.positionOf(slot)][m]--
 }
 
-// transferSlot reassigns slot to v. If v appears later in the same row, it swaps positions with the slot's
-// previous owner.
+// transferSlot reassigns a slot (entry) of the partition owner table to the member v. If v appears later in
+// the same partition's owner list, it swaps positions with the slot's previous owner.
 func (st *stage) transferSlot(slot int, v uint16) {
 	u := st.table[slot]
 	behind := st.rowOf(slot)[st.n:]

@@ -264,7 +264,8 @@ func checkGuarantees(t *rapid.T, l *Layout) {
 	}
 }
 
-// checkFair verifies that at n=3 every member's load is close to its quota.
+// checkFair verifies that, at replication factor 3, every member owns close to its fair share of the
+// partitions.
 func checkFair(t *rapid.T, l *Layout) {
 	quota := quotasOf(l, l, setSize)
 	for id, load := range loads(l, setSize) {
@@ -274,7 +275,8 @@ func checkFair(t *rapid.T, l *Layout) {
 	}
 }
 
-// Any sequence of membership changes keeps the owners valid, the zone rule intact, and the loads balanced.
+// After any sequence of membership changes, each partition's owners must be valid and spread over zones, and
+// the members' loads must be balanced.
 func TestChangesKeepGuarantees(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 24)
@@ -319,7 +321,7 @@ func TestComputeIsDeterministic(t *testing.T) {
 	})
 }
 
-// A single change moves barely more data than the exact optimum.
+// A single membership change must move barely more data than the theoretical minimum.
 func TestMovementIsNearOptimum(t *testing.T) {
 	if underRace {
 		t.Skip("SKIPPED under -race: the checker is slow")

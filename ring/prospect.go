@@ -19,15 +19,17 @@ import (
 //
 // Prospects are immutable. Like views, they can be merged in any order.
 type Prospect struct {
-	// Proposed is the pending layout, or nil if there is none. It is not active yet, but its new owners
-	// already copy their data.
+	// Proposed is the next ring layout, or nil if none is proposed. Requests are not routed by it yet, but
+	// its new owners already copy their data.
 	Proposed *Layout
-	// Pauses counts how often the proposal was paused or resumed. It is odd while the proposal is paused.
+	// Pauses counts how often rebalancing toward the proposed layout was paused or resumed. It is odd while
+	// rebalancing is paused.
 	Pauses uint64
 	// Gone lists, in ascending order, the nodes that left, were removed, or whose join was withdrawn. Other
 	// nodes neither contact nor wait for them.
 	Gone []kv.NodeID
-	// Few lists the removals that were decided without a majority of the members, sorted by node id.
+	// Few lists the nodes that were removed from the cluster without a majority of the members, and who
+	// removed them. It is sorted by node id.
 	Few []Removal
 }
 
@@ -43,7 +45,8 @@ func (p Prospect) IsGone(id kv.NodeID) bool {
 	return found
 }
 
-// Merge returns the union of p and o. If they have different proposals, it keeps the newer one.
+// Merge combines two nodes' knowledge of the proposed ring layout and of departed nodes. If p and o propose
+// different layouts, it keeps the newer one.
 func (p Prospect) Merge(o Prospect) Prospect {
 	switch {
 	case p.Proposed == nil || o.Proposed != nil && compareAge(o.Proposed, p.Proposed) < 0:
@@ -64,8 +67,8 @@ func unionIDs(a, b []kv.NodeID) []kv.NodeID {
 	return slices.Clip(slices.Compact(all))
 }
 
-// Under returns p without its proposal if v already knows that layout, because it has become active or was
-// withdrawn.
+// Under returns p without its proposed ring layout if that proposal is obsolete. It is obsolete if the view v
+// contains the layout, which has then become active or was withdrawn.
 func (p Prospect) Under(v View) Prospect {
 	if p.Proposed != nil && v.Knows(p.Proposed.hash) {
 		p.Proposed, p.Pauses = nil, 0
@@ -73,8 +76,8 @@ func (p Prospect) Under(v View) Prospect {
 	return p
 }
 
-// Digest returns a hash of the proposal, the pause count and the gone nodes, or 0 for the zero Prospect.
-// Different values collide with a probability of 2^-64.
+// Digest returns a hash of the proposed ring layout, the pause count and the ids of departed nodes, or 0 for
+// the zero Prospect. Different values collide with a probability of 2^-64.
 func (p Prospect) Digest() uint64 {
 	if p.Equal(Prospect{}) {
 		return 0
@@ -100,15 +103,16 @@ func hashOrZero(l *Layout) Hash {
 	return l.hash
 }
 
-// Withdraw returns v with the proposed layout marked as retired, so that it can never become active. It fails
-// with [ErrViewFull] if the view is at its limit.
+// Withdraw cancels a proposed ring layout. It returns v with that layout marked as retired, so that it can
+// never become active. It fails with [ErrViewFull] if v already has [MaxRetired] retired layouts.
 func (v View) Withdraw(proposed *Layout) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{proposed.hash}})
 }
 
-// Ahead returns the pending view: v with p's proposal added to the active layouts, and with the gone nodes
-// excluded from members and owners. The result has its own digest, so that only nodes with the same pending
-// view compare their data. If there is no proposal and no member is gone, Ahead returns v.
+// Ahead returns the view to use for synchronizing replicas. It is v with the ring layout that p proposes
+// added as if it were active, and without the nodes that have permanently left. The result has its own
+// digest, so that two nodes compare their data only if they agree on this view. If there is no proposal and
+// no member has left, Ahead returns v.
 func (v View) Ahead(p Prospect) View {
 	if v.Newest() == nil {
 		return v
@@ -135,7 +139,8 @@ func (v View) Ahead(p Prospect) View {
 // Proposed returns the proposed layout of a view returned by [View.Ahead], or nil if there is none.
 func (v View) Proposed() *Layout { return v.proposed }
 
-// withoutGone returns ids without the nodes that are gone. It does not modify ids, which may be shared.
+// withoutGone returns ids without the nodes that have permanently left the cluster. It does not modify ids,
+// which may be shared.
 func (v View) withoutGone(ids []kv.NodeID) []kv.NodeID {
 	if len(v.gone) == 0 {
 		return ids

@@ -66,10 +66,10 @@ func (pop *population) zoneRuleFor(n int) zoneRule {
 	}
 }
 
-// computeQuotas returns, for each member, the number of partitions in which it should be among the first n
+// computeQuotas returns each member's quota: the number of partitions in which it should be among the first n
 // owners. Quotas are proportional to weight within two bounds: a member appears at most once per partition,
-// and each zone obeys the rule s. The method is water-filling. Rounding remainders go first to members whose
-// current load already includes them.
+// and each zone stays within the limits of s. It uses water-filling, which raises all quotas together until
+// they reach a bound. Remainders from rounding go first to members that already carry that extra load.
 func (pop *population) computeQuotas(n int, s zoneRule, load []int) []int {
 	zoneQuota := pop.zoneQuotas(n, s, load)
 	quota := make([]int, len(pop.weights))
@@ -79,7 +79,8 @@ func (pop *population) computeQuotas(n int, s zoneRule, load []int) []int {
 	return quota
 }
 
-// zoneQuotas divides the n slots of every partition among the zones, and returns each zone's total.
+// zoneQuotas returns how many partition replicas each zone should hold in total, if every partition has n
+// replicas.
 func (pop *population) zoneQuotas(n int, s zoneRule, load []int) []int {
 	at := func(level uint64, z int) int {
 		sum := 0
@@ -108,7 +109,8 @@ func (pop *population) zoneQuotas(n int, s zoneRule, load []int) []int {
 	return quota
 }
 
-// shareInZone divides total slots among the members of one zone, and stores their shares in quota.
+// shareInZone divides a zone's total number of partition replicas among its members, and stores each member's
+// share in quota.
 func (pop *population) shareInZone(quota []int, members []uint16, total int, load []int) {
 	level := pop.highestLevel(total, func(level uint64) int {
 		sum := 0
@@ -129,15 +131,16 @@ func (pop *population) shareInZone(quota []int, members []uint16, total int, loa
 	}
 }
 
-// loadAtLevel returns the load of member m at a water-filling level. The level is in units of 2^-32 slots per
-// unit of weight, so raising it by one adds at most one slot.
+// loadAtLevel returns how many partitions the member m gets at the given level, which is the load per unit of
+// weight. The level is in units of 2^-32 partitions, so raising it by one adds at most one partition.
 func (pop *population) loadAtLevel(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))
 }
 
-// highestLevel returns the highest water-filling level at which total does not exceed limit. The function
-// total must not decrease with the level. At the top level, every member is in every partition.
+// highestLevel returns the highest level (load per unit of weight) for which total(level) does not exceed
+// limit. The function total must not decrease as the level rises. At the maximum level, every member owns
+// every partition.
 func (pop *population) highestLevel(limit int, total func(level uint64) int) uint64 {
 	low, top := uint64(0), uint64(pop.partitions)<<32
 	for low < top {
@@ -152,7 +155,7 @@ func (pop *population) highestLevel(limit int, total func(level uint64) int) uin
 }
 
 // distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It first raises
-// entries that already carry more than their quota, so that little data moves.
+// the entries whose current load, carried[i], exceeds their quota, so that little data moves.
 func distributeRemainder(total int, quota, room, carried []int) {
 	left := total
 	for _, q := range quota {

@@ -83,8 +83,9 @@ func TestQuotas(t *testing.T) {
 	}
 }
 
-// Quotas add up to the number of slots and stay within their bounds. Moving two slots from one member to
-// another never brings both closer to their weights.
+// The members' target loads (quotas) must add up to the number of partition replicas, and stay within their
+// bounds. They must also be fair: moving two replicas from one member to another must not bring both closer
+// to their weighted shares.
 func TestQuotasAreFair(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 20)

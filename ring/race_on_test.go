@@ -2,6 +2,6 @@
 
 package ring
 
-// underRace is true under the race detector, which makes large tables slow and has no concurrency to check
-// here.
+// underRace is true under the race detector. The detector makes tests of large rings slow, and this package
+// has no concurrency for it to check.
 const underRace = true

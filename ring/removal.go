@@ -15,17 +15,17 @@ import (
 // turn.
 type Removal struct {
 	ID kv.NodeID
-	// By lists, in ascending order, the members that were known to have stored the removal when it was
-	// requested. It has 1 to [MaxRemovers] entries.
+	// By lists, in ascending order, the members that supported the removal: those known to have stored it
+	// when it was requested. It has 1 to [MaxRemovers] entries.
 	By []kv.NodeID
 }
 
-// MaxRemovers is the maximum length of [Removal.By]. Larger sides of a network partition count as equal in
-// size.
+// MaxRemovers is the maximum length of [Removal.By]. If both sides of a network partition have more members
+// than this, they count as equally large.
 const MaxRemovers = 1024
 
-// RemovedBy returns the members that removed a gone node without a majority. It returns nil if a majority
-// removed the node or the node left voluntarily. Both of those cases are final.
+// RemovedBy returns the members that removed the node id from the cluster, if they were not a majority. It
+// returns nil if a majority removed the node or the node left voluntarily. Both of those cases are final.
 func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	if i, found := slices.BinarySearchFunc(p.Few, id, Removal.compare); found {
 		return p.Few[i].By
@@ -33,12 +33,14 @@ func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	return nil
 }
 
-// Yields reports whether the local node, whose prospect is p, must accept its own removal. The node teller
-// has reported that the members in by removed it. An empty by means a majority, as in [Prospect.RemovedBy].
+// Yields reports whether the local node must accept that it was removed from the cluster. The argument teller
+// is the node that reported the removal, and the argument by lists the members that decided it. An empty list
+// means a majority, as in [Prospect.RemovedBy].
 //
-// If the local side has in turn removed teller or a member of by, only one side continues. A majority wins,
-// then the larger side, then the side with the smallest id. Both sides compare the members that supported
-// each removal when it was requested. Those lists never change, so the two sides never both yield.
+// If p shows that the local side of a network partition has in turn removed one of those nodes, only one side
+// continues. A majority wins, then the larger side, then the side with the smallest id. Both sides compare
+// the members that supported each removal when it was requested. Those lists never change, so the two sides
+// never both yield.
 func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	if len(by) == 0 {
 		return true
@@ -47,8 +49,8 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	return !removed || len(own) > 0 && compareSides(own, by) > 0
 }
 
-// findRemovers reports whether any of the given nodes was removed, and by which members. A nil list means a
-// majority. If several were removed, by is the largest group that removed one.
+// findRemovers reports whether any of the given nodes was removed from the cluster, and returns the members
+// that removed it. A nil list means a majority. If several were removed, it returns the longest such list.
 func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
@@ -65,13 +67,15 @@ func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	return by, removed
 }
 
-// compareSides orders two sides of a network partition. The side that continues comes first.
+// compareSides compares two sides of a network partition that have removed each other, given as lists of node
+// ids. The side that wins and keeps running sorts first.
 func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided records who decided the removals that are in p but not in before. If the members in by are not a
-// majority of v, it adds a [Removal] for each newly removed member. Otherwise it returns p unchanged.
+// Decided records who removed the nodes that are gone in p but not in the earlier state, the argument before.
+// The argument by lists the members that decided it. If they are not a majority of v, Decided adds a
+// [Removal] for each newly removed member. Otherwise it returns p unchanged.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -89,8 +93,9 @@ func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	return p
 }
 
-// Disown returns a prospect in which teller and the members in by are gone. A node merges it into p when
-// those nodes have removed it and it does not yield. See [Prospect.Yields].
+// Disown returns a Prospect that marks the other side of a network partition as removed. That side consists
+// of the node that reported the local node's removal (teller) and the members that decided it (by). The local
+// node merges the result into p if its own side wins; see [Prospect.Yields].
 func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	next := Prospect{Gone: unionIDs([]kv.NodeID{teller}, by)}
 	if own, _ := p.findRemovers(next.Gone); len(own) > 0 {
@@ -101,13 +106,13 @@ func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	return next
 }
 
-// Foreign reports whether the view other comes from a side of a network partition that the local side has
-// removed. The local node is self, and it knows v and p. The node must not merge a foreign view, which would
-// remove it although the other side may be the one that has to yield.
+// Foreign reports whether a peer's view (the argument other) comes from a side of a network partition that
+// the local side has removed. The argument self is the local node's id, and v is its view. The node must not
+// merge such a view: doing so would remove the node, although the other side may be the one that has to stop.
 //
 // A view is foreign if it has an unknown layout that omits self, omits most of the remaining members of v,
-// and contains a gone node. A layout that keeps most of the remaining members must be merged. Its author
-// merely had not learned of a removal, for example when it canceled a change.
+// and contains a removed node. A layout that keeps most of the remaining members must be merged. Its author
+// merely had not learned of a removal, for example when it canceled a topology change.
 func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	if _, member := v.Member(self); !member || len(p.Gone) == 0 {
 		return false
@@ -119,7 +124,8 @@ func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	})
 }
 
-// hasMostMembers reports whether l contains at least half of the members of v that are not gone.
+// hasMostMembers reports whether the layout l contains at least half of the members of v, not counting those
+// that have permanently left.
 func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	in, out := 0, 0
 	for _, m := range v.Members() {
@@ -135,9 +141,9 @@ func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	return in >= out
 }
 
-// Repented returns the prospect that a node keeps after its side of a network partition has yielded. It drops
-// the proposal and undoes the removals that lacked a majority. The id former, under which the node itself ran
-// before, stays gone.
+// Repented returns the state that a node keeps after its side of a network partition has lost and accepted
+// its removal. It drops the proposed layout and undoes the removals that lacked a majority. The argument
+// former is the node's own previous id, which stays removed.
 func (p Prospect) Repented(former kv.NodeID) Prospect {
 	return Prospect{Gone: slices.DeleteFunc(slices.Clone(p.Gone), func(id kv.NodeID) bool {
 		return id != former && len(p.RemovedBy(id)) > 0

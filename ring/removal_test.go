@@ -12,8 +12,8 @@ import (
 
 func ids(list ...kv.NodeID) []kv.NodeID { return list }
 
-// prospectAfterRemoval returns the prospect of the members in by after they have removed the nodes in gone.
-// If few is true, they were not a majority.
+// prospectAfterRemoval returns the state of one side of a network partition after its members (by) have
+// removed other nodes (gone). If few is true, those members were not a majority.
 func prospectAfterRemoval(by, gone []kv.NodeID, few bool) Prospect {
 	p := Prospect{Gone: gone}
 	for _, id := range gone {
@@ -48,8 +48,8 @@ func TestYields(t *testing.T) {
 	}
 }
 
-// Whichever removals two sides of a network partition decide, and whichever of their nodes meet, the two
-// never both yield.
+// If two sides of a network partition remove each other's nodes, they must never both accept their own
+// removal, whichever nodes were removed and whichever nodes meet first.
 func TestSidesNeverBothYield(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 100_000 {
@@ -109,6 +109,7 @@ func TestRemovalsMergeAndRoundTrip(t *testing.T) {
 }
 
 // A network partition separates {1,2,3}, which removed node 4, from {4,5}, which removed the other three.
+// Foreign must tell node 1 not to merge the view of {4,5}.
 func TestForeign(t *testing.T) {
 	v := viewWith(t, layoutOf(t, 1, 2, 3, 4, 5))
 	next, err := v.Succeed(membersOf(4, 5))
@@ -128,6 +129,7 @@ func TestForeign(t *testing.T) {
 }
 
 // A network partition separates {1,2,5}, which removed node 3, from {4}, which canceled the join of node 5.
+// Node 5 must still merge the view of node 4, which merely has not learned of the removal.
 func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)

@@ -5,12 +5,13 @@ import (
 	"slices"
 )
 
-// balance moves slots between members to bring their loads close to their quotas.
+// balance transfers slots (entries of the partition owner table) between members, to bring each member's load
+// close to its target (quota).
 //
-// Transfers that move no data are free. Transfers that move data are made only for unbalanced members, which
-// miss their quota by more than the slack, and bring those members exactly to their quota. For the first
-// three owners, balance prefers chains that move data only once, even if that takes other members to the edge
-// of their slack.
+// Transfers that move no data are always allowed. Transfers that move data are made only for members that
+// miss their quota by more than a tolerance ([stage.slackOf]), and bring those members exactly to their
+// quota. For the first three owners, balance prefers chains of transfers that move data only once, even if
+// that takes other members to the edge of their tolerance.
 func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
@@ -30,13 +31,13 @@ func (st *stage) balance() {
 	}
 }
 
-// slackOf returns by how many slots m may miss its quota before data is moved for it. The slack is under 2%,
-// well within the balance goal of 5%.
+// slackOf returns by how many partitions the member m may miss its target load before data is moved to
+// correct it. This tolerance is under 2%, well within the balance goal of 5%.
 func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
 
-// alignPositions prefers transfers in which the giver is over its quota at the slot's own position in the
-// owner list, so that balance also improves for n below three. If both is true, the receiver must also be
-// under its quota at that position.
+// alignPositions improves the balance for replication factors below three. It makes the transfers in which
+// the giving member has too many partitions at that very position of the owner list. If the argument both is
+// true, the receiving member must also have too few at that position.
 func (s *search) alignPositions(both bool) {
 	for pos, short := range s.deficit {
 		s.applyForUnbalanced(chainFilter{
@@ -48,8 +49,9 @@ func (s *search) alignPositions(both bool) {
 	}
 }
 
-// applyForUnbalanced applies the chains matching c that start or end at an unbalanced member. It begins with
-// the chains that do both.
+// applyForUnbalanced applies the chains of partition transfers that match c and start or end at an unbalanced
+// member, one whose load is too far from its target. It begins with the chains that have such a member at
+// both ends.
 func (s *search) applyForUnbalanced(c chainFilter) {
 	from, to := c, c
 	from.from = func(u uint16) bool { return s.unbalanced[u] && c.canStart(u) }
@@ -67,11 +69,11 @@ func (s *search) applyForUnbalanced(c chainFilter) {
 // in the previous layout and the receiver did not.
 type chainFilter struct {
 	moves  int                 // maximum number of transfers in a chain that may move data
-	behind bool                // transfer only to members that appear later in the same row
-	loose  bool                // let balanced members give or take slots within their slack
-	slot   func(slot int) bool // selects the slots that may be transferred; nil selects all
-	from   func(m uint16) bool // selects the members at which a chain may start; nil selects all
-	to     func(m uint16) bool // selects the members at which a chain may end; nil selects all
+	behind bool                // transfer only to members later in the same partition's owner list
+	loose  bool                // let balanced members give or take partitions within their tolerance
+	slot   func(slot int) bool // selects the owner table entries that may be transferred; nil selects all
+	from   func(m uint16) bool // selects the members that may start a chain of transfers; nil selects all
+	to     func(m uint16) bool // selects the members that may end a chain of transfers; nil selects all
 }
 
 func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m) }
@@ -88,13 +90,13 @@ func (c *chainFilter) canEnd(m uint16) bool { return c.to == nil || c.to(m) }
 type search struct {
 	*stage
 	chainFilter
-	unbalanced []bool // for each member, whether it missed its quota by more than the slack at the start
+	unbalanced []bool // for each member, whether its initial load was too far from its target
 
-	layer  []int        // layer of each member; -1 if it is unreached or a dead end
-	layers []*memberSet // members of each layer, without the dead ends
-	bases  []int        // layer 0, followed by the layers that are reached by transfers that move data
-	next   []int        // for each member, the index of the next of its slots to try
-	rows   []int        // partitions that the chain under construction changes
+	layer  []int        // breadth-first search layer of each member; -1 if unreached or a dead end
+	layers []*memberSet // members of each breadth-first search layer, without the dead ends
+	bases  []int        // indexes of layer 0 and of the search layers that are reached by moving data
+	next   []int        // for each member, the index of the next partition that it tries to give away
+	rows   []int        // partitions already changed by the chain of transfers being built
 }
 
 func newSearch(st *stage) *search {
@@ -107,7 +109,7 @@ func newSearch(st *stage) *search {
 	return s
 }
 
-// applyAll applies chains that match c until none is left.
+// applyAll applies chains of partition transfers between members, until no chain that matches c is left.
 func (s *search) applyAll(c chainFilter) {
 	s.chainFilter = c
 	for again := true; again; {
@@ -126,8 +128,9 @@ func (s *search) toleranceOf(m uint16) int {
 	return 0
 }
 
-// findLayers builds layers until one contains a member that can take a slot. It reports whether it found such
-// a member.
+// findLayers runs a breadth-first search over possible partition transfers, starting from the members that
+// can give one away. It adds layers until one contains a member that can take a partition, and reports
+// whether it found one.
 func (s *search) findLayers() bool {
 	rest, takers := s.startLayers()
 	if takers == 0 {
@@ -150,8 +153,8 @@ func (s *search) findLayers() bool {
 	}
 }
 
-// startLayers builds layer 0 from the members that can give a slot. It returns the other members, and how
-// many of them can take a slot.
+// startLayers begins the breadth-first search: layer 0 holds the members that can give a partition away. It
+// returns the other members, and how many of them can take a partition.
 func (s *search) startLayers() (rest *memberSet, takers int) {
 	givers, rest := s.newMemberSet(), s.newMemberSet()
 	for z, members := range s.zones {
@@ -172,8 +175,9 @@ func (s *search) startLayers() (rest *memberSet, takers int) {
 	return rest, takers
 }
 
-// addLayer builds the next layer from the members of rest that are one transfer away from the layers in from,
-// and removes them from rest. It reports whether one of them can take a slot.
+// addLayer adds one layer to the breadth-first search. The new layer takes from the unreached members (rest)
+// those that can receive a partition from one of the given layers. It reports whether one of them can end a
+// chain of transfers by keeping that partition.
 func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (found bool) {
 	layer := s.newMemberSet()
 	reach := func(v uint16) offerResult {
@@ -199,8 +203,8 @@ func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (foun
 	return found
 }
 
-// applyChains applies chains through the current layers until none is left. It reports whether it applied
-// any.
+// applyChains applies chains of partition transfers along the layers that findLayers built, until none is
+// left. It reports whether it applied any.
 func (s *search) applyChains() (applied bool) {
 	for _, z := range s.layers[0].zones {
 		for _, u := range s.layers[0].byZone[z] {
@@ -212,11 +216,11 @@ func (s *search) applyChains() (applied bool) {
 	return applied
 }
 
-// giveOne transfers one slot of u to a member of a later layer that is under its quota or can pass on a slot
-// in turn. It reports whether it succeeded.
+// giveOne transfers one partition of the member u to a member in a later search layer. The receiver must be
+// below its target load, or pass on one of its own partitions in turn. It reports whether it succeeded.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	base, _ := slices.BinarySearch(s.bases, free) // index of the next layer that is reached by moving data
+	base, _ := slices.BinarySearch(s.bases, free) // finds the next search layer whose transfers move data
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
 		if !s.mayChange(slot) {
@@ -237,8 +241,9 @@ func (s *search) giveOne(u uint16) bool {
 	return false
 }
 
-// giveTo returns a member of the given layer that can take slot, or none. Unless the layer is the last, that
-// member first passes on one of its own slots.
+// giveTo returns a member of the given search layer that can take over slot, an entry of the partition owner
+// table. It returns none if no member can. Unless the layer is the last, that member first passes on one of
+// its own entries.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -252,23 +257,25 @@ func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	})
 }
 
-// mayChange reports whether slot may be transferred. A chain changes each row at most once, because two
-// changes together might break the zone rule.
+// mayChange reports whether slot, an entry of the partition owner table, may be transferred. A chain of
+// transfers changes each partition at most once, because two changes together might put too many of its
+// owners in one zone.
 func (s *search) mayChange(slot int) bool {
 	return (s.slot == nil || s.slot(slot)) && !slices.Contains(s.rows, slot/s.width)
 }
 
-// offerResult is a member's response when it is offered a slot.
+// offerResult is the result of trying to transfer a partition to a member.
 type offerResult int
 
 const (
 	offerDropped  offerResult = iota // the member is removed from the candidates; try the next
 	offerSkipped                     // the member cannot be reached by this kind of transfer; try the next
-	offerAccepted                    // the member takes the slot
+	offerAccepted                    // the member takes the partition
 )
 
-// offerSlot offers slot to the members of a layer, which c holds, until one accepts. It returns that member,
-// or none. The argument moving selects transfers that move data or transfers that do not.
+// offerSlot looks for a member to take over slot, an entry of the partition owner table. It calls offer for
+// the members of a search layer, which c holds, and returns the first that accepts, or none. The argument
+// moving selects transfers that move data or transfers that do not.
 func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
 	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])
@@ -307,8 +314,8 @@ func (s *search) previousOwners(slot int) []uint16 {
 	return s.oldRow(slot / s.width)[:min(s.n, s.oldWidth)]
 }
 
-// offerToMembers offers slot to the listed members that are in the given layer, and returns the first that
-// accepts, or none.
+// offerToMembers offers slot, an entry of the partition owner table, to those of the listed members that are
+// in the given search layer. It returns the first that accepts, or none.
 func (s *search) offerToMembers(slot int, members []uint16, layer int, offer func(uint16) offerResult) uint16 {
 	owners, from := s.rowOf(slot)[:s.n], s.zoneOf[s.table[slot]]
 	for _, v := range members {
@@ -354,8 +361,8 @@ func (c *memberSet) add(z int, m uint16) {
 	c.byZone[z] = append(c.byZone[z], m)
 }
 
-// offerInZone offers a slot to the members of zone z that are not in owners. It removes the members that
-// decline from the set, and returns the first that accepts, or none.
+// offerInZone offers a partition to the set's members in zone z, except those that already own it. It removes
+// the members that decline from the set, and returns the first that accepts, or none.
 func (c *memberSet) offerInZone(z int, owners []uint16, offer func(uint16) offerResult) uint16 {
 	members := c.byZone[z]
 	for i := 0; i < len(members); {

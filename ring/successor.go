@@ -6,8 +6,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A new layout descends from all layouts that were active in its author's view. Its table is either computed
-// or copied from an existing layout.
+// This file creates the ring layout that follows a view. A new layout lists as its ancestors all layouts that
+// were in use on the node that created it. Its table of partition owners is either computed or copied from an
+// existing layout.
 
 // DescendsFrom reports whether the layout with the hash h is one of l's ancestors.
 func (l *Layout) DescendsFrom(h Hash) bool { return slices.Contains(l.ancestors, h) }
@@ -32,8 +33,8 @@ func (v View) filterActive(out func(l, m *Layout) bool) []*Layout {
 	})
 }
 
-// Succeed computes a layout for members that descends from all active layouts, and moves little data relative
-// to the newest. Errors match [ErrInvalid].
+// Succeed computes the next ring layout for the given members. The result descends from all layouts in use,
+// and moves little data relative to the newest. Errors match [ErrInvalid].
 func (v View) Succeed(members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
@@ -46,16 +47,18 @@ func (v View) Succeed(members []Member) (*Layout, error) {
 	return v.finishSuccessor(*next), nil
 }
 
-// Restore returns a layout that descends from all active layouts and has exactly the members and owners of
-// old. It copies the table, because computing it again could give a different result.
+// Restore returns a new ring layout with exactly the members and partition owners of the earlier layout old.
+// The result descends from all layouts in use. Restore copies the owner table, because computing it again
+// could give a different result.
 func (v View) Restore(old *Layout) *Layout {
 	next := *old
 	next.version = v.Newest().version + 1
 	return v.finishSuccessor(next)
 }
 
-// Replace is like [View.Succeed], but the new node by takes over the partitions of the member old. No other
-// data moves, unless weights or zones change too. Errors match [ErrInvalid].
+// Replace is like [View.Succeed], but a new node (the argument by) takes over the partitions of an existing
+// member (the argument old). No other data moves, unless weights or zones change too. Errors match
+// [ErrInvalid].
 func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
@@ -74,8 +77,8 @@ func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	return v.finishSuccessor(*next), nil
 }
 
-// withReplacedID returns a copy of l in which the member old has the id by. Only its members and slots are
-// updated.
+// withReplacedID returns a copy of l in which one member's id (the argument old) is replaced with another
+// (the argument by). Only the fields members and slots are updated.
 func (l *Layout) withReplacedID(old, by kv.NodeID) *Layout {
 	as := *l
 	as.members = slices.Clone(l.members)
@@ -113,7 +116,7 @@ func (v View) finishSuccessor(l Layout) *Layout {
 	}
 	l.ancestors = l.ancestors[max(0, len(l.ancestors)-MaxAncestors):]
 	next := newLayout(l)
-	for v.Knows(next.hash) { // an identical proposal was withdrawn, which is permanent, so this one needs a new hash
+	for v.Knows(next.hash) { // an identical layout was withdrawn and can never be used, so change the hash
 		l.version++
 		next = newLayout(l)
 	}
@@ -131,8 +134,8 @@ func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 	return count
 }
 
-// Moved returns, for each member, the number of partitions that it must copy when the cluster changes from l
-// to next, at replication factor n.
+// Moved returns, for each member, the number of partitions that it must copy at replication factor n, when
+// the cluster changes from the layout l to the given one.
 func (l *Layout) Moved(next *Layout, n int) map[kv.NodeID]int {
 	moved := make(map[kv.NodeID]int)
 	for p := range l.partitions {

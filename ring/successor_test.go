@@ -99,7 +99,8 @@ func TestRestore(t *testing.T) {
 	}
 }
 
-// A withdrawn change can be proposed again, and gets a layout with a different hash.
+// A topology change that was canceled can be proposed again. Its new layout must have a different hash from
+// the canceled one.
 func TestSucceedAfterWithdrawal(t *testing.T) {
 	v := viewWith(t, layoutOf(t, 1, 2, 3))
 	first, err := v.Succeed(membersOf(1, 2))

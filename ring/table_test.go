@@ -39,10 +39,10 @@ func TestTable(t *testing.T) {
 type row struct {
 	nodes, partitions int
 	peak              [4]float64 // largest load divided by the mean, at n = 1, 2, 3 and 5
-	share             float64    // largest ratio of load to quota at n = 3, before and after each change
+	share             float64    // largest ratio of a member's load to its fair share at n = 3, over all changes
 	join, leave       float64    // data moved by a join and by a leave, divided by the minimum
 	double, half      float64    // data moved when one weight doubles or halves, divided by the minimum
-	zones             int        // number of zone rule violations, before and after each change
+	zones             int        // number of owner lists spread unevenly over zones, summed over all changes
 	first, again      time.Duration
 	lookup            float64 // nanoseconds per lookup
 	allocs            float64
@@ -83,14 +83,14 @@ func measure(t *testing.T, nodes int, shares []int) *row {
 	return r
 }
 
-// measureChange returns the data moved by a change divided by the minimum, and updates the row's share and
-// zones.
+// measureChange returns the data moved by a membership change, divided by the minimum. It also updates
+// r.share and r.zones with the balance and zone violations of the new layout.
 func (r *row) measureChange(l, to *Layout) float64 {
 	r.share = max(r.share, peakOverQuota(to, setSize))
 	r.zones += zoneViolations(to)
 	got, least := countMoved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
-		return float64(1 + got) // 1 if nothing moved, which is optimal
+		return float64(1 + got) // the minimum is 0, so avoid dividing: 1 means optimal
 	}
 	return float64(got) / float64(least)
 }

@@ -15,8 +15,8 @@ import (
 
 // Limits on the size of a [View].
 const (
-	MaxActive  = 1024    // maximum number of active layouts
-	MaxRetired = 1 << 20 // maximum number of retired layouts
+	MaxActive  = 1024    // maximum number of ring layouts in use at one time
+	MaxRetired = 1 << 20 // maximum number of retired (out of use) ring layouts
 )
 
 // ErrViewFull is matched by the error for a change that would exceed [MaxActive] or [MaxRetired].
@@ -35,12 +35,11 @@ func (e *ClusterError) Error() string {
 	return fmt.Sprintf("this is cluster %s, got a layout of cluster %s: clusters never merge; check the seed addresses", e.Want, e.Got)
 }
 
-// View is the set of layouts that a node knows, each of them active or retired. For a retired layout it keeps
-// only the hash. A view only grows, through [View.Merge], so nodes that exchange views converge without a
-// leader.
+// View is the set of ring layouts (assignments of partitions to nodes) that a node knows. Each is either
+// active, that is, used to route requests, or retired. For a retired layout it keeps only the hash.
 //
-// The zero View is empty and belongs to no cluster. Views are immutable: methods that change a view return a
-// new one.
+// A view only grows, through [View.Merge], so nodes that exchange views converge without a leader. The zero
+// View is empty and belongs to no cluster. Views are immutable: methods that change a view return a new one.
 type View struct {
 	cluster ClusterID
 	active  []*Layout // newest first, see compareAge
@@ -49,7 +48,7 @@ type View struct {
 
 	// The remaining fields are set only in views returned by [View.Ahead].
 	gone     []kv.NodeID // sorted ids of the members that are permanently gone
-	proposed *Layout     // the element of active that is only proposed, or nil
+	proposed *Layout     // the layout in the field active that is only proposed so far, or nil
 }
 
 // newView builds a view in canonical form. It may modify the slices that it is given.
@@ -98,12 +97,13 @@ func (v View) computeDigest() uint64 {
 // Cluster returns the id of the view's cluster, or the zero id if the view is empty.
 func (v View) Cluster() ClusterID { return v.cluster }
 
-// Active returns the layouts that are not retired. Every request must reach its replicas in each of them.
-// They are sorted newest first, by descending version and then by descending hash. The caller must not modify
-// the slice.
+// Active returns the ring layouts in use. There is more than one while the cluster rebalances, and a request
+// must then reach its replicas in each of them. They are sorted newest first, by descending version and then
+// by descending hash. The caller must not modify the slice.
 func (v View) Active() []*Layout { return v.active }
 
-// Retired returns the hashes of the retired layouts in ascending order. The caller must not modify the slice.
+// Retired returns the hashes of the ring layouts that are permanently unused, in ascending order. The caller
+// must not modify the slice.
 func (v View) Retired() []Hash { return v.retired }
 
 // Knows reports whether the view contains the layout with the hash h, as active or as retired.
@@ -116,18 +116,20 @@ func (v View) isRetired(h Hash) bool {
 	return ok
 }
 
-// Digest returns a hash of the view. Every message between nodes carries it as a fence, so that a node with a
-// different view can reject the message. Different views collide with a probability of 2^-64.
+// Digest returns a hash of the view. Every request between nodes carries it, so that the receiver can reject
+// a request that was routed with different ring layouts than its own. Different views collide with a
+// probability of 2^-64.
 func (v View) Digest() uint64 { return v.digest }
 
-// With returns v with the layout l added. It fails with a [*ClusterError] if l belongs to another cluster,
-// and with [ErrViewFull] if the view is at its limit.
+// With returns v with the ring layout l added. It fails with a [*ClusterError] if l belongs to another
+// cluster, and with [ErrViewFull] if v already has [MaxActive] active layouts.
 func (v View) With(l *Layout) (View, error) {
 	return v.Merge(View{cluster: l.cluster, active: []*Layout{l}})
 }
 
-// Retire returns v with the layout of the hash h marked as retired. It fails with [ErrUnknownLayout] if v
-// does not contain that layout, and with [ErrViewFull] if the view is at its limit.
+// Retire returns v with the ring layout whose hash is h marked as permanently out of use. It fails with
+// [ErrUnknownLayout] if v does not contain that layout, and with [ErrViewFull] if v already has [MaxRetired]
+// retired layouts.
 func (v View) Retire(h Hash) (View, error) {
 	if !v.Knows(h) {
 		return View{}, fmt.Errorf("retire %s: %w", h, ErrUnknownLayout)
@@ -159,8 +161,8 @@ func (v View) Contains(other View) bool {
 	return !slices.ContainsFunc(other.retired, func(h Hash) bool { return !v.isRetired(h) })
 }
 
-// Without returns v without the active layouts for which has returns true. Use it to send a peer only the
-// layouts that it lacks, which it then merges into its own view.
+// Without returns v without the active ring layouts whose hashes satisfy the given predicate. Use it to send
+// a peer only the layouts that it lacks, which it then merges into its own view.
 func (v View) Without(has func(Hash) bool) View {
 	v.active = slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool { return has(l.hash) })
 	v.digest = v.computeDigest()

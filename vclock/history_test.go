@@ -56,10 +56,10 @@ func newWorld(replicas int) *world {
 	return w
 }
 
-// reboot gives the replica a new actor.
+// reboot simulates a restart of replica i, which then writes under a new actor id.
 func (w *world) reboot(i int) {
 	w.minted++
-	// Scramble the number, so that new actors sort between older ones.
+	// Scramble the counter, so that new actor ids sort between older ones instead of always last.
 	w.actors[i] = w.minted * 0x9e3779b97f4a7c15
 }
 

@@ -60,10 +60,11 @@ type Keyring struct {
 	secret  []byte
 	cluster []byte
 	now     func() time.Time
-	// recent caches the last signing key for an even and for an odd epoch, which covers both epochs in use.
-	// Deriving a key costs more than signing.
+	// recent caches two signing keys: the last one used for an even 30-day period (epoch), and the last one
+	// for an odd period. That covers the current and the previous period. Deriving a key costs more than
+	// signing.
 	recent [2]atomic.Pointer[signingKey]
-	// others verify tokens that were signed with the cluster's other secrets, during a secret rotation.
+	// others holds keyrings for the cluster's other secrets. They verify tokens during a secret rotation.
 	others []*Keyring
 }
 
@@ -108,7 +109,7 @@ func NewKeyring(secret, cluster []byte, now func() time.Time, others ...[]byte) 
 	return k
 }
 
-// TokenExpiry returns the time at which a token expires, given the time at which it was sealed.
+// TokenExpiry returns the time at which a token expires, given the time at which it was signed.
 func TokenExpiry(sealed time.Time) time.Time {
 	return time.Unix((int64(epochAt(sealed))+2)*int64(tokenEpoch/time.Second), 0)
 }
@@ -183,8 +184,8 @@ func (k *Keyring) currentEpoch() uint32 { return epochAt(k.now()) }
 
 func epochAt(t time.Time) uint32 { return uint32(max(0, t.Unix()) / int64(tokenEpoch/time.Second)) }
 
-// bindingHash returns a short hash of the cluster, bucket and key. It only serves to report a token for
-// another key as foreign rather than forged. Security rests on the MAC.
+// bindingHash returns a short hash of the cluster, bucket and key. It only lets Open report a token that was
+// issued for another key as [ErrTokenForeign] rather than [ErrTokenForged]. Security rests on the MAC.
 func (k *Keyring) bindingHash(bucket, key string) uint32 {
 	var d xxhash.Digest
 	d.Reset()
@@ -211,7 +212,8 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 }
 
 // appendToken appends the encoding of t. Each actor of either clock is written once, followed by its counters
-// in Seen and in Floor, with 0 for an absent entry. The reap number comes last.
+// in t.Seen and in t.Floor, with 0 for an absent entry. t.Reap, the tombstone garbage collection round, comes
+// last.
 func appendToken(dst []byte, t Token) []byte {
 	all := t.Seen.Merge(t.Floor)
 	dst = binary.AppendUvarint(dst, uint64(len(all)))

@@ -15,7 +15,7 @@ import (
 
 const day = 24 * time.Hour
 
-// midEpoch is a time 15 days into a signing epoch.
+// midEpoch is a time halfway through the 30 days for which one signing key is used.
 var midEpoch = time.Unix(0, 0).Add(700*tokenEpoch + tokenEpoch/2)
 
 func at(t time.Time) func() time.Time { return func() time.Time { return t } }
@@ -205,7 +205,8 @@ func TestTokenRefusesNoncanonical(t *testing.T) {
 	}
 }
 
-// The token of a key that has survived a thousand restarts still fits into an HTTP header.
+// Each restart adds an actor to a key's clock. Even after a thousand restarts, the key's token must fit into
+// an HTTP header.
 func TestTokenOfManyActors(t *testing.T) {
 	c := make(Clock, 1000)
 	for i := range c {
@@ -242,7 +243,8 @@ func TestTokenLimit(t *testing.T) {
 	}
 }
 
-// FuzzOpen checks that every accepted text equals the result of sealing its token again.
+// FuzzOpen checks that each token has only one valid text: if Open accepts a text, signing the decoded token
+// must give the same text again.
 func FuzzOpen(f *testing.F) {
 	ring := keyring(midEpoch)
 	for _, token := range []Token{{}, sampleToken(), {Floor: Clock{{1, 1}}}} {

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// appendHashes appends the hash of a record's storage key. For an item, it also appends the hash of the key
-// of its collection's item count.
+// appendHashes appends the Bloom filter hashes for a record: the hash of its storage key and, if the record
+// is a collection item, the hash of the key under which the collection's item count is stored.
 func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	hashes = append(hashes, xxhash.Sum64(at.Bytes()))
 	if at.Slot.Key.Kind != 0 {
@@ -22,8 +22,8 @@ func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	return hashes
 }
 
-// newKey identifies a newly created local record by the hash of its storage key. If unknown is set, it says
-// instead that the set of keys in the leaf is unknown.
+// newKey is an update for the Bloom filter of a Merkle leaf. It holds the hash of a new record's storage key.
+// If unknown is set, it says instead that the leaf may contain any key.
 type newKey struct {
 	partition uint16
 	leaf      uint8
@@ -31,7 +31,8 @@ type newKey struct {
 	hash      uint64
 }
 
-// addKeys adds new keys to the Bloom filters, after the trees have been updated. ts.mu must be held.
+// addKeys adds new storage keys to the Bloom filters of their Merkle leaves. The Merkle trees must already be
+// updated, and ts.mu must be held.
 func (ts *trees) addKeys(added []newKey) {
 	for _, k := range added {
 		ts.noteScannedKey(k)
@@ -57,8 +58,8 @@ func (ts *trees) filtersOf(partition uint16) *keyfilter.Filters {
 	return filters
 }
 
-// leafCountLocked returns the number of records in a leaf across all trees of the partition, and whether the
-// leaf is empty in all of them. ts.mu must be held.
+// leafCountLocked returns the number of records in a leaf, summed over all Merkle trees of the partition, and
+// whether the leaf is empty in all of them. ts.mu must be held.
 func (ts *trees) leafCountLocked(partition uint16, leaf uint8) (n int, empty bool) {
 	empty = true
 	for _, t := range ts.ofPartition(partition) {
@@ -68,7 +69,7 @@ func (ts *trees) leafCountLocked(partition uint16, leaf uint8) (n int, empty boo
 	return n, empty
 }
 
-// leafCount returns the number of records in a leaf across all trees of the partition.
+// leafCount returns the number of records in a leaf, summed over all Merkle trees of the partition.
 func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -76,8 +77,8 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	return n
 }
 
-// setLeafKeys rebuilds the Bloom filter of a leaf from the hashes of its keys. It does nothing if the leaf
-// differs from was, its state when the keys were read.
+// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The argument was is the
+// leaf's state when those keys were read. If the leaf has changed since, setLeafKeys does nothing.
 func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -86,8 +87,8 @@ func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes [
 	}
 }
 
-// mayHold reports whether a leaf may ever have contained the storage key with the given hash. It also returns
-// the number of records in the leaf.
+// mayHold reports whether, according to its Bloom filter, a Merkle leaf may ever have contained the storage
+// key with the given hash. It also returns the number of records in the leaf.
 func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, records int) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -95,11 +96,12 @@ func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, r
 	return !empty && !ts.filterExcludes(partition, leaf, hash), records
 }
 
-// pendingKeys is a bit set over the hashes of the new keys in the running commit, which the Bloom filters do
-// not contain yet.
+// pendingKeys is a bit set of the hashes of the storage keys that the commit in progress creates. It covers
+// these keys until they are added to the Bloom filters.
 type pendingKeys [256]uint64
 
-// addPending marks new keys as pending. It must be called before the engine makes them visible to readers.
+// addPending records the keys that the commit in progress creates, so that readers do not take them for
+// absent. It must be called before the engine makes the keys visible.
 func (ts *trees) addPending(added []newKey) {
 	if len(added) == 0 {
 		return
@@ -111,8 +113,8 @@ func (ts *trees) addPending(added []newKey) {
 	}
 }
 
-// isAbsent reports whether a leaf has certainly never contained the storage key with the given hash, and the
-// running commit does not add it. A reader can then skip the engine lookup.
+// isAbsent reports whether the storage key with the given hash certainly does not exist: its Merkle leaf has
+// never contained it, and the commit in progress does not add it. A reader can then skip the engine lookup.
 func (ts *trees) isAbsent(partition uint16, leaf uint8, hash uint64) bool {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -136,16 +138,17 @@ func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool 
 	return ts.fresh
 }
 
-// MayHold reports whether the node may ever have had a local record in slot. If it does and no record is
-// found, [Store.CheckLeaf] can tell whether the disk lost one. MayHold does not read the disk.
+// MayHold reports whether this node may ever have stored a record in slot (a partition and key). If so, and a
+// read finds no record, [Store.CheckLeaf] can tell whether the disk lost it. MayHold does not read the disk.
 func (s *Store) MayHold(slot kv.Slot) bool {
 	may, _ := s.trees.mayHold(slot.Partition, slot.Key.Leaf(), xxhash.Sum64(keys.SlotAddress(slot).Bytes()))
 	return may
 }
 
-// loadSlotChecked is loadSlot for callers that may write to the slot. If the slot is empty, it first verifies
-// that the disk has not lost a record there, because a new record would pass for everything that the node
-// knew about the key. For a large leaf that check is too slow, so it is left to [Options.OnSuspect].
+// loadSlotChecked is like loadSlot, for callers that may write the record. If there is no record, it first
+// checks the key's Merkle leaf to see whether the disk lost one. Otherwise the new record would look complete
+// although it lacks the lost versions. For a large leaf that check is too slow, so it is left to
+// [Options.OnSuspect].
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {

@@ -47,8 +47,9 @@ func loseRecord(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 
 func compareNames(a, b kv.Slot) int { return slices.Compare([]byte(a.Key.Name), []byte(b.Key.Name)) }
 
-// A write to a key whose record the disk has lost reports the loss before it is applied, because the new
-// record lacks the lost versions. The test covers several leaf sizes, with and without a restart.
+// If the disk has lost a key's record, a write to that key must report the loss before the write is applied,
+// because the new record lacks the lost versions. The test covers several Merkle leaf sizes, with and without
+// a restart.
 func TestWriteOfALostKey(t *testing.T) {
 	for _, n := range []int{1, 2, 8, 9, 40} {
 		for _, restarts := range []bool{false, true} {
@@ -89,7 +90,8 @@ func TestWriteOfALostKey(t *testing.T) {
 	}
 }
 
-// The Bloom filters recognize nearly all new keys as new, so that their leaves need not be read.
+// The Bloom filters must recognize nearly all new keys as new, so that a write need not scan the key's Merkle
+// leaf for lost records.
 func TestFiltersExcludeNewKeys(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	missed := 0
@@ -109,7 +111,8 @@ func TestFiltersExcludeNewKeys(t *testing.T) {
 	}
 }
 
-// A write does not check a large leaf itself, but reports it through OnSuspect.
+// A write must not scan a large Merkle leaf for lost records itself. It must report the leaf through
+// OnSuspect instead.
 func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	var found suspicions
 	disk, o, slots := memory.New(), options(1), slotsInOneLeaf(1100)
@@ -137,8 +140,8 @@ func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	}
 }
 
-// A damaged leaf is rebuilt only once, even if RebuildLeaf is called repeatedly while no other replica can
-// repair it.
+// A damaged Merkle leaf that no other replica can repair must be rebuilt only once, even if RebuildLeaf is
+// called repeatedly.
 func TestLeafIsRebuiltOnce(t *testing.T) {
 	disk, slots := memory.New(), slotsInOneLeaf(40)
 	s, mint := open(t, disk, options(1)), minter()
@@ -160,7 +163,8 @@ func TestLeafIsRebuiltOnce(t *testing.T) {
 	}
 }
 
-// A record remains readable even if the Merkle trees omit it because the disk lost their pages.
+// A record must remain readable even if it is missing from the Merkle trees because the disk lost their
+// checkpoint.
 func TestLostPagesHideNothing(t *testing.T) {
 	disk, slots := memory.New(), slotsInOneLeaf(3)
 	s, mint := open(t, disk, options(1)), minter()
@@ -186,7 +190,8 @@ func TestLostPagesHideNothing(t *testing.T) {
 	}
 }
 
-// A store that has lost its start count is not mistaken for an empty one.
+// A store whose disk has lost the count of how often it was opened must not be mistaken for a new, empty
+// store.
 func TestLostStartCount(t *testing.T) {
 	disk, at := memory.New(), slot("ann")
 	s := open(t, disk, options(1))

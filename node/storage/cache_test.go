@@ -96,8 +96,8 @@ func (c *countingCache) Set(key, value []byte) {
 	c.lossyCache.Set(key, value)
 }
 
-// If one commit writes a key several times, only the last value is cached, because readers may already have
-// seen it in the engine.
+// If one commit writes a key several times, only the last value may be cached. Readers may already have seen
+// that value in the engine, so caching an earlier one would make reads go back in time.
 func TestCacheGetsLastWriteOfCommit(t *testing.T) {
 	var hold sync.Mutex
 	copies := &countingCache{lossyCache: newLossyCache(0)}
@@ -183,7 +183,7 @@ func TestCacheAfterAFailedCommit(t *testing.T) {
 	disk.FailSync(1, errors.New("input/output error"))
 	wantError(t, "update", submit(s, at, true, put(mint, []byte("two"), replaceAll)), storage.ErrFailed)
 	before := s.Stats().CacheMiss
-	mustGet(t, s, at) // either value is correct, as long as it comes from the engine
+	mustGet(t, s, at) // the old or the new value is fine, but it must not come from the cache
 	if s.Stats().CacheMiss == before {
 		t.Error("the record is still cached after a commit with an unknown outcome")
 	}

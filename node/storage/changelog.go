@@ -19,13 +19,14 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// changeTracker tracks the sequence numbers of changes to local records, for watchers. No numbers are
-// assigned until [Store.EnableWatch] has been called for the first time.
+// changeTracker numbers the changes to this node's records, so that clients that watch a bucket can ask what
+// has changed since a given sequence number. No numbers are assigned until the first call of
+// [Store.EnableWatch].
 //
-// A change gets its sequence number when it is planned. Readers see the number only after all changes up to
-// it are committed, so a reader that has reached a number has missed no earlier change.
+// A change gets its number before it is committed. Readers see a number only after all changes up to it are
+// committed, so they never miss an earlier change.
 type changeTracker struct {
-	assigned  kv.Moment     // used only by the commit goroutine
+	assigned  kv.Moment     // last sequence number assigned; only the commit goroutine uses it
 	committed atomic.Uint64 // last sequence number visible to readers
 
 	mu      sync.RWMutex
@@ -33,20 +34,23 @@ type changeTracker struct {
 	floor   kv.Moment             // removals before this sequence number are not tracked
 	removed map[uint16]kv.Moment  // by partition, the highest sequence number of any removed record
 	logs    map[string]*changeLog // recent changes of each watched bucket
-	hasLogs atomic.Bool           // logs has been non-empty at some time
+	hasLogs atomic.Bool           // whether any bucket has been watched since Open
 }
 
-// floorAddress locates the stored floor: the sequence number before which removals are not tracked.
+// floorAddress is where the store saves its floor: the sequence number since which it has tracked the removal
+// of records.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
-// removedPrefix starts the names of the entries that hold the removal history of each partition.
+// removedPrefix begins the names of the metadata entries that hold, for each partition, the highest sequence
+// number of any removed record.
 const removedPrefix = "forgot/"
 
 func removedAddress(partition uint16) keys.Address {
 	return keys.Address{Space: keys.SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
 }
 
-// loadChangeTracker restores the floor and the removal history that earlier starts have stored.
+// loadChangeTracker reads from disk what earlier runs knew about removed records: since which sequence number
+// removals are tracked, and the highest number removed in each partition.
 func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same signature as the other load methods
 	t := &s.changes
 	t.assigned = kv.FirstMoment(s.Starts())
@@ -55,7 +59,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	if !s.HasSchema(kv.SchemaTimes) {
 		return nil
 	}
-	t.floor = t.assigned // the safe default, used if the stored history is unreadable
+	t.floor = t.assigned // if the stored floor is unreadable, treat all earlier removals as untracked
 	payload, _, err := s.loadPayload(floorAddress, floorAddress.Bytes())
 	if err != nil || payload == nil {
 		return nil //nolint:nilerr // without a readable floor, all history before this start is unknown
@@ -85,14 +89,16 @@ func decodeSeq(payload []byte) (kv.Moment, error) {
 	return m, r.Close()
 }
 
-// Sequence returns the sequence number up to which all changes are committed and readable.
+// Sequence returns the sequence number up to which all changes to this node's records are committed and
+// readable.
 func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load()) }
 
-// EnableWatch makes the store assign sequence numbers to changes from now on. Only the first call waits for
-// the commit goroutine.
+// EnableWatch makes the store assign sequence numbers to record changes from now on, which clients need to
+// watch a bucket. Only the first call blocks, until the setting is committed.
 func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
-// raiseFloor advances the current sequence number to to, and records that removals before it are not tracked.
+// raiseFloor advances the change sequence number to the given value, and records that removals of records
+// before that number are not tracked.
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {
@@ -106,15 +112,16 @@ func (r *round) raiseFloor(to kv.Moment) error {
 	return nil
 }
 
-// nextSeq assigns the next sequence number.
+// nextSeq assigns the sequence number for the next change to a record.
 func (r *round) nextSeq() kv.Moment {
 	t := &r.s.changes
 	t.assigned = max(t.assigned, kv.FirstMoment(r.s.Starts())) + 1
 	return t.assigned
 }
 
-// assignSeq gives the change of a local record a sequence number. A quiet change leaves the record's old
-// number in place, and a deletion is added to the removal history.
+// assignSeq gives a change to one of this node's records a sequence number, for watchers. If clients cannot
+// observe the change ([Change.Quiet]), the record keeps its old number. A deletion is added to the
+// partition's removal history.
 func (r *round) assignSeq(x *stagedSlot) {
 	if x.slot.Target != 0 || !r.s.HasSchema(kv.SchemaTimes) {
 		return
@@ -131,8 +138,8 @@ func (r *round) assignSeq(x *stagedSlot) {
 	}
 }
 
-// recordRemoval adds a deleted record to the removal history of its partition. was is the sequence number of
-// the record's last change.
+// recordRemoval notes that a record was deleted, by updating the highest removed sequence number of its
+// partition. The argument was is the sequence number of the record's last change.
 func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
@@ -211,8 +218,8 @@ func (s *Store) RemovalHistory() (floor kv.Moment, removed map[uint16]kv.Moment)
 	return t.floor, maps.Clone(t.removed)
 }
 
-// ChangedLeaves returns the leaves of a partition, starting at from, whose records may have changed after the
-// sequence number since. It does not read the disk.
+// ChangedLeaves returns the Merkle leaves of a partition whose records may have changed after the given
+// sequence number. It skips the leaves before the argument from. It does not read the disk.
 func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
 	t := &s.changes
 	t.mu.RLock()
@@ -240,9 +247,9 @@ func (t *changeTracker) newestOf(partition uint16, leaf uint8) kv.Moment {
 	return t.newest[partition][leaf]
 }
 
-// ScanChanges calls fn for each record of a leaf that has changed after the sequence number since, and whose
-// key is in bucket and begins with prefix. A record without a sequence number counts as changed at
-// [Store.Floor].
+// ScanChanges calls fn for each record of a Merkle leaf that has changed after the given sequence number. It
+// visits only the keys in bucket that begin with prefix. A record without a sequence number counts as changed
+// at [Store.Floor].
 func (s *Store) ScanChanges(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
 	t := &s.changes
 	t.mu.RLock()
@@ -267,8 +274,8 @@ func (s *Store) ScanChanges(partition uint16, leaf uint8, bucket, prefix string,
 	return err
 }
 
-// setNewestIfUnknown sets the sequence number of a leaf's last change to the result of a scan, unless a
-// commit has set it in the meantime.
+// setNewestIfUnknown caches the sequence number of the last change in a Merkle leaf, as found by a scan. It
+// does nothing if a commit has set that number in the meantime.
 func (t *changeTracker) setNewestIfUnknown(partition uint16, leaf uint8, last kv.Moment) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -23,7 +23,8 @@ func changedSince(t *testing.T, s *storage.Store, since kv.Moment) (names string
 	return names
 }
 
-// Sequence numbers keep increasing across restarts, and a quiet change keeps the record's old number.
+// The sequence numbers of changes must keep increasing across restarts. A change that clients cannot observe
+// (Quiet) must keep the record's old number.
 func TestSequenceNumbers(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -59,7 +60,8 @@ func TestSequenceNumbers(t *testing.T) {
 	}
 }
 
-// The removal history survives a restart, and holds the sequence number of the removed record's last change.
+// After a record is removed, RemovalHistory must report the sequence number of that record's last change,
+// even after a restart.
 func TestRemovalHistory(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -80,8 +82,8 @@ func TestRemovalHistory(t *testing.T) {
 	}
 }
 
-// A caller that repeats Changes with the returned sequence number misses nothing, and waits for the next
-// change.
+// A caller that passes each returned sequence number to the next call of Changes must miss no change. Once it
+// has caught up, Changes must block until the next change.
 func TestChanges(t *testing.T) {
 	s := open(t, memory.New(), options(1))
 	if err := s.EnableWatch(); err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// commitLoop is the commit goroutine. While it writes one round to disk, the tasks of the next round
-// accumulate in the queue. After Close it drains the queue and closes the engine.
+// commitLoop is the goroutine that performs all writes. It commits queued tasks in batches (rounds), and the
+// next batch accumulates while one is being written. After Close it drains the queue and closes the engine.
 func (s *Store) commitLoop() {
 	defer close(s.done)
 	var tasks []task
@@ -81,10 +81,11 @@ func (s *Store) runTask(t task) error {
 	return <-result
 }
 
-// entryState is the decoded content of one engine entry, either as stored or as changed by the current round.
+// entryState is the decoded content of one engine entry, either as stored on disk or as changed by the batch
+// that is being committed.
 type entryState struct {
 	record  kv.Record
-	digest  uint64 // digest of a local record; 0 if the record is absent or a hint
+	digest  uint64 // Merkle digest of the record; 0 if it is absent or held for another node
 	payload []byte // content of an entry that is not a record
 	ref     keys.Reference
 }
@@ -98,22 +99,22 @@ type round struct {
 	deltas        []merkle.Delta // changes to the Merkle trees for exactly the records in batch
 	newKeys       []newKey       // keys that batch adds to the Merkle trees
 	changes       []kv.News      // changes in batch that are to be reported to watchers
-	changedLeaves []leafID       // leaves with visible changes in batch, whether or not anyone watches
+	changedLeaves []leafID       // Merkle leaves in which batch makes client-visible changes, watched or not
 	lastSeq       kv.Moment      // sequence number of the last change in batch
 	sync          bool           // a task requested a sync, and there is unsynced data
 	done          []func(error)  // callbacks to run after the commit, and after its sync if sync is set
 	afterSync     []func(error)  // callbacks to run after a background sync
-	tx            Tx             // transaction of the step that is being applied
-	plan          writePlan      // operations of the step that is being applied
-	losses        int            // number of times that a leaf was found to have lost records
-	err           error          // error of the engine; the outcome of the commit may be unknown
+	tx            Tx             // transaction of the [Step] that is being applied
+	plan          writePlan      // engine operations of the [Step] that is being applied
+	losses        int            // number of times that a Merkle leaf was found to have lost records
+	err           error          // engine error; if set, the batch may or may not be stored
 
-	itemCounts     []*itemCount // item counts that the round has touched; changed ones go into batch
+	itemCounts     []*itemCount // collection item counts that were read or changed; changes go into batch
 	itemCountIndex map[kv.Slot]int
 	itemsSize      int // upper bound of the bytes that the changed item counts add to batch
 }
 
-// reset prepares r for the next round.
+// reset clears r so that it can be reused for the next batch of tasks.
 func (r *round) reset() {
 	r.written.reset()
 	r.batch.Reset()
@@ -128,8 +129,8 @@ func (r *round) reset() {
 	}
 }
 
-// applyTask runs one task and adds its changes to the batch. If the task fails without affecting the rest of
-// the round, it is completed immediately.
+// applyTask runs one task and adds its changes to the batch. If the task fails without affecting the other
+// tasks in the batch, its caller gets the error immediately.
 func (r *round) applyTask(t *task) {
 	wrote, err := r.runTask(t)
 	if err != nil && r.err == nil {
@@ -156,13 +157,13 @@ func (r *round) runTask(t *task) (wrote bool, err error) {
 	return r.applyStep(t.step)
 }
 
-// hasPending reports whether the round has anything to commit.
+// hasPending reports whether there are changes that have not been committed yet.
 func (r *round) hasPending() bool {
 	return r.batch.Len() > 0 || len(r.deltas) > 0 || r.itemsSize > 0 || r.s.index.unsaved
 }
 
-// loadSlot returns the record in slot, including the changes made earlier in this round. With repair it
-// bypasses the record cache, which would hide damage on disk.
+// loadSlot returns the record in slot, including changes by earlier tasks in the current batch. If repair is
+// set, it bypasses the record cache, which would hide damage on disk.
 func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	if known, ok := r.written.get(key); ok {
 		return known, nil
@@ -179,8 +180,9 @@ func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, err
 	return found, err
 }
 
-// recordWrite remembers the new state of a slot for later tasks of the round. It also tracks the target of a
-// hint record, or reports a local record to [Options.OnChange].
+// recordWrite remembers a record's new state, so that later tasks in the same batch see it. For a hint
+// record, it also notes the node that the record is held for. Any other record is reported to
+// [Options.OnChange].
 func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	r.written.put(key, state)
 	switch {
@@ -191,7 +193,8 @@ func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	}
 }
 
-// loadEntry returns an entry that is not a record, including the changes made earlier in this round.
+// loadEntry returns an engine entry other than a record, such as metadata. It includes changes by earlier
+// tasks in the current batch.
 func (r *round) loadEntry(at keys.Address, key []byte) (entryState, error) {
 	if known, ok := r.written.get(key); ok {
 		return known, nil
@@ -217,8 +220,8 @@ func (r *round) applyEntry(at keys.Address, apply func([]byte) ([]byte, error)) 
 	return true, r.putEntry(key, value, old.ref)
 }
 
-// putEntry stores value under key, or deletes the entry if value is nil. The entry must not be a record. old
-// refers to the parts of the previous value, which are deleted.
+// putEntry stores value under key, or deletes the entry if value is nil. The entry must not be a record. If
+// the previous value was large and split into parts, old locates those parts, which are deleted.
 func (r *round) putEntry(key, value []byte, old keys.Reference) error {
 	r.plan.reset()
 	next := r.plan.addMeta(key, value, old, r.s.opts.Random)
@@ -319,7 +322,7 @@ func (r *round) flush(sync bool) {
 	r.batch.Reset()
 }
 
-// finishRound commits the rest of the batch and completes the round's tasks, except those that wait for a
+// finishRound commits the rest of the batch and reports the result to its tasks, except those that wait for a
 // background sync.
 func (r *round) finishRound() {
 	if r.hasPending() {
@@ -338,9 +341,10 @@ func (r *round) finishRound() {
 	r.s.completeAll(r.done, r.err)
 }
 
-// handleCommitError handles a failed commit and returns the error for the affected tasks. It starts a new
-// session, because the round's writes may have reached other replicas without being stored here, and their
-// version numbers (dots) must not be issued again.
+// handleCommitError handles a failed commit and returns the error for the affected tasks.
+//
+// It starts a new [Store.Session], so that later writes use new vector clock actors. The failed writes may
+// have reached other replicas, so their version numbers (dots) must not be issued again.
 //
 // Unless the disk was merely full, it also stops all writes. After a failed sync, the operating system may
 // drop the pages that it could not write, and report the next sync as successful.
@@ -359,23 +363,24 @@ func (s *Store) handleCommitError(err error) error {
 	return err
 }
 
-// roundCache holds the entries that the current round has read or written, by storage key. Later tasks of the
-// round read them here, because the engine does not have the writes yet. The entries are large, so they live
-// in a slice that the next round reuses, rather than in a map.
+// roundCache holds the entries that the current round (one batch of write tasks) has read or written, by
+// storage key. Later tasks in the batch read them here, because the engine does not have the writes yet. The
+// entries are large, so they are kept in a reusable slice rather than in a map.
 type roundCache struct {
-	byHash        map[uint64]int // key hash to the index in list of the newest entry with that hash
+	byHash        map[uint64]int // maps a key hash to the index in list of the newest entry with that hash
 	list          []cachedEntry
 	hasDuplicates bool // a key was put twice, so a commit may contain several operations on it
 }
 
-// cachedEntry is the state of the entry under key in the current round.
+// cachedEntry is a storage key with the state of its entry in the batch that is being committed.
 type cachedEntry struct {
 	entryState
 	key  []byte
 	prev int // index of the previous entry with the same key hash, or -1
 }
 
-// maxRetainedEntries is the largest size of a roundCache whose memory is kept for the next round.
+// maxRetainedEntries is the largest number of entries for which a roundCache keeps its memory for the next
+// batch.
 const maxRetainedEntries = 512
 
 func newRoundCache() roundCache { return roundCache{byHash: make(map[uint64]int)} }
@@ -426,9 +431,9 @@ func (rs *roundCache) reset() {
 	rs.list, rs.hasDuplicates = rs.list[:0], false
 }
 
-// asyncSyncer decides whether a sync runs in the background. While most updates need no sync, it does, and
-// only the updates that requested it wait. Otherwise the commit goroutine syncs, and the updates that arrive
-// meanwhile form the next round. Only the commit goroutine uses an asyncSyncer.
+// asyncSyncer decides where a disk sync runs. While most updates need no sync, syncs run in the background,
+// and only the updates that requested one wait. Otherwise the commit goroutine syncs, and the updates that
+// arrive meanwhile are committed together next. Only the commit goroutine uses an asyncSyncer.
 type asyncSyncer struct {
 	engine         engine.Syncer // nil if the engine cannot sync in the background
 	unsyncedCredit int           // rises with each update that needs no sync, and falls with each update that does
@@ -440,7 +445,8 @@ type asyncSyncer struct {
 // goroutine.
 const maxUnsyncedCredit = 256
 
-// observeUpdate counts an update, and reports whether it requested a sync that should run in the background.
+// observeUpdate records whether an update requested a disk sync. It returns true if the update did and the
+// sync should run in the background.
 func (a *asyncSyncer) observeUpdate(sync bool) bool {
 	async := sync && a.engine != nil && a.unsyncedCredit > 0
 	if sync {

@@ -70,7 +70,7 @@ func TestFailedCommitOrSyncStopsWrites(t *testing.T) {
 	}
 }
 
-// Updates that are still queued when a round fails receive an error and are not applied.
+// Updates that are still queued when a commit fails must receive an error and must not be applied.
 func TestQueuedUpdatesOfAFailedStore(t *testing.T) {
 	disk, o := memory.New(), options(1)
 	o.BatchLen = 1
@@ -158,7 +158,8 @@ func TestWatermarkStopsAndResumesWrites(t *testing.T) {
 	}
 }
 
-// Stats notices freed space without a write. Other nodes check for space before they hand over their hints.
+// Stats must notice freed disk space even if nothing is written, because other nodes hold back their hints
+// until this node reports free space.
 func TestStatsNoticesFreedSpace(t *testing.T) {
 	free, now := uint64(1000), int64(0)
 	o := options(1)
@@ -307,8 +308,8 @@ func sameRecord(a, b kv.Record) bool {
 	return string(kv.AppendLocal(nil, a)) == string(kv.AppendLocal(nil, b))
 }
 
-// An engine may lose any subset of the unsynced commits. No such loss may leave a record that refers to a
-// missing value or part.
+// A crash may lose any subset of the unsynced commits. No such loss may leave a record that refers to
+// separately stored data (a large value, or a part of the record) that is missing.
 func TestNoLossLeavesDanglingReferences(t *testing.T) {
 	scenarios := map[string]func(s *storage.Store, mint func() vclock.Actor) error{
 		"a value larger than a transaction": func(s *storage.Store, mint func() vclock.Actor) error {
@@ -512,7 +513,7 @@ func TestBackgroundSyncFails(t *testing.T) {
 		mustSubmit(t, s, slot("plain"), false, put(mint, []byte("x"), replaceAll))
 		eng.err = errDisk
 		results := make(chan error, 2)
-		for _, name := range []string{"one", "two"} { // the second update waits for the following sync
+		for _, name := range []string{"one", "two"} { // the second update arrives during the first one's sync
 			go func() { results <- submit(s, slot(name), true, put(mint, []byte("x"), replaceAll)) }()
 			synctest.Wait()
 		}

@@ -19,9 +19,9 @@ func (s *Store) tryRepair(err error, from, to []byte) bool {
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
 
-// CheckFiles verifies some of the engine's files, if the engine supports that, so that each file is read once per
-// interval every. One goroutine must call it once a second. It calls lost for each Merkle leaf from which the
-// engine has lost records, no matter when the engine found the loss.
+// CheckFiles verifies the checksums of some of the engine's files, if the engine supports that. One goroutine
+// must call it once a second; each file is then read once per given interval. It calls the function lost for
+// each Merkle leaf from which the engine has lost records, no matter when the engine found the loss.
 func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error {
 	c, ok := s.engine.(engine.Checker)
 	if !ok {
@@ -46,8 +46,8 @@ func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf
 	return err
 }
 
-// emptyCache empties the record cache and the live indexes. While damage hid a record, a reader may have
-// cached an older version of it.
+// emptyCache empties the record cache and the in-memory indexes of collections. They may be stale: if disk
+// damage hid the newest version of a record, a reader may have cached an older one.
 func (s *Store) emptyCache() error {
 	return s.runTask(task{run: func(r *round) (bool, error) {
 		r.flush(false)
@@ -125,18 +125,19 @@ func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 	return false
 }
 
-// damagedPrefix starts the names of the metadata entries that mark a Merkle leaf as damaged. It is followed
-// by: partition u16, leaf u8. The mark is written in the commit that rebuilds the leaf, because afterwards
-// nothing else on disk reveals the damage, and a record that replaces a lost one may lack some of its
-// versions.
+// damagedPrefix begins the names of the metadata entries that mark a Merkle leaf as damaged. It is followed
+// by: partition u16, leaf u8.
+//
+// The mark is written in the commit that rebuilds the leaf. Afterwards it is the only sign on disk that the
+// leaf's records may lack versions that were lost.
 const damagedPrefix = "damaged/"
 
 func damagedAddress(partition uint16, leaf uint8) keys.Address {
 	return keys.Address{Space: keys.SpaceStore, Name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
 }
 
-// ScanDamagedLeaves calls fn for each leaf that is marked as damaged. A leaf is marked when it is rebuilt
-// from its readable records, and stays marked across restarts until [Store.TrustLeaf] is called.
+// ScanDamagedLeaves calls fn for each Merkle leaf that is marked as damaged. A leaf is marked when it is
+// rebuilt from its readable records, and stays marked across restarts until [Store.TrustLeaf] is called.
 func (s *Store) ScanDamagedLeaves(fn func(partition uint16, leaf uint8)) error {
 	from, to := keys.PrefixRange(append([]byte{byte(keys.SpaceStore)}, damagedPrefix...))
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
@@ -148,9 +149,9 @@ func (s *Store) ScanDamagedLeaves(fn func(partition uint16, leaf uint8)) error {
 	})
 }
 
-// TrustLeaf queues a task that removes the damage mark of a leaf. The task also deletes the leaf's records
-// that are still damaged, since no other replica had a replacement for them. If the task fails, the leaf is
-// still marked after a restart, which is harmless.
+// TrustLeaf queues a task that removes the damage mark from a Merkle leaf, after its repair from other
+// replicas. The task also deletes the leaf's records that are still damaged, since no replica had a
+// replacement for them. If the task fails, the leaf is still marked after a restart, which is harmless.
 func (s *Store) TrustLeaf(partition uint16, leaf uint8) error {
 	return s.queue.put(task{
 		run:  func(r *round) (bool, error) { return r.trustLeaf(partition, leaf) },
@@ -159,7 +160,7 @@ func (s *Store) TrustLeaf(partition uint16, leaf uint8) error {
 }
 
 func (r *round) trustLeaf(partition uint16, leaf uint8) (wrote bool, err error) {
-	r.flush(false) // make the trees and the engine reflect the same commits
+	r.flush(false) // commit the pending batch, so that the Merkle trees match the engine
 	found, d, err := r.s.readLeaf(partition, leaf, ignoreAddress)
 	if err != nil {
 		return false, err
@@ -174,14 +175,15 @@ func (r *round) trustLeaf(partition uint16, leaf uint8) (wrote bool, err error) 
 	return wrote || len(d.keys) > 0, err
 }
 
-// isMarkedDamaged reports whether a leaf is already marked as damaged.
+// isMarkedDamaged reports whether a Merkle leaf is already marked as having damaged or lost records.
 func (r *round) isMarkedDamaged(partition uint16, leaf uint8) (bool, error) {
 	at := damagedAddress(partition, leaf)
 	noted, err := r.loadEntry(at, at.Bytes())
 	return noted.payload != nil, err
 }
 
-// markDamaged adds a leaf's damage mark to the batch.
+// markDamaged adds to the batch the metadata entry that marks a Merkle leaf as having damaged or lost
+// records.
 func (r *round) markDamaged(partition uint16, leaf uint8) {
 	key := damagedAddress(partition, leaf).Bytes()
 	r.plan.reset()
@@ -190,9 +192,9 @@ func (r *round) markDamaged(partition uint16, leaf uint8) {
 	r.written.put(key, next)
 }
 
-// CheckValues reads the large values of a leaf's records, and calls lost for each one that is damaged or
-// missing. It returns the number of values checked. Damaged records are left to [Store.CheckLeaf]. It is safe
-// during writes.
+// CheckValues reads the large, separately stored values of the records in a Merkle leaf. It calls the
+// function lost for each value that is damaged or missing, and returns the number of values checked. Damaged
+// records are left to [Store.CheckLeaf]. It is safe during writes.
 func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (checked int, err error) {
 	if s.LeafEmpty(partition, leaf) {
 		return 0, nil
@@ -229,7 +231,8 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	if at := keys.ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
-		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden the value until the repair
+		// read again: a damaged block, now repaired, may have hidden the value
+		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {
 		return err == nil, err
@@ -237,7 +240,7 @@ func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	r, err := s.GetUncached(slot)
 	switch {
 	case errors.Is(err, ErrCorrupt):
-		return true, nil // a damaged record is repaired together with its values
+		return true, nil // the record itself is damaged, and its repair will restore its values
 	case err != nil:
 		return false, fmt.Errorf("value %v: %w", v.Dot, err)
 	}

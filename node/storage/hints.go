@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Missed records that a replica of a key missed a write to it.
+// Missed is a hint for hinted handoff: it records that another replica missed a write to a key.
 type Missed = hints.Missed
 
 var (
@@ -21,12 +21,13 @@ var (
 	_ hints.FallbackStore = (*Store)(nil)
 )
 
-// SubmitMissed queues a task that adds and then removes missed-write entries, without a sync. Each added
-// entry gets a new random Edition and overwrites any existing entry without reading it, because the lookup
-// would cost more than the write. An entry is removed only if its Edition still matches.
+// SubmitMissed queues an unsynced task that stores the hints in add and then deletes those in remove. A hint
+// notes that another replica missed a write.
 //
-// done receives, for each element of remove, whether the entry was removed; after an error that is unknown.
-// In other respects, done and the returned error behave as in [Store.Submit].
+// Each added hint gets a new random Edition and overwrites any existing one without reading it, because the
+// lookup would cost more than the write. A hint is deleted only if its Edition still matches. done receives,
+// for each element of remove, whether the hint was deleted; after an error that is unknown. In other
+// respects, done and the returned error behave as in [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
 		if err := keys.CheckKey(m.Key); err != nil {
@@ -39,7 +40,7 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 	if err := s.space.Admit(purposeOf(len(add) == 0)); err != nil {
 		return err
 	}
-	var removed []bool // last sequence number assigned; only the commit goroutine uses it
+	var removed []bool // set by run, and passed to done
 	return s.queue.put(task{
 		size: missedBytes * (len(add) + len(remove)), done: func(err error) { done(removed, err) },
 		run: func(r *round) (wrote bool, err error) {
@@ -49,11 +50,11 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 	})
 }
 
-// missedBytes estimates the queue space that one missed-write entry takes.
+// missedBytes estimates how many bytes of the write queue one hint ([Missed]) takes.
 const missedBytes = 128
 
-// applyMissed adds and removes missed-write entries in the round. removed tells which elements of remove were
-// deleted.
+// applyMissed stores the hints in add and deletes those in remove, as part of the current batch. The result
+// removed tells which elements of remove were deleted.
 func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, err error) {
 	for _, m := range add {
 		m.Edition = r.s.opts.Random()
@@ -72,8 +73,8 @@ func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, e
 	return wrote, removed, nil
 }
 
-// removeMissed removes the missed-write entry m if its Edition is unchanged. It also removes a damaged entry,
-// which cannot be replayed.
+// removeMissed deletes the hint m, unless it has been rewritten since it was read and so has another Edition.
+// It also deletes a damaged hint, which cannot be replayed.
 func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	at := missedAddress(m)
 	key := at.Bytes()
@@ -85,7 +86,8 @@ func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	return true, r.putEntry(key, nil, keys.Reference{})
 }
 
-// loadMissed returns the missed-write entry at an address, or the zero value if there is none.
+// loadMissed returns the hint about a missed write that is stored at an address, or the zero value if there
+// is none.
 func (r *round) loadMissed(at keys.Address, key []byte) (Missed, error) {
 	found, err := r.loadEntry(at, key)
 	if err != nil || found.payload == nil {
@@ -109,8 +111,8 @@ func decodeMissed(payload []byte) (Missed, error) {
 	return m, nil
 }
 
-// ScanMissed calls fn with every write that target has missed, ordered by partition, leaf and key. It gives
-// the same guarantees as [Store.ScanPartition].
+// ScanMissed calls fn with the hint for every write that the node target has missed, ordered by partition,
+// Merkle leaf and key. It gives the same guarantees as [Store.ScanPartition].
 func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
 	from, to := keys.TargetRange(keys.SpaceMissed, target)
 	return scanEntries(s, from, to, decodeMissed, func(at keys.Address, m Missed) error {
@@ -123,8 +125,8 @@ func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
 // regardless of the number of entries.
 func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceMissed) }
 
-// HintTargets returns the sorted ids of the nodes for which the store holds hint records, excluding
-// [kv.Quarantine]. It needs one seek per node, regardless of the number of records.
+// HintTargets returns the sorted ids of the nodes for which the store holds records for hinted handoff. It
+// omits the pseudo-node [kv.Quarantine]. It needs one seek per node, regardless of the number of records.
 func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceHint) }
 
 // DropHint queues an unsynced update that deletes the hint record in slot, but only if it still has the given
@@ -136,9 +138,9 @@ func (s *Store) DropHint(slot kv.Slot, digest uint64, done func(error)) error {
 	}})
 }
 
-// FallbackTargets returns the sorted ids of the nodes for which the store may hold hint records, excluding
-// [kv.Quarantine]. It can include nodes whose records have all been deleted. It does not read the disk. The
-// caller must not modify the slice.
+// FallbackTargets returns the sorted ids of the nodes for which the store may hold records for hinted
+// handoff. It omits the pseudo-node [kv.Quarantine], and can include nodes whose records have all been
+// deleted. It does not read the disk. The caller must not modify the slice.
 func (s *Store) FallbackTargets() []kv.NodeID { return *s.targets.Load() }
 
 // loadTargets initializes the list of nodes for which the store holds hint records.
@@ -148,8 +150,8 @@ func (s *Store) loadTargets() error {
 	return err
 }
 
-// noteTarget adds a node to the list of hint targets. The commit goroutine calls it before it commits a hint
-// record for that node.
+// noteTarget adds a node to the list of nodes for which the store holds hint records. The commit goroutine
+// calls it before it commits a hint record for that node.
 func (s *Store) noteTarget(id kv.NodeID) {
 	old := *s.targets.Load()
 	at, known := slices.BinarySearch(old, id)
@@ -197,8 +199,8 @@ func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) e
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
-// ScanFallback is like [Store.ScanHints] for one partition, and also passes each record's digest. Unless after is
-// zero, it starts after that key.
+// ScanFallback is like [Store.ScanHints] for one partition, and also passes each record's digest. The scan
+// resumes after the key given by the argument after, or starts at the beginning if that is zero.
 func (s *Store) ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
 	first, _ := keys.TargetRange(keys.SpaceHint, target)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))

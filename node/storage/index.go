@@ -13,16 +13,17 @@ import (
 // last. Entries have no payload, so overwriting a record does not touch the index. [indexer] builds the index
 // if it is missing.
 
-// ListEntry describes a key for which the node has a local record or local items.
+// ListEntry is one key in the result of [Store.List]: a key for which this node stores a record or collection
+// items.
 type ListEntry struct {
 	Slot    kv.Slot
-	Record  kv.Record // main record; absent if the key has only items, or if the disk lost the record
+	Record  kv.Record // the key's own record; absent if it has only collection items, or the disk lost it
 	Digest  uint64    // digest of Record
-	Damaged bool      // the main record cannot be read
+	Damaged bool      // the key's own record cannot be read
 	Items   []Collection
 }
 
-// Collection summarizes the node's items of one kind under a key.
+// Collection summarizes the items that this node stores for one collection, such as the members of a set.
 type Collection struct {
 	kv.Items
 
@@ -30,8 +31,9 @@ type Collection struct {
 }
 
 // List returns up to limit keys of a bucket in bytewise order. It lists only names that begin with prefix and
-// sort after the name after. more reports whether further keys follow. A key that is created or removed
-// during the call may be missed. While the key index is being built, the error is an [IndexError].
+// are greater than the argument after. The result more reports whether further keys follow. A key that is
+// created or removed during the call may be missed. While the key index is being built, the error is an
+// [IndexError].
 func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEntry, more bool, err error) {
 	if err := keys.CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
 		return nil, false, err
@@ -53,8 +55,8 @@ func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEnt
 	return entries, more, nil
 }
 
-// scanIndex returns the key index entries of the first limit matching names. The entries of one name are
-// adjacent.
+// scanIndex reads the key index for [Store.List], and returns the entries of up to limit key names. A name
+// can have several entries, which are adjacent.
 func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
 	from, to := keys.IndexRange(bucket, prefix, after)
 	names := 0
@@ -105,12 +107,12 @@ func (s *Store) appendListEntry(entries *[]ListEntry, entry kv.Slot) error {
 	return nil
 }
 
-// removeStaleIndexEntry queues the removal of an index entry whose record is missing. That happens when a
-// crash loses only the record, or when the record was damaged and its leaf has been rebuilt. The entry stays
-// as long as damage merely hides the record. If the removal fails, the next listing tries again.
+// removeStaleIndexEntry queues the removal of a key index entry whose record is missing. That happens when a
+// crash loses only the record, or when a damaged record was dropped from its Merkle leaf. The entry is kept
+// while the record may merely be hidden by disk damage. If the removal fails, the next listing tries again.
 func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	_ = s.queue.put(task{done: func(error) {}, run: func(r *round) (bool, error) {
-		r.flush(false) // make the trees and the engine reflect the same commits
+		r.flush(false) // commit the pending batch, so that the Merkle trees match the engine
 		found, err := r.loadSlot(own, keys.SlotAddress(own).Bytes(), true)
 		if err != nil || !found.record.Absent() || s.checkLeaf(own.Partition, own.Key.Leaf()) != nil {
 			return false, nil //nolint:nilerr // a reader of the record will get the error
@@ -129,8 +131,8 @@ func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 		if slot.Key.Kind == kv.ItemZSet {
 			p.addScoreChange(slot, old.record, next.record)
 		}
-	// Delete the entry even if there was no record: a crash may have lost the record's creation, or an
-	// earlier deletion of the entry.
+	// Delete the index entry even if no record existed before. A crash may have left an entry without a
+	// record, by losing either the record's creation or the entry's deletion.
 	case !is:
 		p.entry = append(p.entry, engine.Op{Key: keys.IndexAddress(slot).Bytes(), Delete: true})
 	case !was:

@@ -285,7 +285,8 @@ func awaitIndex(tb testing.TB, s *storage.Store) {
 			}
 			return
 		}
-		mustSubmit(tb, s, slotOf(kv.Key{Bucket: "b", Name: "a"}), false, noChange) // wait for one round of the commit goroutine
+		// an empty update waits for everything queued before it
+		mustSubmit(tb, s, slotOf(kv.Key{Bucket: "b", Name: "a"}), false, noChange)
 	}
 }
 
@@ -326,7 +327,7 @@ func TestMissingIndexIsBuilt(t *testing.T) {
 		dropIndex(t, disk, true)
 		for round := range 3 {
 			s = open(t, disk, options(seed))
-			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // in later rounds the index may be complete
+			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // after the first iteration, the index may be complete
 				t.Error("List succeeded without an index")
 			}
 			l, results := workload{s: s, random: random, mint: mint}, make(chan error, 1)

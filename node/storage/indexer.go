@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// One step of the indexer indexes about indexStepRecords records, or deletes up to wipeStepEntries old
-	// entries. Writes wait during a step.
+	// One step of rebuilding the key index either indexes about indexStepRecords records, or deletes up to
+	// wipeStepEntries stale entries. Writes wait during a step.
 	indexStepRecords = 256
 	wipeStepEntries  = 1024
 	// stepsPerMark is the number of steps after which the indexer saves its progress. At most that many steps
@@ -39,15 +39,16 @@ func (e *IndexError) Error() string {
 type indexPhase uint8
 
 const (
-	indexStale    indexPhase = 0 // the existing entries must be deleted
-	indexBuilding indexPhase = 1 // the leaves before indexMark.next are indexed
+	indexStale    indexPhase = 0 // the index is out of date, and its entries must be deleted first
+	indexBuilding indexPhase = 1 // being rebuilt; the Merkle leaves before indexMark.next are done
 	indexComplete indexPhase = 2
 )
 
-// indexMark is the stored state of the key index. A release without an index increments the store's start
-// count but not the count in the mark, so the next release with an index can tell that the index is stale.
+// indexMark is the stored state of the key index. It includes a copy of the count of how often the store was
+// opened. An old release that does not maintain the index increments that count but not the copy, so a
+// mismatch shows that the index is stale.
 type indexMark struct {
-	starts uint64 // number of the last start that maintained the index
+	starts uint64 // value of [Store.Starts] when the index was last maintained
 	phase  indexPhase
 	next   leafID
 }
@@ -85,7 +86,7 @@ type indexer struct {
 
 	// Only the commit goroutine uses the following fields.
 	mark    indexMark
-	unsaved bool   // the next transaction must write mark
+	unsaved bool   // mark has changed, and the next transaction must store it
 	wiped   []byte // last storage key deleted from the stale index
 	steps   int
 }
@@ -98,8 +99,9 @@ func (x *indexer) readyError() error {
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// loadMark reads the stored state of the index, and treats the index as stale unless the previous start
-// maintained it. It returns the operation that saves the state with the new start count.
+// loadMark reads the stored state of the key index. It treats the index as stale unless the previous run of
+// the store maintained it. It returns the operation that saves the state for this run, whose number is the
+// argument starts.
 func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
@@ -115,8 +117,8 @@ func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	return m.writeOp(), nil
 }
 
-// invalidate marks the index as stale and wakes the indexer. The next transaction of any kind saves the mark.
-// Only the commit goroutine may call invalidate, once that goroutine runs.
+// invalidate marks the key index as stale and wakes the indexer to rebuild it. The next transaction saves
+// that state. Once the commit goroutine has started, only that goroutine may call invalidate.
 func (x *indexer) invalidate() {
 	x.ready.Store(false)
 	x.done.Store(0)
@@ -127,8 +129,8 @@ func (x *indexer) invalidate() {
 	}
 }
 
-// requestRebuild makes the index unavailable and queues its invalidation. Readers call it when they find a
-// damaged entry.
+// requestRebuild makes the key index unavailable and queues a task that triggers its rebuild. Readers call it
+// when they find a damaged index entry.
 func (x *indexer) requestRebuild() {
 	x.ready.Store(false)
 	_ = x.s.queue.put(task{done: func(error) {}, run: func(*round) (bool, error) {
@@ -145,7 +147,7 @@ func (x *indexer) open() error {
 	for x.total.Load() <= maxIndexedOnOpen && x.mark.phase != indexComplete {
 		err := x.runStep(r)
 		if errors.Is(err, ErrDiskFull) {
-			break // the background goroutine continues once space is free
+			break // the background goroutine resumes the build once there is disk space
 		}
 		if err != nil {
 			return err
@@ -180,7 +182,7 @@ func (x *indexer) start() {
 	})
 }
 
-// submitStep runs one step of the build in the commit goroutine and waits for it.
+// submitStep runs one step of building the key index in the commit goroutine, and waits for it.
 func (x *indexer) submitStep() error {
 	if err := x.s.space.Admit(watermark.ForRecords); err != nil {
 		return err
@@ -188,8 +190,8 @@ func (x *indexer) submitStep() error {
 	return x.s.runTask(task{run: func(r *round) (bool, error) { return true, x.runStep(r) }})
 }
 
-// runStep deletes some stale entries or indexes some records, and commits the result. If it fails, the next
-// step repeats the work.
+// runStep performs and commits one step of rebuilding the key index: it deletes some stale entries or indexes
+// some records. If it fails, the next step repeats the work.
 func (x *indexer) runStep(r *round) error {
 	m := &x.mark
 	switch m.phase {
@@ -206,7 +208,7 @@ func (x *indexer) runStep(r *round) error {
 		}
 		x.steps++
 		saves := !more || x.steps%stepsPerMark == 0
-		if r.flush(saves); r.err != nil { // the entries must be durable before the mark that covers them
+		if r.flush(saves); r.err != nil { // index entries must be durable before the progress is saved
 			return r.err
 		}
 		x.done.Add(records)
@@ -256,10 +258,10 @@ func (r *round) wipeIndex() (left bool, err error) {
 	return n == wipeStepEntries, r.err
 }
 
-// reindexLeaves rebuilds the key index entries for the leaves from first to last. It does not delete the
-// entries of missing records; [Store.removeStaleIndexEntry] does.
+// reindexLeaves rebuilds the key index entries for the records in the Merkle leaves [first, last]. It does
+// not delete the entries of missing records; [Store.removeStaleIndexEntry] does.
 func (r *round) reindexLeaves(first, last leafID) error {
-	if r.flush(false); r.err != nil { // the scans below must see this round's writes
+	if r.flush(false); r.err != nil { // commit first, so that the scans below see the pending writes
 		return r.err
 	}
 	found, err := r.s.computeIndex(first, last)
@@ -299,7 +301,8 @@ type indexEntry struct {
 	op   engine.Op
 }
 
-// computeIndex derives the index contents from the records in the leaves from first to last.
+// computeIndex returns the key index entries and item counts that the records in the Merkle leaves [first,
+// last] should have.
 func (s *Store) computeIndex(first, last leafID) (found indexContents, err error) {
 	from, to := leavesRange(keys.SpaceRecord, first, last)
 	_, err = scanReadable(s, from, to, decodeDigested, func(at keys.Address, d digestedRecord) error {
@@ -322,8 +325,8 @@ func (s *Store) computeIndex(first, last leafID) (found indexContents, err error
 	return found, err
 }
 
-// CheckIndex verifies that the key index covers the records of a leaf, and reindexes the leaf if it does not.
-// The commit goroutine must not call it.
+// CheckIndex verifies that the key index has entries for all records in a Merkle leaf, and reindexes the leaf
+// if it does not. The commit goroutine must not call it.
 func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	id := leafID{partition, leaf}
 	want, err := s.computeIndex(id, id)
@@ -371,8 +374,9 @@ func (r *round) setItemCount(x itemCount) {
 	r.addItemCount(&x)
 }
 
-// journalLeaf lists the leaf of slot in the next journal entry, without changing its digest. The index
-// entries being written derive from records that a crash may lose, and recovery must then reindex the leaf.
+// journalLeaf records in the recovery [journal] that slot's Merkle leaf was touched, without changing the
+// leaf's digest. This makes crash recovery reindex the leaf. That is needed because a crash may lose the
+// records from which the new index entries were derived.
 func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {
@@ -380,8 +384,8 @@ func (r *round) journalLeaf(slot kv.Slot) {
 	}
 }
 
-// leavesRange returns the key range of the leaves from first to last, in a space whose keys begin with
-// partition and leaf.
+// leavesRange returns the storage key range of the Merkle leaves [first, last]. The keys of the space s must
+// begin with the partition and the leaf.
 func leavesRange(s keys.Space, first, last leafID) (from, to []byte) {
 	key := func(id leafID) []byte {
 		return append(binary.BigEndian.AppendUint16([]byte{byte(s)}, id.partition), id.leaf)

@@ -29,11 +29,12 @@ func decodeItems(payload []byte) (kv.Items, error) {
 	return i, nil
 }
 
-// itemsOf returns the contribution of one item to the summary of its collection.
+// itemsOf returns what one item, such as a set member, adds to the counts and digest of its collection.
 func itemsOf(r entryState) kv.Items { return kv.ItemsOf(r.record, r.digest) }
 
-// ItemsOf returns a summary of the node's items of one kind under a key. own is the slot of the key's main
-// record. While the key index is being built, the error is an [IndexError].
+// ItemsOf returns the counts and digest of the items that this node stores for one collection, such as a set.
+// The argument own locates the collection's key, and kind is its type. While the key index is being built,
+// the error is an [IndexError].
 func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	if err := s.index.readyError(); err != nil {
 		return kv.Items{}, err
@@ -46,8 +47,9 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	return decodeItems(payload)
 }
 
-// KindsOf returns the subset of kinds for which the key in slot own may have items. For most keys that is
-// none. It does not read the disk. While the key index is being built, the error is an [IndexError].
+// KindsOf returns those of the given collection types (set, hash and so on) for which a key may have items.
+// The argument own locates the key. For most keys the result is empty. It does not read the disk. While the
+// key index is being built, the error is an [IndexError].
 func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, err error) {
 	if err := s.index.readyError(); err != nil {
 		return nil, err
@@ -67,30 +69,32 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 	return found, nil
 }
 
-// itemsChange is a change to the summary of one collection.
+// itemsChange is a change to the stored item counts and digest of one collection.
 type itemsChange struct {
-	slot  kv.Slot // slot of the collection; its key has no item name
+	slot  kv.Slot // partition and key of the collection, without an item name
 	delta kv.Items
 }
 
-// appendItems appends to dst the change that results from replacing the item in slot.
+// appendItems appends to dst the change in a collection's item counts that results from replacing the item in
+// slot.
 func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsChange {
 	slot = keys.ItemsAddress(slot).Slot
 	by := kv.Replaced(old, next)
-	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // the items of one step nearly always share a collection
+	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // consecutive items nearly always belong to the same collection
 		dst[last].delta = dst[last].delta.Plus(by)
 		return dst
 	}
 	return append(dst, itemsChange{slot, by})
 }
 
-// itemCount is the summary of one collection, including the changes of the current round.
+// itemCount holds the item counts and digest of one collection, including the changes in the batch that is
+// being committed.
 type itemCount struct {
 	kv.Items
 
-	slot    kv.Slot // slot of the collection; its key has no item name
-	stored  bool    // the engine has an entry for the collection
-	changed bool    // the entry must be rewritten
+	slot    kv.Slot // partition and key of the collection, without an item name
+	stored  bool    // the engine already has a stored count for the collection
+	changed bool    // the count has changed and must be written to the engine
 }
 
 // itemCountBytes is an upper bound of the bytes that an item count and its index entry add to a batch,
@@ -100,12 +104,13 @@ const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItems
 // itemsSize returns an upper bound of the bytes that the item counts for changes add to a batch.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		n += itemCountBytes + 3*c.slot.Key.Size() // the key occurs twice, and escaping may double its size in the index
+		n += itemCountBytes + 3*c.slot.Key.Size() // one copy of the key for the count, and up to two for the escaped index key
 	}
 	return n
 }
 
-// countItems applies changes to the round's item counts. Each count is written only once per transaction.
+// countItems applies changes to the in-memory item counts of collections. Each count is written to the engine
+// only once per transaction, however often it changes.
 func (r *round) countItems(changes []itemsChange) {
 	r.itemsSize += itemsSize(changes)
 	for _, c := range changes {
@@ -120,7 +125,8 @@ func (r *round) countItems(changes []itemsChange) {
 	}
 }
 
-// itemCountFor returns the round's item count for a collection, and loads it on first use.
+// itemCountFor returns a collection's item count including the uncommitted changes. It loads the stored count
+// on the first use in a batch.
 func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	if i, ok := r.itemCountIndex[slot]; ok {
 		return r.itemCounts[i]
@@ -173,15 +179,16 @@ func (r *round) writeItemCounts() {
 	}
 }
 
-// ScanItems calls fn with the items of a collection in name order, starting at first. own is the slot of the
-// key's main record. It gives the same guarantees as [Store.ScanPartition].
+// ScanItems calls fn with the items of a collection in name order, skipping the names that sort before the
+// argument first. The argument own locates the collection's key. It gives the same guarantees as
+// [Store.ScanPartition].
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
 	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
 }
 
-// AnyItem returns the name of the item of a collection that a random number selects, or "" if there are no
-// items. Removed items whose tombstone still exists can be selected too.
+// AnyItem uses the given random number to pick an item of a collection, and returns its name, or "" if the
+// collection is empty. It may pick a removed item whose tombstone still exists.
 func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name string, err error) {
 	items, err := s.ItemsOf(own, kind)
 	if err != nil || items.Records == 0 {
@@ -207,10 +214,11 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 }
 
 const (
-	// manyRemoved is the number of removed items at which a live (in-memory) index of a collection pays off.
+	// manyRemoved is the number of tombstones in a collection at which an in-memory index of the remaining
+	// items pays off.
 	manyRemoved = 128
-	// longWalk is the number of items above which finding a position with a live index is cheaper than
-	// scanning to it.
+	// longWalk is the number of collection items above which an in-memory index finds a position more cheaply
+	// than a scan on disk.
 	longWalk = 1024
 )
 
@@ -235,20 +243,21 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 // index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // returns 0 if some items have expired
+	shown, _ := items.Count(since) // 0 if some items have expired, so that all count as removed
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
-// LiveItems returns the names of up to limit items in order, starting at first. It omits removed items and
-// items last written before since. If ok is false, the caller must use [Store.ScanItems]: either few items
-// are removed, or there is no memory for an index.
+// LiveItems returns the names of up to limit items of a collection in sorted order, from an in-memory index.
+// It omits names that sort before the argument first, removed items, and items last written before the time
+// since. If ok is false, the caller must use [Store.ScanItems]: either too few items are removed to justify
+// an index, or there is no memory for one.
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
 	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *liveindex.Index) { names = x.Names(first, limit) })
 	return names, ok
 }
 
 // AnyLiveItem is like [Store.AnyItem], but in a large collection it skips removed items and items last
-// written before since.
+// written before the given cutoff time.
 func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
 	choose := func(x *liveindex.Index) { name = x.PickName(random) }
 	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {
@@ -270,9 +279,9 @@ type Item struct {
 	Record kv.Record
 }
 
-// SmallCollection returns all items of a collection in name order. own is the slot of the key's main record.
-// ok is false if the collection is too large, or if the result might be incomplete. Unless scan is set, the
-// items are read only from the cache. The Mine field of the returned records is zero.
+// SmallCollection returns all items of a collection in name order. The argument own locates the collection's
+// key. ok is false if the collection is too large, or if the result might be incomplete. Unless scan is set,
+// the items are read only from the cache. The returned records lack their replica-local part ([kv.Mine]).
 func (s *Store) SmallCollection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
 	summary, err := s.ItemsOf(own, kind)
 	if err != nil || summary.Records > MaxSmallCollection {
@@ -295,8 +304,8 @@ func (s *Store) SmallCollection(own kv.Slot, kind kv.ItemKind, scan bool) (items
 	return s.scanCollection(own, kind, summary, key)
 }
 
-// scanCollection reads a small collection from the engine, checks it against summary, and caches it under
-// key.
+// scanCollection reads a small collection from the engine, checks its items against the stored count and
+// digest in summary, and caches them under key.
 func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, key []byte) (items []Item, ok bool) {
 	var found kv.Items
 	encoded := binary.AppendUvarint(binary.BigEndian.AppendUint64(nil, summary.Sum), summary.Records)
@@ -330,8 +339,8 @@ func collectionKey(own kv.Slot, kind kv.ItemKind) []byte {
 	return key
 }
 
-// decodeCollection decodes a cached collection. ok is false if the collection does not match summary and is
-// therefore stale.
+// decodeCollection decodes a cached collection. ok is false if the cached copy is stale, that is, if it does
+// not match the collection's current digest in summary.
 func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	rd := wire.NewReader(b)
 	if rd.Uint64() != summary.Sum || rd.Uvarint() != summary.Records {
@@ -349,9 +358,9 @@ func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	return items, rd.Close() == nil
 }
 
-// HasItems reports whether the store has an item of the given kind under key whose name begins with prefix.
-// It considers local, hint and quarantined records, includes this step's changes, and also counts damaged
-// items.
+// HasItems reports whether key has a collection item, such as a set member, of the given kind and with the
+// given name prefix. It searches this node's own records, those held for other nodes, and quarantined ones.
+// It includes damaged items and the transaction's own changes.
 func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error) {
 	for i := range tx.slots {
 		x := &tx.slots[i]
@@ -380,8 +389,9 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 	return false, nil
 }
 
-// mayHaveHints reports whether the store may have hint records for target in a partition. Usually it has
-// none, and this one lookup saves many. For target 0, the local records, it returns true without a lookup.
+// mayHaveHints reports whether the store may hold hint records for the node target in a partition. Usually it
+// has none, and this one lookup saves a lookup for each key. Target 0 means this node's own records, and
+// always gives true.
 func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	if target == 0 {
 		return true, nil
@@ -403,8 +413,8 @@ func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 
 var errFound = errors.New("found")
 
-// hasRecord reports whether a record exists whose storage key begins with prefix, taking into account the
-// changes of this step and its round.
+// hasRecord reports whether a record exists whose storage key begins with prefix. It includes the uncommitted
+// changes of this transaction and of earlier ones in the same batch.
 func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	for _, written := range tx.round.written.list {
 		if bytes.HasPrefix(written.key, prefix) && tx.recordExists(written.key, false) {
@@ -424,8 +434,8 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	return false, err
 }
 
-// recordExists reports whether a record exists after the changes of this step and its round. It returns
-// ifUntouched if neither has touched the record.
+// recordExists reports whether a record exists after the uncommitted changes of this transaction and of
+// earlier ones in the same batch. It returns ifUntouched if none of them has touched the record.
 func (tx *Tx) recordExists(key []byte, ifUntouched bool) bool {
 	if i := tx.findKey(key); i >= 0 && tx.slots[i].isKnown() {
 		return !tx.slots[i].currentRecord().Absent()

@@ -54,7 +54,7 @@ func TestSmallCollection(t *testing.T) {
 			}
 		}
 	}
-	if kept > 60 { // without a scan, only an empty collection can be returned after a change
+	if kept > 60 { // after a change, only an empty collection can be returned without a scan
 		t.Errorf("a stale cached collection was returned: %d results without a scan", kept)
 	}
 }
@@ -110,7 +110,8 @@ func (s *itemModel) step(tx *storage.Tx) error {
 	return nil
 }
 
-// HasItems sees items from earlier commits, from earlier steps of the same round, and from the step itself.
+// HasItems must see collection items from earlier commits, from earlier transactions in the same uncommitted
+// batch, and from its own transaction.
 func TestHasItems(t *testing.T) {
 	for seed := range trials.Of(200) {
 		s := open(t, memory.New(), options(1))
@@ -147,8 +148,8 @@ func (e *scanCounter) Scan(from, to []byte, fn func(key, value []byte) error) er
 	})
 }
 
-// A live index matches the records despite changes during and after its construction, and reads that use it
-// do not scan.
+// The in-memory index of a collection must match the records, despite writes during and after its
+// construction. Reads that use it must not scan the engine.
 func TestLiveIndex(t *testing.T) {
 	eng := &scanCounter{Engine: memory.New().Open()}
 	s, err := storage.Open(eng, options(1))

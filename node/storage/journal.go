@@ -23,7 +23,7 @@ import (
 //
 // Only the commit goroutine uses the journal.
 type journal struct {
-	first, next    uint64 // the entries that may exist are numbered first to next-1
+	first, next    uint64 // the journal entries on disk have numbers in [first, next)
 	entries, bytes int    // number and size of the entries written since the last checkpoint began
 	checkpoint     *checkpoint
 	damagedKeys    [][]byte // storage keys of damaged entries, which the next checkpoint deletes
@@ -39,10 +39,10 @@ type journal struct {
 // The trees can be recovered after a crash at any stage, because each page names the last entry that it
 // covers, and no entry is deleted until all pages are durable.
 type checkpoint struct {
-	lastEntry uint64 // number of the last journal entry that the pages cover
+	lastEntry uint64 // number of the last journal entry that the checkpointed trees include
 	trees     []frozenTree
 	stage     checkpointStage
-	requested checkpointStage // stage that a requested background sync will advance to
+	requested checkpointStage // stage to enter when the requested background sync finishes
 }
 
 // checkpointStage is the next action of a checkpoint.
@@ -55,22 +55,24 @@ const (
 	deleteEntries
 )
 
-// The work that a checkpoint adds to one round: at least checkpointBytes of pages, or up to checkpointDeletes
-// deletions of journal entries.
+// These limit how much checkpoint work is added to one batch of writes: about checkpointBytes of Merkle trees
+// (more for a large batch), or up to checkpointDeletes deletions of journal entries.
 const (
 	checkpointBytes   = 32 << 10
 	checkpointDeletes = 64
 )
 
-// pageBudget returns how many bytes of pages to add to a batch of the given size, if a transaction holds
-// limit bytes. The budget grows with the batch, up to half a transaction. The last page may exceed it.
+// pageBudget returns how many bytes of checkpointed Merkle trees (pages) to add to a batch of the given size.
+// limit is the maximum size of a transaction. The budget grows with the batch, up to half a transaction. The
+// last page may exceed it.
 func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
-// maxEntryDeltas limits the number of deltas in one journal entry. The deltas of one step are never split,
-// and may exceed it.
+// maxEntryDeltas limits the number of Merkle tree changes in one journal entry. The changes of one atomic
+// [Step] are never split, and may exceed it.
 const maxEntryDeltas = 8 << 10
 
-// journalMarkAddress locates the journal mark: the number of the last entry that all pages cover.
+// journalMarkAddress is where the store saves the journal mark: the number of the last journal entry that all
+// checkpointed Merkle trees include.
 var journalMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "trees"}
 
 // deltasSize returns an upper bound of the bytes that a journal entry with n deltas adds to a batch.
@@ -101,8 +103,8 @@ func (j *journal) needsCheckpoint(o *Options) bool {
 	return j.entries >= o.JournalLen || j.bytes >= o.JournalBytes
 }
 
-// maybeCheckpoint runs after each round. It begins a checkpoint if one is due, and arranges the sync that a
-// running checkpoint is waiting for.
+// maybeCheckpoint runs after each batch of writes. It begins a checkpoint of the Merkle trees if one is due,
+// and arranges the disk sync that a running checkpoint is waiting for.
 func (s *Store) maybeCheckpoint() {
 	if s.counts.failed.Load() {
 		return
@@ -115,7 +117,7 @@ func (s *Store) maybeCheckpoint() {
 	}
 }
 
-// checkpointAll runs checkpoints to completion until the journal is empty.
+// checkpointAll writes the Merkle trees to disk, repeating until their journal of changes is empty.
 func (s *Store) checkpointAll() error {
 	for {
 		r := round{s: s}
@@ -150,7 +152,8 @@ func (s *Store) finalCheckpoint() error {
 	return err
 }
 
-// beginCheckpoint freezes the changed trees for a new checkpoint. It must be called between two rounds.
+// beginCheckpoint takes snapshots of the changed Merkle trees for a new checkpoint. It must be called between
+// two batches of writes.
 func (s *Store) beginCheckpoint() {
 	j := &s.journal
 	j.checkpoint = &checkpoint{lastEntry: j.next - 1, trees: s.trees.freezeDirty()}
@@ -169,7 +172,7 @@ func (s *Store) syncCheckpoint(c *checkpoint) {
 	case s.asyncSync.engine == nil:
 		r := round{s: s}
 		if r.flush(true); r.err != nil {
-			_ = s.handleCommitError(r.err) // later writes receive the error
+			_ = s.handleCommitError(r.err) // no caller waits here; later writes will report the failure
 			return
 		}
 		c.stage = next
@@ -200,8 +203,8 @@ func (r *round) advanceCheckpoint() {
 	}
 }
 
-// addPages adds some of the checkpoint's pages to the batch. The caller must call done once they are
-// committed.
+// addPages adds writes for some of the checkpoint's Merkle trees (pages) to the batch. The caller must call
+// done once they are committed.
 func (r *round) addPages(c *checkpoint) (done func()) {
 	var pages []engine.Op
 	for n, limit := 0, pageBudget(r.batch.Size(), r.s.engine.MaxBatch()); n < limit && len(pages) < len(c.trees); {
@@ -217,8 +220,9 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 	}
 }
 
-// deleteEntries adds to the batch the new journal mark and the deletion of some entries that the pages cover.
-// The caller must call done once the batch is committed.
+// deleteEntries adds to the batch the deletion of some journal entries that the checkpoint has made obsolete.
+// It also stores the number of the last obsolete entry (the journal mark). The caller must call done once the
+// batch is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()
@@ -246,8 +250,8 @@ type frozenTree struct {
 	leaves *merkle.Tree
 }
 
-// pageOp returns the operation that writes the tree as a page. A page holds the number of the last journal
-// entry that it covers, followed by the tree.
+// pageOp returns the operation that writes the Merkle tree for a checkpoint. The stored value, called a page,
+// holds the number of the last journal entry that the tree includes, followed by the tree.
 func (f frozenTree) pageOp(lastEntry uint64) engine.Op {
 	key := keys.PageAddress(f.id).Bytes()
 	envelope := binary.AppendUvarint(keys.NewEnvelope(4<<10), lastEntry)

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// The checkpoint pages that one round adds fit into one transaction, whatever the size of the round's batch.
+// The Merkle trees that a checkpoint adds to a batch of writes must fit into one transaction, whatever the
+// size of that batch.
 func TestPagesFit(t *testing.T) {
 	full := new(merkle.Tree)
 	for i := range full {

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// leafSet holds one leaf of each Merkle tree of a partition, keyed by the tree's n_max. Empty leaves are
-// omitted.
+// leafSet holds the same leaf from each Merkle tree of a partition. A partition has one tree per replication
+// factor (n_max), which is the map's key. Empty leaves are omitted.
 type leafSet map[uint8]merkle.Leaf
 
 // digestedRecord is a record together with the canonical encoding from which its digest is computed.
@@ -45,15 +45,17 @@ func (s *Store) ScanLeaf(partition uint16, leaf uint8, fn func(key kv.Key, r kv.
 	return s.ScanLeaves(partition, leaf, leaf, kv.Key{}, fn)
 }
 
-// ScanLeaves is like [Store.ScanLeaf] for the leaves from first to last. Unless after is zero, the scan
-// starts after that key, which must belong to one of the leaves. If the scan skipped damaged records, the
-// error matches [ErrCorrupt] in addition to any error of fn, and [DamagedLeaves] returns their leaves.
+// ScanLeaves is like [Store.ScanLeaf] for the Merkle leaves [first, last]. If the argument after is not zero,
+// the scan resumes after that key, which must belong to one of the leaves.
+//
+// If the scan skipped damaged records, the error matches [ErrCorrupt] in addition to any error of fn, and
+// [DamagedLeaves] returns their leaves.
 func (s *Store) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, after, decodeDigested, fn)
 }
 
-// ScanOutlines is like [Store.ScanLeaves], but decodes only the NMax and Clock of each record, which is
-// enough to compare replicas.
+// ScanOutlines is like [Store.ScanLeaves], but decodes only each record's replication factor (NMax) and
+// version vector (Clock), which is enough to compare replicas.
 func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, kv.Key{}, decodeOutlined, fn)
 }
@@ -139,8 +141,8 @@ func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// readLeaf computes a leaf of all trees of a partition from its readable records, and calls visit for each
-// record.
+// readLeaf recomputes one leaf of each of a partition's Merkle trees from the readable records on disk, and
+// calls visit for each record.
 func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address)) (leafSet, scanDamage, error) {
 	from, to := keys.LeafRange(partition, leaf)
 	sets, d, err := s.readLeaves(from, to, visit)
@@ -175,7 +177,7 @@ func (s *Store) RebuildLeaf(partition uint16, leaf uint8, done func(error)) erro
 // rebuildLeaf recomputes and reindexes a leaf from its readable records, marks it as damaged, and adds the
 // corrections of the Merkle trees to the round.
 func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
-	r.flush(false) // make the trees and the engine reflect the same commits
+	r.flush(false) // commit the pending batch, so that the Merkle trees match the engine
 	if r.err != nil {
 		return r.err
 	}
@@ -211,7 +213,8 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// correctionDeltas returns the deltas that change a leaf of the Merkle trees from have to found.
+// correctionDeltas returns the changes that make a Merkle leaf match its records. The argument have is the
+// leaf's current state in the trees, and found is the state computed from the records.
 func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkle.Delta {
 	all := make(leafSet)
 	maps.Copy(all, have)
@@ -228,13 +231,14 @@ func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkl
 // Reading a leaf that holds a large collection takes a long time. The code below checks such a leaf without
 // blocking writes and without being disturbed by them. Concurrent checks of one leaf share one scan.
 
-// leafChecks tracks the leaves that are being compared with their records. It is safe for concurrent use.
+// leafChecks tracks the Merkle leaves that are being compared with their records on disk, so that concurrent
+// callers can share one scan. It is safe for concurrent use.
 type leafChecks struct {
 	mu      sync.Mutex
 	running map[leafID]*leafCheck
 }
 
-// leafCheck is a running comparison of one leaf with its records.
+// leafCheck is a running comparison of one Merkle leaf with its records on disk.
 type leafCheck struct {
 	done chan struct{}
 	err  error // result of the comparison; valid once done is closed
@@ -323,8 +327,8 @@ func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// beginLeafScan returns the current state of a leaf, and starts to collect the keys that are added to it
-// until endLeafScan is called.
+// beginLeafScan returns the current state of a Merkle leaf. Until endLeafScan, the keys that writes add to
+// the leaf are collected for its new Bloom filter.
 func (ts *trees) beginLeafScan(partition uint16, leaf uint8) leafSet {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -355,7 +359,8 @@ func (ts *trees) endLeafScan(partition uint16, leaf uint8, hashes []uint64) {
 	ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
 }
 
-// noteScannedKey remembers a new key if its leaf is being scanned. ts.mu must be held.
+// noteScannedKey remembers a new key if its Merkle leaf is being scanned, so that the Bloom filter built from
+// the scan includes it. ts.mu must be held.
 func (ts *trees) noteScannedKey(k newKey) {
 	id := leafID{k.partition, k.leaf}
 	if since, ok := ts.scans[id]; ok {

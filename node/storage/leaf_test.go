@@ -62,7 +62,7 @@ func TestScanLeafFollowsTheTree(t *testing.T) {
 	}
 }
 
-// ScanLeaves can read a partition in several calls, and any range of its leaves.
+// ScanLeaves must be able to resume a partition's scan after any key, and to scan any range of Merkle leaves.
 func TestScanLeaves(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for i := range 300 {
@@ -143,8 +143,8 @@ func TestStoppedScanReportsDamage(t *testing.T) {
 
 var errEnough = errors.New("enough")
 
-// A large leaf can be checked during writes. Afterwards its Bloom filter contains all its keys, including the
-// new ones, and excludes most other keys.
+// CheckLeaf must succeed on a large Merkle leaf during writes. Afterwards the leaf's Bloom filter must
+// contain all its keys, including the new ones, and exclude most other keys.
 func TestCheckLargeLeafDuringWrites(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))

@@ -47,15 +47,16 @@ func (e *MissingBlobError) Unwrap() error { return ErrMissingBlob }
 // writePlan holds the engine operations for one or more changes. After a method has returned an error, the
 // plan must be reset.
 type writePlan struct {
-	// pieces writes the new, immutable pieces of large values and entries. They must become durable no later
-	// than the operations in entry.
+	// pieces holds the operations that write large values and large entries, split into immutable pieces.
+	// They must become durable no later than the operations in the field entry.
 	pieces []engine.Op
-	// entry writes the records, and deletes the pieces that they have stopped referring to.
+	// entry holds the operations that write the records themselves, and that delete the pieces of large
+	// values which the records have dropped.
 	entry []engine.Op
 	// reusesPieces is set if a record refers to large values that earlier commits wrote.
 	reusesPieces bool
-	// These are committed together with entry: the changes to the Merkle trees, the keys that are new to the
-	// trees, and the changes to item counts.
+	// The following fields are committed together with the records: the changes to the Merkle trees, the
+	// newly created keys, and the changes to the item counts of collections.
 	deltas  []merkle.Delta
 	newKeys []newKey
 	items   []itemsChange
@@ -101,10 +102,11 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 	return next, nil
 }
 
-// maxLocalHeaderBytes is the largest size of the node-local header that precedes a stored record.
+// maxLocalHeaderBytes is the largest encoded size of a record's replica-local part ([kv.Mine]), which is
+// stored in front of the record.
 const maxLocalHeaderBytes = 25
 
-// encode returns an unsealed envelope that contains the new record.
+// encode returns the new record encoded for storage, in an envelope whose checksum is not filled in yet.
 func (c *Change) encode() []byte {
 	if c.Encoded == nil {
 		return kv.AppendLocal(keys.NewEnvelope(maxLocalHeaderBytes+kv.SizeHint(c.Record)), c.Record)

@@ -6,8 +6,9 @@ import "sync"
 type task struct {
 	size int
 	sync bool // success must not be reported until the data is on disk
-	// run adds the task's changes to the round, and reports whether there were any. If it returns an error,
-	// it must have added nothing, and the task fails immediately. If run is nil, step is used instead.
+	// run adds the task's changes to the current batch, and reports whether there were any. If it returns an
+	// error, it must have added nothing, and the task fails immediately. If run is nil, the task's [Step] is
+	// applied instead.
 	run  func(*round) (wrote bool, err error)
 	step func(*Tx) error
 	done func(error)
@@ -24,7 +25,7 @@ type queue struct {
 	tasks     []task
 	bytes     int
 	rejectErr error // error that put returns; nil while tasks are accepted
-	closed    bool  // awaitTask returns false once no task is queued or expected
+	closed    bool  // if set, awaitTask returns false once the queue is drained
 	expected  int   // number of tasks announced by expectTask that have not arrived
 }
 

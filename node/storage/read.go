@@ -14,9 +14,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Get returns the record in slot, or the zero Record if this disk has none. The caller must decide whether
-// that absence can be trusted; see [Store.MayHold]. A damaged record yields [ErrCorrupt]. The caller owns the
-// returned record.
+// Get returns the record in slot, or the zero Record if this disk has none. A missing record may have been
+// lost by the disk; see [Store.MayHold]. A damaged record yields [ErrCorrupt]. The caller owns the returned
+// record.
 func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
@@ -26,8 +26,8 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 	return r, err
 }
 
-// GetIfChanged returns the record in slot and its [kv.Digest]. If the digest equals known, it skips decoding
-// and returns a zero record. If there is no record, both results are zero.
+// GetIfChanged returns the record in slot and its [kv.Digest]. If that equals the digest that the caller
+// already knows, it skips decoding and returns a zero record. If there is no record, both results are zero.
 func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
@@ -78,7 +78,7 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 // of a local record or an item count.
 func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
-	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no items, so consult the filter before the cache
+	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no collection items, so try the Bloom filter first
 		return nil, keys.Reference{}, nil
 	}
 	if payload, ok := s.cache.Get(key); ok {
@@ -174,9 +174,9 @@ func (s *Store) ScanMeta(prefix string, fn func(name string, value []byte) error
 	return scanEntries(s, from, to, identity, func(at keys.Address, value []byte) error { return fn(at.Name, value) })
 }
 
-// loadPayload reads the payload at an address from the engine, or returns nil if there is none. If a part is
-// missing, a writer has probably replaced the entry, so the entry is read again. If it is unchanged, it is
-// damaged.
+// loadPayload reads the payload at an address from the engine, or returns nil if there is none. A large
+// payload is stored in parts. If one is missing, a writer has probably replaced the entry, so loadPayload
+// reads it again. An entry that is unchanged and still lacks a part is damaged.
 func (s *Store) loadPayload(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	var before []byte
 	for repaired := false; ; {
@@ -255,7 +255,7 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 		return nil
 	})
 	if errors.Is(err, ErrCorrupt) {
-		s.tryRepair(err, last, to) // so that the next read of the range can succeed
+		s.tryRepair(err, last, to) // repair the damage, so that the next read of the range can succeed
 	}
 	return d, err
 }
@@ -334,8 +334,8 @@ func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 	return nil
 }
 
-// ScanQuarantine calls fn with every quarantined record of a partition. It gives the same guarantees as
-// [Store.ScanPartition].
+// ScanQuarantine calls fn with every record of a partition that is quarantined, that is, kept on disk but not
+// served (see [kv.Quarantine]). It gives the same guarantees as [Store.ScanPartition].
 func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	prefix, _ := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))

@@ -11,10 +11,12 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// loadTrees restores the Merkle trees from their checkpointed pages and the [journal]. It reads records only
-// in two cases. After a gap in the journal, it rebuilds the leaves that may be affected. It rebuilds all
-// trees if a page or entry is damaged or has another hash version, or if lost says that the engine lost some
-// of them. It runs before the commit goroutine starts.
+// loadTrees restores the Merkle trees from their last checkpoint and the [journal] of later changes. It runs
+// before the commit goroutine starts.
+//
+// It reads records only in two cases. If a journal entry is missing, it rebuilds the leaves that may be
+// affected. It rebuilds all trees if the checkpoint or journal is damaged or has another hash version, or if
+// the argument lost says that the engine lost part of them.
 func (s *Store) loadTrees(lost bool) error {
 	l := treeLoader{s: s, pageEntry: make(map[merkle.ID]uint64), suspect: make(map[leafID]struct{})}
 	if err := l.readAll(); err != nil {
@@ -28,7 +30,7 @@ func (s *Store) loadTrees(lost bool) error {
 		if err := l.rebuildAll(); err != nil {
 			return err
 		}
-		s.index.invalidate() // the key index was written by the same transactions
+		s.index.invalidate() // the key index was written by the same transactions, so rebuild it too
 	case l.gap:
 		if err := l.rebuildSuspect(); err != nil {
 			return err
@@ -36,8 +38,8 @@ func (s *Store) loadTrees(lost bool) error {
 	default:
 		return nil
 	}
-	// Checkpoint the rebuilt leaves. Otherwise the next start would rebuild them again, along with more
-	// leaves. On a full disk that cannot be avoided.
+	// Checkpoint the rebuilt Merkle leaves. Otherwise the next startup would find the same gap in the journal
+	// and rebuild even more leaves. On a full disk that cannot be avoided.
 	err := s.checkpointAll()
 	if err == nil {
 		r := round{s: s}
@@ -53,11 +55,11 @@ func (s *Store) loadTrees(lost bool) error {
 // treeLoader holds the state of restoring the Merkle trees during Open.
 type treeLoader struct {
 	s         *Store
-	mark      uint64               // every page covers the journal entries up to this number
-	pageEntry map[merkle.ID]uint64 // number of the last journal entry that each page covers
+	mark      uint64               // all checkpointed trees include the journal entries up to this number
+	pageEntry map[merkle.ID]uint64 // for each checkpointed tree, the last journal entry that it includes
 
-	expected uint64 // number that the next journal entry after the mark should have
-	damage   error  // reason why the pages and the journal cannot be used, or nil
+	expected uint64 // expected number of the next journal entry to replay
+	damage   error  // why the checkpoint and the journal cannot be used, or nil
 	gap      bool   // a journal entry is missing
 	suspect  map[leafID]struct{}
 }
@@ -115,8 +117,8 @@ func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) e
 	})
 }
 
-// noteDamage records that the entry under key failed its checksum. The next checkpoint overwrites the entry
-// if it is a page, and deletes it otherwise. The key itself may be damaged too.
+// noteDamage records that the checkpointed Merkle tree or journal entry under key failed its checksum. The
+// next checkpoint overwrites a damaged tree, and deletes anything else. The key itself may be damaged too.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
 	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {
@@ -170,7 +172,8 @@ func (l *treeLoader) rebuildAll() error {
 	return err
 }
 
-// rebuildSuspect recomputes from their records the leaves that were written after a gap in the journal.
+// rebuildSuspect recomputes, from their records, the Merkle leaves that may be wrong because a crash lost a
+// journal entry. These are the leaves that later entries touch.
 func (l *treeLoader) rebuildSuspect() error {
 	ids := slices.SortedFunc(maps.Keys(l.suspect), leafID.compare)
 	for len(ids) > 0 {
@@ -186,8 +189,8 @@ func (l *treeLoader) rebuildSuspect() error {
 // seekRecords is the number of records that a scan reads in about the time that starting a new scan takes.
 const seekRecords = 32
 
-// scanGroupLen returns how many of the first leaves in ids lie so close together that one scan should read
-// them all.
+// scanGroupLen returns how many Merkle leaves at the front of ids lie so close together on disk that one scan
+// should read them all.
 func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	n := 1
 	for n < len(ids) && ids[n].partition == ids[0].partition {

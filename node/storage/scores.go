@@ -16,9 +16,9 @@ import (
 // timestamp. A crash may leave an entry at a member's old score, so readers must also look up the member's
 // record.
 
-// Scores returns the page of a sorted set that q selects, and reports whether more members follow. It omits
-// removed members and members last written before since. own is the slot of the key's main record. With
-// exact, q.Skip does not count stale entries that a crash left in the score index.
+// Scores returns the page of a sorted set that q selects, and reports whether more members follow. The
+// argument own locates the set's key. It omits removed members and members last written before the time
+// since. If exact is set, stale entries that a crash left in the score index do not count toward q.Skip.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||
@@ -36,8 +36,8 @@ func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (plac
 }
 
 // CountScores returns the number of members of a sorted set in the range q. It omits removed members and
-// members last written before since. With exact, it does not count stale entries that a crash left in the
-// score index.
+// members last written before the time since. If exact is set, it does not count stale entries that a crash
+// left in the score index.
 func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (n uint64, err error) {
 	count := func(x *liveindex.Index) {
 		from, to := x.ScoreBounds(&q)
@@ -62,8 +62,8 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 	return n, err
 }
 
-// scanScoreIndex calls fn with the score index entries in the range q. With verify, it skips entries whose
-// member has a different score.
+// scanScoreIndex calls fn with the entries of a sorted set's score index in the range q. If verify is set, it
+// reads each member's record and skips the entries whose score is out of date.
 func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(keys.Address) error) error {
 	from, to := keys.ScoresRange(own, q)
 	scan := s.engine.Scan

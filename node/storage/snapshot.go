@@ -22,7 +22,7 @@ type Snapshot struct {
 func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) {
 	snapshot, trees := &Snapshot{store: s}, make([]merkle.Tree, len(partitions))
 	var failed error
-	err := s.runTask(task{run: func(*round) (bool, error) { // between two commits, the trees and the engine agree
+	err := s.runTask(task{run: func(*round) (bool, error) { // runs between two commits, when the Merkle trees match the engine
 		for i, p := range partitions {
 			trees[i] = s.Tree(p, 0)
 		}
@@ -41,8 +41,8 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 // Release frees the snapshot. Reads that begin later return [ErrClosed].
 func (s *Snapshot) Release() { s.engine.Release() }
 
-// ScanLeaves calls fn with every record of the Merkle leaves from first to last, and with its digest. It
-// stops with [ErrCorrupt] at a damaged record. If fn returns an error, the scan stops and returns it.
+// ScanLeaves calls fn with every record of the Merkle leaves [first, last], and with its digest. It stops
+// with [ErrCorrupt] at a damaged record. If fn returns an error, the scan stops and returns it.
 func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisitor) error {
 	from, _ := keys.LeafRange(partition, first)
 	_, to := keys.LeafRange(partition, last)
@@ -57,7 +57,7 @@ func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisi
 		}
 		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))
 	})
-	s.store.tryRepair(err, from, to) // so that the next snapshot can read the range
+	s.store.tryRepair(err, from, to) // repair the damage, so that the next snapshot can read the range
 	return err
 }
 

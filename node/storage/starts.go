@@ -12,16 +12,16 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// startsAddress locates the entry that holds the schema version and the start count.
+// startsAddress is where the store saves its schema version and the count of how often it has been opened.
 var startsAddress = keys.Address{Space: keys.SpaceStore, Name: "starts"}
 
 // Starts returns the start count: how often the store has been opened, including this time, unless
 // [Store.RaiseStarts] has raised it. The count is durable, so a decrease shows that the disk was rolled back.
 func (s *Store) Starts() uint64 { return s.starts.Load() }
 
-// RaiseStarts durably raises [Store.Starts] to at least to. A node whose disk was rolled back uses it to move
-// past the count that its peers remember. It waits for the commit goroutine, and returns the errors of
-// [Store.Submit] or of the commit.
+// RaiseStarts durably raises [Store.Starts], the count of how often the store was opened, to at least the
+// given value. A node whose disk was rolled back uses it to exceed the count that its peers remember. It
+// waits for the commit, and returns the errors of [Store.Submit] or of the commit.
 func (s *Store) RaiseStarts(to uint64) error {
 	if err := s.space.Admit(watermark.ForMetadata); err != nil {
 		return err
@@ -53,8 +53,8 @@ func (s *Store) RaiseStarts(to uint64) error {
 	}
 }
 
-// countStart durably increments the start count. It also checks that this release supports the store's schema
-// version.
+// countStart durably increments the count of how often the store has been opened. It also checks that this
+// release supports the store's schema version.
 func (s *Store) countStart() error {
 	key, schema := startsAddress.Bytes(), kv.SchemaPlain
 	envelope, err := s.engine.Get(key)
@@ -112,7 +112,7 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 }
 
 func (r *round) raiseSchema(schema kv.Schema) error {
-	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) { // earlier changes have no sequence numbers
+	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) { // sequence numbers for watchers begin here
 		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
 			return err
 		}

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// schemaOf returns the schema version stored on a disk. It relies on the schema and the start count being the
-// last two bytes of their entry.
+// schemaOf returns the schema version stored on a disk. It relies on the version being the second to last
+// byte of its entry, before the count of how often the store was opened.
 func schemaOf(t *testing.T, disk *memory.Disk) byte {
 	t.Helper()
 	eng := disk.Open()

@@ -18,7 +18,7 @@ func (s State) String() string { return [...]string{"ok", "full", "failed", "sho
 // The states of a store. Reads work in all of them.
 const (
 	StateOK       State = iota
-	StateFull           // free space is below the watermark
+	StateFull           // free disk space is too low for ordinary writes
 	StateFailed         // a commit or sync has failed
 	StateShortage       // the engine is waiting for file descriptors or memory maps
 )
@@ -34,7 +34,7 @@ type Stats struct {
 	Disk      engine.Damage // damage that the engine found in its files
 	CacheHits uint64        // reads served by the record cache
 	CacheMiss uint64        // reads that missed the record cache
-	CacheWarm uint64        // records loaded into the cache in the background after Open
+	CacheWarm uint64        // records preloaded into the record cache after Open
 	Rebuilt   uint64        // Merkle leaves that were rebuilt from their records
 	QueueLen  int           // updates waiting for the commit goroutine
 	Free      uint64        // free disk space at the last measurement, or 0 if there was none
@@ -143,9 +143,9 @@ func (w *stopwatch) elapsed() time.Duration {
 	return time.Since(w.begun)
 }
 
-// Stalled returns by how much the current commit or sync has exceeded twice the median sync time. This
-// distinguishes a hung disk from a disk that is always slow, and from a long queue. It returns 0 while the
-// store is idle.
+// Stalled returns how long the running commit or sync is overdue: its duration so far minus twice the median
+// sync time. So a hung disk counts as stalled, but a disk that is always slow or a long queue does not. It
+// returns 0 while the store is idle.
 func (s *Store) Stalled() time.Duration {
 	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncTimes.median(), 0)
 }

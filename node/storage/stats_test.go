@@ -10,7 +10,7 @@ func TestMedianOfSyncs(t *testing.T) {
 	if got := s.median(); got != 0 {
 		t.Errorf("without a sync: %v", got)
 	}
-	s.add(time.Minute) // the first sync is slow because it creates files
+	s.add(time.Minute) // a slow outlier, like a first sync that creates files
 	for range 40 {
 		s.add(time.Millisecond)
 	}

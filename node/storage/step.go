@@ -63,28 +63,29 @@ func purposeOf(frees bool) watermark.Purpose {
 // memory is reused for the next step, since most steps touch only one record.
 type Tx struct {
 	round     *round
-	slots     []stagedSlot // slots in the order in which they were first read or changed
+	slots     []stagedSlot // records, in the order in which they were first read or changed
 	meta      []stagedMeta // metadata entries in the order in which they were first read or changed
 	slotIndex map[string]int
 	hasHints  map[kv.Slot]bool // cached results of mayHaveHints, by target and partition
-	losses    int              // value of round.losses when the step began
+	losses    int              // count of detected record losses (round.losses) when the step began
 	err       error            // error of a SetMeta call, which fails the step
 }
 
-// maxLinearSlots is the number of slots up to which a step searches them linearly. A larger step builds a
-// map.
+// maxLinearSlots is the number of records up to which a transaction finds them by linear search. A larger
+// transaction builds a map.
 const maxLinearSlots = 8
 
-// largeStepSlots is the number of slots above which a step takes long to compute. That time does not count
-// towards [Store.Stalled].
+// largeStepSlots is the number of records above which a transaction takes long to compute. That time is not
+// reported as a disk stall by [Store.Stalled].
 const largeStepSlots = 4096
 
-// stagedSlot holds the old state of a slot and the step's change to it.
+// stagedSlot is a record that a transaction has read or written. It holds the stored state and the
+// uncommitted change.
 type stagedSlot struct {
 	slot    kv.Slot
-	key     []byte // storage key of the slot
+	key     []byte // storage key of the record
 	old     entryState
-	read    bool // old has been loaded
+	read    bool // the stored record has been loaded into the field old
 	damaged bool // the stored record is damaged and is treated as absent
 	changed bool
 	change  Change
@@ -92,7 +93,7 @@ type stagedSlot struct {
 	seq     kv.Moment // sequence number of the change, or 0 if none was assigned
 }
 
-// isKnown reports whether the step has read or overwritten the slot, and so knows its content.
+// isKnown reports whether the transaction has read or overwritten the record, and so knows its content.
 func (x *stagedSlot) isKnown() bool { return x.read || x.changed && !x.change.Unchanged }
 
 // currentRecord returns the record including the step's change. The result is valid only if isKnown is true.
@@ -111,7 +112,8 @@ type stagedMeta struct {
 	value   []byte
 }
 
-// Session returns the store's current session; see [Store.Session].
+// Session returns the id of the store's current session, which changes with every Open and every failed
+// commit. See [Store.Session].
 func (tx *Tx) Session() uint64 { return tx.round.s.Session() }
 
 // Get returns the record in slot, including the changes made by this step. It returns the same errors as
@@ -174,8 +176,8 @@ func (tx *Tx) stageMeta(name string) (*stagedMeta, error) {
 	return &tx.meta[len(tx.meta)-1], nil
 }
 
-// HintTargets returns the sorted ids of the nodes for which the store may hold hint records as of this step,
-// excluding [kv.Quarantine]. It never omits a node that has some.
+// HintTargets returns the sorted ids of the nodes for which the store may hold records for hinted handoff, as
+// of this transaction. It never omits a node that has some, except the pseudo-node [kv.Quarantine].
 func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.FallbackTargets() }
 
 // Put changes the record in slot. If a step changes a slot more than once, only the last change is stored,
@@ -232,7 +234,8 @@ func (tx *Tx) findKey(key []byte) int {
 	return -1
 }
 
-// Reserve allocates space for n more slots, which saves a very large step from growing its list repeatedly.
+// Reserve allocates space for n more records in the transaction, which saves a very large transaction from
+// growing its list repeatedly.
 func (tx *Tx) Reserve(n int) { tx.slots = slices.Grow(tx.slots, n) }
 
 func (tx *Tx) stageSlot(x stagedSlot) int {
@@ -291,7 +294,8 @@ func (r *round) applyStep(run func(*Tx) error) (wrote bool, err error) {
 	return true, nil
 }
 
-// buildPlan turns the step's changes into the round's write plan, and reports whether anything changes.
+// buildPlan converts the transaction's changes into engine operations, which it stores in tx.round.plan. It
+// reports whether anything changes.
 func (tx *Tx) buildPlan() (changes bool, err error) {
 	if err := cmp.Or(tx.err, tx.prepareCommit()); err != nil {
 		return false, err
@@ -321,8 +325,8 @@ func (tx *Tx) buildPlan() (changes bool, err error) {
 	return changes, nil
 }
 
-// planSlot adds the change of one slot to the write plan. It rereads the old record if any leaf has been
-// found to have lost records since the step began.
+// planSlot adds the engine operations for one changed record to the write plan. If the store has detected
+// lost records since the transaction began, it first rereads the old record.
 func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	r := tx.round
 	if !x.damaged && (!x.read || tx.losses != r.losses) {
@@ -335,8 +339,8 @@ func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	return err
 }
 
-// prepareCommit validates the changed keys, rebuilds the leaves of damaged records, and raises the schema
-// version if necessary. It may commit the round's pending batch.
+// prepareCommit validates the changed keys, rebuilds the Merkle leaves of damaged records, and raises the
+// schema version if necessary. It may commit the pending changes of earlier transactions.
 func (tx *Tx) prepareCommit() error {
 	r := tx.round
 	for i := range tx.slots {

@@ -31,9 +31,9 @@ type Options struct {
 	// HighWater must be at least LowWater, and defaults to a tenth more. [watermark.DefaultLow] suggests a
 	// value for LowWater.
 	LowWater, HighWater uint64
-	// MetaWater is the free space below which the store refuses even to open or to write metadata. It
-	// defaults to half of LowWater. Updates that free space are accepted down to a quarter of the way from
-	// MetaWater to LowWater.
+	// MetaWater is the free disk space, in bytes, below which the store refuses even to open or to write
+	// metadata. It defaults to half of LowWater. Updates that free space, such as deletes, need MetaWater
+	// plus a quarter of the difference between LowWater and MetaWater.
 	MetaWater uint64
 	// The free space is measured again after SpaceEvery has passed (default 250 ms) or SpaceBytes have been
 	// written (default 16 MiB).
@@ -43,12 +43,12 @@ type Options struct {
 	// QueueLen (default 8192) and QueueBytes (default 64 MiB) limit the waiting updates. Beyond these limits,
 	// Submit returns [ErrBusy].
 	QueueLen, QueueBytes int
-	// BatchLen (default 2048) and BatchBytes (default 8 MiB) limit the updates in one round, which share a
-	// sync.
+	// BatchLen (default 2048) and BatchBytes (default 8 MiB) limit the updates that are committed together
+	// and share one disk sync.
 	BatchLen, BatchBytes int
-	// BeforeRound is called by the commit goroutine before it takes the waiting updates for a round. The
-	// default is [runtime.Gosched], which lets the callers of the previous round submit their next updates
-	// first. Under load that makes rounds several times larger, and otherwise it costs nothing.
+	// BeforeRound is called by the commit goroutine before it takes the next batch of updates from the queue.
+	// The default is [runtime.Gosched], which lets the callers of the previous batch submit their next
+	// updates first. Under load that makes batches several times larger, and otherwise it costs nothing.
 	BeforeRound func()
 	// OnChange, if set, is called by the commit goroutine for each changed local record, before the change is
 	// committed.
@@ -59,10 +59,12 @@ type Options struct {
 	// OnFailure, if set, is called once by the commit goroutine when a disk error stops all writes until the
 	// store is reopened.
 	OnFailure func(error)
-	// OnSuspect, if set, is called when a write finds no record in a slot that may have had one. The callee
-	// should soon verify the leaf with [Store.CheckLeaf]. If lost is true, the disk has certainly lost
-	// records, and reads of the leaf are incomplete until it has been repaired from other replicas. The
-	// commit goroutine calls OnSuspect before the write is applied, so it must not block.
+	// OnSuspect, if set, is called when a write finds no record for a key that may have had one, so the disk
+	// may have lost it. The callee should soon verify the key's Merkle leaf with [Store.CheckLeaf]. If the
+	// argument lost is true, the disk has certainly lost records, and reads of the leaf are incomplete until
+	// it has been repaired from other replicas.
+	//
+	// The commit goroutine calls OnSuspect before the write is applied, so it must not block.
 	OnSuspect func(partition uint16, leaf uint8, lost bool)
 	// A checkpoint of the Merkle trees begins after JournalLen journal entries (default 32768; one per
 	// transaction) or JournalBytes of them (default 8 MiB). Open replays up to three times that much.
@@ -124,7 +126,8 @@ type Store struct {
 
 	leafChecks leafChecks
 	journal    journal
-	// lastDamage is the damage that the engine had found as of the last Patrol. Only Patrol uses it.
+	// lastDamage is the file damage that the engine had reported as of the last call of [Store.CheckFiles],
+	// its only user.
 	lastDamage engine.Damage
 
 	// targets holds the sorted ids of the nodes for which there may be hint records. The slice is immutable:
@@ -139,7 +142,7 @@ type Store struct {
 	done     chan struct{} // closed when the commit goroutine has exited
 	closeErr error         // result of Close; valid once done is closed
 
-	committing, syncing stopwatch // time the current round and the background sync
+	committing, syncing stopwatch // measure how long the running commit and background sync take
 }
 
 // Open returns a store on top of eng. The store takes ownership of the engine, and closes it even if Open
@@ -197,7 +200,8 @@ func open(eng engine.Engine, o Options) (*Store, error) {
 	if err := s.loadTrees(overlapsTrees(lost)); err != nil {
 		return nil, err
 	}
-	// A start count of 1 does not prove that the store is new, because the disk may have lost the count.
+	// The count of how often the store was opened is also 1 if the disk has lost that count, so it does not
+	// prove that the store is new.
 	s.trees.fresh = s.Starts() == 1 && len(lost) == 0 && s.trees.recordCount() == 0
 	if overlapsIndex(lost) {
 		s.index.invalidate()

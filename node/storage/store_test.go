@@ -202,7 +202,7 @@ func TestMetaAndRecordsHaveOneOrder(t *testing.T) {
 }
 
 // blockCommits blocks the commit goroutine until release is called, so that the updates submitted in between
-// form one round.
+// are committed as one batch.
 func blockCommits(tb testing.TB, s *storage.Store) (release func()) {
 	tb.Helper()
 	began, end := make(chan struct{}), make(chan struct{})

@@ -16,9 +16,9 @@ import (
 // goroutine may read them.
 type trees struct {
 	mu         sync.RWMutex
-	partitions [][]tree                  // trees indexed by partition, each list sorted by n_max
-	summaries  []atomic.Pointer[summary] // cached summary of each partition; nil after a change
-	fresh      bool                      // the store was empty when it was opened, for the first time
+	partitions [][]tree                  // for each partition, its trees sorted by replication factor
+	summaries  []atomic.Pointer[summary] // cached result of [Store.Summary] by partition; nil after a change
+	fresh      bool                      // this is the store's first Open, and it was empty
 	filters    map[uint16]*keyfilter.Filters
 	scans      map[leafID][]newKey // keys added to each leaf since a running scan of it began
 	pending    pendingKeys
@@ -29,7 +29,7 @@ type trees struct {
 type tree struct {
 	nmax   uint8
 	dirty  bool // changed since the last checkpoint began; only the commit goroutine uses this
-	frozen bool // a checkpoint may still read leaves, so they must be copied before a change
+	frozen bool // a checkpoint may still read the leaves, so copy them before a change
 	leaves *merkle.Tree
 }
 
@@ -40,8 +40,8 @@ type TreeRoot struct {
 	Count uint64 // number of records in the tree
 }
 
-// Trees returns the roots of a partition's non-empty Merkle trees at one point in time, sorted by n_max. It
-// does not read the disk.
+// Trees returns the roots of a partition's non-empty Merkle trees at one point in time. There is one tree per
+// replication factor (n_max), in ascending order. It does not read the disk.
 func (s *Store) Trees(partition uint16) []TreeRoot {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -68,8 +68,8 @@ func (s *Store) MaxN() (limit uint8) {
 	return limit
 }
 
-// TreeOf returns a copy of the Merkle tree over a partition's records with exactly the given n_max, or the
-// zero tree if there are none. It does not read the disk.
+// TreeOf returns a copy of the Merkle tree over those records of a partition whose largest replication factor
+// is exactly nmax. It returns the zero tree if there are none. It does not read the disk.
 func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -81,8 +81,9 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	return merkle.Tree{}
 }
 
-// Tree returns the combined Merkle tree over a partition's records whose n_max is least or higher. The trees
-// are read atomically, so a record that moves between them is never missed. It does not read the disk.
+// Tree returns one Merkle tree over those records of a partition whose largest replication factor is not
+// below the argument least. The trees for the individual factors are read atomically, so a record whose
+// factor changes is never missed. It does not read the disk.
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -102,7 +103,7 @@ func (ts *trees) mergeTrees(partition uint16, least uint8) (all merkle.Tree) {
 // summary caches the last result of [Store.Summary] for a partition. Anti-entropy compares all partitions
 // repeatedly, and few of them change between two comparisons.
 type summary struct {
-	first uint8 // smallest n_max of the trees that the summary includes
+	first uint8 // smallest replication factor among the trees that are included
 	inner merkle.Summary
 	count uint64
 }
@@ -127,8 +128,8 @@ func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, co
 	return now.inner, now.count
 }
 
-// CountBelow returns the number of a partition's records whose n_max is less than nmax. It does not read the
-// disk.
+// CountBelow returns the number of a partition's records whose largest replication factor is less than nmax.
+// It does not read the disk.
 func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -141,7 +142,7 @@ func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	return count
 }
 
-// ofPartition returns the Merkle trees of a partition, sorted by n_max.
+// ofPartition returns the Merkle trees of a partition, one per replication factor, in ascending order.
 func (ts *trees) ofPartition(partition uint16) []tree {
 	if int(partition) >= len(ts.partitions) {
 		return nil
@@ -216,8 +217,8 @@ func (ts *trees) isDirty() bool {
 	})
 }
 
-// freezeDirty returns snapshots of the trees that have changed since its last call, sorted by partition and
-// n_max. It then drops the trees that are empty.
+// freezeDirty returns snapshots of the Merkle trees that have changed since its last call, sorted by
+// partition and replication factor. It then drops the trees that are empty.
 func (ts *trees) freezeDirty() []frozenTree {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -274,8 +275,9 @@ func (ts *trees) recordCount() (n uint64) {
 	return n
 }
 
-// nextSpan returns the last leaf of a span that starts at first and holds about limit records. It also
-// returns the number of records in the span, and whether more may follow.
+// nextSpan picks a run of consecutive Merkle leaves that holds about limit records, beginning with the
+// argument first. It returns the last leaf of the run, the number of records in it, and whether more leaves
+// may follow.
 func (ts *trees) nextSpan(first leafID, limit uint64) (last leafID, records uint64, more bool) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()

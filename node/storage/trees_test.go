@@ -357,8 +357,8 @@ func TestEmptyTreesAreDropped(t *testing.T) {
 	}
 }
 
-// Open detects damage to a page, a journal entry or the journal mark, and rebuilds the trees from the
-// records. The next Open rebuilds nothing.
+// Open must detect damage to the checkpoint or the journal of the Merkle trees, and rebuild the trees from
+// the records. The next Open must rebuild nothing.
 func TestDamagedTreesAreRebuilt(t *testing.T) {
 	for _, damage := range []string{"t", "d", "strees"} {
 		for n := range 3 {
@@ -468,8 +468,8 @@ func TestRepair(t *testing.T) {
 	checkTrees(t, open(t, disk, options(2)), 3)
 }
 
-// A rebuild or repair that hides damage marks the leaf as damaged. The mark survives restarts until TrustLeaf
-// is called.
+// Rebuilding a Merkle leaf or overwriting a damaged record removes the evidence of damage, so it must mark
+// the leaf as damaged. The mark must survive restarts until TrustLeaf is called.
 func TestDamagedLeavesAreRemembered(t *testing.T) {
 	for _, tt := range []struct {
 		name string

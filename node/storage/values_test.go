@@ -171,7 +171,8 @@ func TestCheckValues(t *testing.T) {
 		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), replaceNone))
 	}
 	mustSubmit(t, s, at, true, put(mint, []byte("inline"), replaceNone))
-	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), replaceNone)) // a hint record belongs to no leaf
+	// hint records are not in the Merkle trees, so this value is not checked
+	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), replaceNone))
 	live := mustGet(t, s, at).Live
 	check(leaf, 3)
 	check(leaf+1, 0)
@@ -186,7 +187,7 @@ func TestCheckValues(t *testing.T) {
 		})
 	}
 	check(leaf, 3)
-	disk.Flip("r", 0, 99) // a damaged record is repaired together with its values, so they are not checked
+	disk.Flip("r", 0, 99) // the values of a damaged record are not checked; its repair restores them
 	check(leaf, 0)
 }
 
@@ -249,7 +250,8 @@ func TestLargeRecords(t *testing.T) {
 	}
 }
 
-// A large record that is replaced in the same round that wrote it leaves no parts behind.
+// A large record is stored in parts. If it is written and replaced within one batch, none of its parts may
+// remain on disk.
 func TestLargeRecordsOfOneRound(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")

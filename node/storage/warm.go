@@ -11,7 +11,7 @@ import (
 
 const (
 	// warmStepRecords is the number of records that one scan of the cache warmer reads. Scans must be short,
-	// because each one pins old versions and deleted tables.
+	// because a running scan keeps the engine from freeing old versions and compacted tables.
 	warmStepRecords = 512
 	// stepPause is the pause between two steps of a background job. It is several times the duration of a
 	// step, because a node that has just started is busy. busyStepPause applies while updates are waiting or

@@ -19,7 +19,7 @@ type call struct {
 	deadline time.Time
 	done     func(reply []byte, err error)
 	lane     *lane
-	end      atomic.Uint64 // stream offset of the request's end, from outbox.add; 0 until known
+	end      atomic.Uint64 // byte offset in the outgoing stream at which the request ends; 0 until known
 }
 
 // callTable holds the calls in flight on a link, by request id. A link never reuses an id, so a late reply
@@ -78,7 +78,7 @@ func (k *link) sendRequest(
 	switch {
 	case err == nil:
 		c.end.Store(end)
-	case k.calls.remove(id) != nil: // otherwise the link has ended and already called done
+	case k.calls.remove(id) != nil: // if the call is gone, the link has ended and already called done
 		return 0, notRun(k.remote.ID, k.queueError(err))
 	}
 	return id, nil
@@ -97,7 +97,7 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
-		if c := k.calls.remove(id); c != nil { // otherwise the call has just completed, and that result wins
+		if c := k.calls.remove(id); c != nil { // nil if the call has just completed; then use its result
 			k.abandonCall(id, c, ctx.Err())
 		}
 		err = <-answered
@@ -122,14 +122,14 @@ func (k *link) queueError(err error) error {
 	return err
 }
 
-// failLostCall fails a call whose link has ended. If the last byte of the request was never written, the peer
-// cannot have run it, because the frame's checksum was incomplete.
+// failLostCall fails a call whose connection was lost. If the last byte of the request was never written, the
+// error says that the call has not run: the peer cannot have received the frame's complete checksum.
 func (k *link) failLostCall(c *call) {
 	lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
 	c.done(nil, &CallError{Peer: k.remote.ID, MayHaveRun: c.end.Load() <= c.lane.out.sent, Err: lost})
 }
 
-// handleReplyFrame handles a frame that the dialing side of a link receives.
+// handleReplyFrame handles a frame from a node that this node has dialed, such as a reply or a refusal.
 func handleReplyFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
@@ -204,8 +204,8 @@ func (k *link) expireCalls(now time.Time) (open int) {
 	return open
 }
 
-// wakeSweeper starts the periodic sweep. It is called after an asynchronous call is sent, because no
-// goroutine watches that call's context.
+// wakeSweeper wakes the loop that periodically fails timed-out and canceled calls. It is called after an
+// asynchronous call is sent, because no goroutine watches that call's context.
 func (t *TCP) wakeSweeper() { notify.Set(t.sweepWake) }
 
 // sweepLoop expires the calls of all links until the transport is closed. It sleeps while no calls are in

@@ -227,7 +227,7 @@ func TestNetworkInboxIsBounded(t *testing.T) {
 			}()
 		}
 		synctest.Wait()
-		if len(errs) != calls-8192-1 { // the handler holds one more request
+		if len(errs) != calls-8192-1 { // 8192 requests are queued, and one is in the handler
 			t.Errorf("%d calls were refused", len(errs))
 		}
 		close(release)

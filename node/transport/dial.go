@@ -18,8 +18,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// peer holds the connection state for a node that this node has called. Links are dialed on demand. Only one
-// attempt runs at a time, and all callers wait for it.
+// peer holds the connection state for a node that this node has called. The link (the pair of connections to
+// that node) is dialed on demand. Only one attempt runs at a time, and all callers wait for it.
 type peer struct {
 	t    *TCP
 	id   kv.NodeID
@@ -48,8 +48,8 @@ func (p *peer) liveLink() *link {
 	return nil
 }
 
-// connect returns the live link, or dials a new one unless veto returns an error. Any error from connect
-// proves that the call has not run.
+// connect returns the open link to the peer, or dials a new one. The function veto can prevent the dial, for
+// example during a backoff, by returning an error. Any error from connect proves that the call has not run.
 func (p *peer) connect(ctx context.Context, veto func(backoff, time.Time, string) error) (*link, error) {
 	if k := p.liveLink(); k != nil {
 		return k, nil
@@ -114,7 +114,8 @@ func (p *peer) runAttempt(a *dialAttempt, addr string) {
 }
 
 // failIfSilent returns an error if the node did not respond to the last connection attempt, so that a call
-// fails fast instead of waiting for the next one. It also starts the next attempt if that is due.
+// fails fast instead of waiting for another dial timeout. It also starts the next attempt if the backoff
+// allows it.
 func (p *peer) failIfSilent() error {
 	addr, ok := p.t.opts.Resolve(p.id)
 	if !ok {
@@ -177,7 +178,7 @@ func logLevelFor(err error) zapcore.Level {
 	return zap.WarnLevel
 }
 
-// dialLink connects all lanes of a new link. If one lane fails, it closes the others.
+// dialLink opens all TCP connections (lanes) of a new link to the peer. If one fails, it closes the others.
 func (p *peer) dialLink(addr string) (*link, error) {
 	t := p.t
 	var random [8]byte
@@ -212,8 +213,8 @@ func closeAll(lanes []socket) {
 	}
 }
 
-// dialLane opens one connection and runs the handshake. If the peer's TLS setting differs from the remembered
-// one, it dials again with the other setting.
+// dialLane opens one connection and runs the handshake. It first assumes that the peer has TLS on or off as
+// it did last time. If that is wrong, it dials again with the opposite setting.
 func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
 	s, remote, err := p.t.dialConn(p.id, addr, id, plain)
@@ -299,8 +300,8 @@ func (r backoff) checkDelay(now time.Time, addr string) error {
 	return r.err
 }
 
-// checkRefused replaces checkDelay for callers that need a current answer. It returns the last error only if
-// addr refused a connection within refusalMemory.
+// checkRefused is like checkDelay, but ignores the backoff, for callers that must know whether the node is
+// reachable now. It returns the last error only if addr refused a connection within refusalMemory.
 func (r backoff) checkRefused(now time.Time, addr string) error {
 	if !errors.Is(r.err, ErrRefused) || r.addr != addr || now.Sub(r.failed) >= refusalMemory {
 		return nil
@@ -308,8 +309,8 @@ func (r backoff) checkRefused(now time.Time, addr string) error {
 	return r.err
 }
 
-// checkSilent returns the last error if the host at addr did not respond at all. In that case the next
-// attempt will probably also take until its timeout.
+// checkSilent returns the last dial error if the host at addr did not respond at all, and nil otherwise.
+// Another attempt to dial such a host will probably time out too.
 func (r backoff) checkSilent(addr string) error {
 	if r.err == nil || r.addr != addr || peerResponded(r.err) {
 		return nil
@@ -317,8 +318,8 @@ func (r backoff) checkSilent(addr string) error {
 	return r.err
 }
 
-// backoffAfterSilence returns the state after a link to addr has ended because the peer stopped responding.
-// It allows a new attempt immediately.
+// backoffAfterSilence returns the redial state to use after a connection to addr was closed because the peer
+// stopped responding. That state allows a new attempt immediately.
 func backoffAfterSilence(now time.Time, addr string, cause error) backoff {
 	return backoff{err: fmt.Errorf("%w: %w", ErrUnreachable, cause), addr: addr, failed: now}
 }

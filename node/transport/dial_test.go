@@ -40,8 +40,8 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 	}
 }
 
-// checkSilent reports an error only if the same address did not respond. A link that went silent does not
-// delay the next attempt.
+// checkSilent must report an error only for the address that did not respond. Losing a connection because the
+// peer stopped responding must not delay the next dial.
 func TestRedialSilent(t *testing.T) {
 	var r backoff
 	if r.checkSilent("addr") != nil {

@@ -32,16 +32,17 @@ var (
 	ErrLost = errors.New("connection lost")
 	// ErrClosed means that the local transport is closed.
 	ErrClosed = errors.New("transport closed")
-	// ErrGone means that a node's id is permanently retired. If an error from [Options.Admit] matches
-	// ErrGone, and only then, the node is rejected with [ReasonGone]. The error may be a [*RemovedError].
+	// ErrGone means that a node has permanently left the cluster, and its id can never be used again.
+	// [Options.Admit] returns an error that matches ErrGone, such as a [*RemovedError], to reject a node with
+	// [ReasonGone]. No other error gives that reason.
 	ErrGone = errors.New("the node's id is permanently retired")
 	// ErrNoDeadline means that the caller's context has no deadline.
 	ErrNoDeadline = errors.New("the call's context has no deadline")
 )
 
-// RemovedError reports that a node was removed by at most half of the members. The rejection lists those
-// members, because the node may be on the larger side of a partition and have the right to continue.
-// RemovedError matches [ErrGone].
+// RemovedError reports that a node was removed from the cluster without a majority. It lists the members that
+// removed the node. The node needs that list, because it may be on the larger side of a network partition,
+// and then keeps running. RemovedError matches [ErrGone].
 type RemovedError struct{ By []kv.NodeID }
 
 // Error reports how many members removed the node.
@@ -92,7 +93,7 @@ type refusalCode uint8
 
 const (
 	refusedBusy    refusalCode = 1 // the request was not run
-	refusedDropped refusalCode = 2 // the request ran, but the queue to the caller is full
+	refusedDropped refusalCode = 2 // the request ran, but its reply was dropped because the send queue was full
 	refusedTooBig  refusalCode = 3 // the request ran, but the reply exceeds the size limit
 )
 

@@ -50,7 +50,7 @@ func RawFrames(from io.Reader) func() (RawFrame, error) {
 	}
 }
 
-// RawDial runs the dialer's side of the handshake for one lane, without TLS.
+// RawDial runs the dialer's side of the handshake on one connection, without TLS.
 func RawDial(nc net.Conn, self Hello, secret []byte, want kv.NodeID, link uint64, lane uint8) error {
 	_, err := rawHandshaker(self, secret).dial(nc, want, laneID{link: link, lane: lane}, nil)
 	return err
@@ -77,7 +77,8 @@ func RawDialTLS(nc net.Conn, self Hello, secret []byte, want kv.NodeID, wrap fun
 	return err
 }
 
-// RawAccept runs the acceptor's side of the handshake without TLS, and returns the requested lane.
+// RawAccept runs the acceptor's side of the handshake without TLS. It returns the lane number, which says
+// which of its connections the dialer is opening.
 func RawAccept(nc net.Conn, self Hello, secret []byte) (lane uint8, err error) {
 	_, id, err := rawHandshaker(self, secret).accept(nc, nil)
 	return id.lane, err
@@ -95,7 +96,8 @@ func RawHello(self Hello, want kv.NodeID, oldest, newest uint16) []byte {
 	return appendMessage(nil, messageHello, wireHello{Hello: self, want: want, oldest: oldest, newest: newest}.encode())
 }
 
-// RawRefusal reads the response to RawHello and returns the refusal that it is expected to be.
+// RawRefusal reads the response to RawHello, which is expected to be a handshake refusal, and returns it as
+// an error.
 func RawRefusal(from io.Reader) error {
 	_, err := readMessage(from, messageHello)
 	return err

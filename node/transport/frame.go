@@ -71,8 +71,8 @@ func (f *frame) takeBody() []byte {
 	return append([]byte(nil), f.body...)
 }
 
-// budgetOf converts d to the microseconds of a frame's budget field, clamped to between 0 and about 71
-// minutes.
+// budgetOf converts the time until a call's deadline to the microseconds of a frame's budget field, clamped
+// to between 0 and about 71 minutes.
 func budgetOf(d time.Duration) uint32 {
 	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
 }

@@ -90,7 +90,7 @@ func readRefusal(body []byte) error {
 		for i := range e.By {
 			e.By[i] = kv.NodeID(r.Uint64())
 		}
-		if r.Err() != nil || len(e.By) == 0 { // an empty list must not be mistaken for a removal by a majority
+		if r.Err() != nil || len(e.By) == 0 { // callers would read an empty list as a removal by a majority
 			return &HandshakeError{Reason: ReasonMalformed, Text: "the removal names no members", Remote: true}
 		}
 	}
@@ -166,9 +166,9 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 	return other.Hello, err
 }
 
-// isMinorityRemoval reports whether the peer is being rejected because at most half of the members removed
-// it. The peer's side may have removed this node with more votes, so the dialer waits for the peer's verdict
-// before it rejects the peer.
+// isMinorityRemoval reports whether the peer is being rejected because it was removed from the cluster
+// without a majority. The peer's side of the network partition may in turn have removed this node, with more
+// votes. So the dialer waits to see whether the peer rejects it, before it rejects the peer.
 func isMinorityRemoval(refusal error) bool {
 	e, ok := errors.AsType[*HandshakeError](refusal)
 	return ok && e.Reason == ReasonRemoved
@@ -212,7 +212,8 @@ func (s *handshaker) newHello(keys []proofKey, want kv.NodeID, id laneID) wireHe
 	return h
 }
 
-// readHello reads the peer's hello. It also returns the raw bytes, which the proofs cover.
+// readHello reads the peer's hello message. It also returns the raw bytes, which are an input of the
+// handshake's HMAC proofs.
 func readHello(nc net.Conn, self wireHello) (wireHello, []byte, error) {
 	b, err := readMessage(nc, messageHello)
 	if err != nil {
@@ -230,8 +231,8 @@ func readHello(nc net.Conn, self wireHello) (wireHello, []byte, error) {
 	return wireHello{}, nil, newHandshakeError(ReasonMalformed, "%v", err)
 }
 
-// verifyProof reads the peer's proof and returns the key that it matches. Only a node that knows a cluster
-// secret can compute a valid proof for this connection.
+// verifyProof reads the peer's proof, an HMAC over this handshake, and returns the key that it matches. Only
+// a node that knows a cluster secret can compute a valid proof.
 func (*handshaker) verifyProof(nc net.Conn, keys []proofKey, want func(proofKey) []byte) (proofKey, error) {
 	got, err := readMessage(nc, messageProof)
 	if err != nil {

@@ -98,8 +98,8 @@ func TestRecheckPeersEndsConnections(t *testing.T) {
 	}
 }
 
-// A node talks to only one process of another node at a time, whichever side dialed. A second process, at any
-// address, can connect once the first has exited.
+// If two processes use the same node id, a peer must talk to only one of them at a time, whichever side
+// dialed. The second process, at any address, can connect once the first has exited.
 func TestOneProcessOfANode(t *testing.T) {
 	process := func(n uint64) func(*transport.Options) {
 		return withHello(func(h *transport.Hello) { h.Process = n })
@@ -178,7 +178,8 @@ func TestOtherVersionsAreToldWhoMustUpgrade(t *testing.T) {
 	}
 }
 
-// A node's hello can change while it runs, for example when it joins a cluster.
+// Each handshake must use the node's current identity, which can change while the node runs, for example when
+// it joins a cluster.
 func TestLocalIsAskedForEachHandshake(t *testing.T) {
 	c := newCluster(t)
 	var mu sync.Mutex

@@ -33,10 +33,11 @@ type Hello struct {
 	Node    kv.NodeID
 	Name    string // name chosen by the operator, truncated to 255 bytes
 	Start   uint64
-	View    uint64 // digest of the cluster layouts that the node knows
+	View    uint64 // digest of the ring layouts (partition assignments) that the node knows
 	// Process distinguishes the processes of one node, even if they run on copies of the same data directory.
 	Process uint64
-	// Generation orders the data directories that a node has had; see package recovery.
+	// Generation numbers the successive data directories of a node, so that peers can tell a newer one from
+	// an older one; see package recovery.
 	Generation uint64
 }
 
@@ -45,7 +46,7 @@ func (h Hello) Peer() Peer {
 	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Generation: h.Generation}
 }
 
-// toHello returns the fields of the original hello that a Peer retains.
+// toHello converts p back to a Hello. The fields that a Peer does not keep are zero.
 func (p Peer) toHello() Hello {
 	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Generation: p.Generation}
 }
@@ -55,9 +56,9 @@ type wireHello struct {
 	Hello
 	oldest, newest uint16    // range of supported protocol versions
 	want           kv.NodeID // id of the node that the sender expects at the other end
-	link           uint64    // random id shared by the connections of one link
+	link           uint64    // random id shared by the two connections that a dialer opens to a node
 	lane           uint8
-	nonce          [32]byte // random for each handshake, so that a proof cannot be replayed
+	nonce          [32]byte // random for each handshake, so that a recorded handshake cannot be replayed
 	secrets        secretIDs
 }
 
@@ -146,12 +147,12 @@ const (
 	ReasonOwnID       Reason = 5 // both sides have the same node id
 	ReasonWrongNode   Reason = 6 // a different node listens at the dialed address
 	ReasonSecret      Reason = 7 // the nodes have no cluster secret in common
-	ReasonNotAdmitted Reason = 8 // the cluster layout does not admit the node
+	ReasonNotAdmitted Reason = 8 // the node is not admitted to the cluster; see [Options.Admit]
 	ReasonTimeout     Reason = 9 // the handshake timed out; detected locally
 
 	ReasonOtherProcess Reason = 10 // another process with the same node id is connected
-	ReasonGone         Reason = 11 // the node's id is permanently retired
-	ReasonRemoved      Reason = 12 // the node was removed by at most half of the members
+	ReasonGone         Reason = 11 // the node has permanently left the cluster
+	ReasonRemoved      Reason = 12 // the node was removed from the cluster without a majority
 	ReasonPlain        Reason = 13 // both sides support TLS, but the dialer did not use it
 )
 
@@ -175,7 +176,7 @@ type HandshakeError struct {
 	Reason Reason
 	Text   string // human-readable explanation that names both nodes and the remedy
 	Remote bool   // the peer rejected the handshake, and Text comes from the peer
-	Proven bool   // the peer proved the cluster secret before it rejected the handshake
+	Proven bool   // the peer proved that it knows the cluster secret before it refused
 	// By lists the members that removed the node. It is set only for [ReasonRemoved].
 	By []kv.NodeID
 }
@@ -220,8 +221,8 @@ func checkVersion(self, other wireHello) error {
 	return nil
 }
 
-// checkHellos returns an error if two nodes must not talk, based on their hellos and on whether the
-// connection uses TLS. Both sides run it, before any proof is verified.
+// checkHellos returns an error if two nodes must not talk, based on their hello messages and on whether the
+// connection uses TLS. Both sides run it before they authenticate each other.
 func checkHellos(self, other wireHello, secured bool) error {
 	if err := checkVersion(self, other); err != nil {
 		return err
@@ -249,8 +250,9 @@ func checkHellos(self, other wireHello, secured bool) error {
 	return nil
 }
 
-// role is included in a proof, so that an attacker cannot reflect one side's proof back as the other side's.
-// The strings are part of the protocol and must not change.
+// role names one side of the handshake, dialer or acceptor. It is an input of that side's HMAC proof, so that
+// an attacker cannot reflect the proof back as the other side's. The strings are part of the protocol and
+// must not change.
 type role string
 
 const (

@@ -18,7 +18,7 @@ const (
 	laneBulk  = 1
 	laneCount = 2
 
-	bulkBody = 64 << 10 // in bytes
+	bulkBody = 64 << 10 // size in bytes above which a body uses the bulk connection
 )
 
 var (
@@ -34,7 +34,7 @@ type link struct {
 	remote  Peer
 	limits  *Options
 	count   *counters
-	receive func(*lane, frame) error // handles each frame, on the read loop of its lane
+	receive func(*lane, frame) error // handles each frame, in the read loop of its connection
 	calls   callTable                // calls in flight; used only on the dialing side
 
 	ctx  context.Context // canceled when the link ends
@@ -64,8 +64,9 @@ type socket struct {
 // it never blocks.
 func (s socket) abort() { _ = s.raw.Close() } // there is no caller to report an error to
 
-// attachLane adds s to the link as lane i and starts its goroutines. If the link has ended or already has
-// that lane, it returns false and the caller keeps the socket.
+// attachLane adds the socket s to the link as its i-th connection (lane), and starts that connection's
+// goroutines. If the link has ended or already has that lane, it returns false and the caller keeps the
+// socket.
 func (k *link) attachLane(i int, s socket) bool {
 	l := &lane{link: k, socket: s, out: newOutbox(k.limits.MaxQueued), flushed: make(chan struct{})}
 	l.requests.open = make(map[uint64]*Request)
@@ -123,7 +124,8 @@ func (k *link) flushAndClose(deadline time.Time) {
 	k.fail(ErrClosed)
 }
 
-// checkLiveness runs [lane.checkLiveness] on each lane, and ends the link if a lane is dead.
+// checkLiveness checks each connection (lane) of the link with [lane.checkLiveness], and ends the link if one
+// of them is dead.
 func (k *link) checkLiveness() {
 	for l := range k.attachedLanes {
 		if err := l.checkLiveness(k.limits.silentTicks()); err != nil {
@@ -142,7 +144,7 @@ func (k *link) remoteHost() string {
 	return "unknown"
 }
 
-// attachedLanes iterates over the lanes that are connected, in order.
+// attachedLanes iterates over the link's established connections (lanes), in order.
 func (k *link) attachedLanes(yield func(*lane) bool) {
 	for i := range k.lanes {
 		if l := k.lanes[i].Load(); l != nil && !yield(l) {
@@ -151,7 +153,8 @@ func (k *link) attachedLanes(yield func(*lane) bool) {
 	}
 }
 
-// laneFor returns the lane for a body of the given size, or fallback if that lane is not attached.
+// laneFor returns the connection (lane) on which to send a body of the given size, since large bodies have
+// their own. If that connection is not open, it returns the argument fallback.
 func (k *link) laneFor(size int, fallback *lane) *lane {
 	i := laneSmall
 	if size > bulkBody {
@@ -175,12 +178,12 @@ type lane struct {
 	received atomic.Bool // bytes have arrived since the last liveness check
 
 	// Only checkLiveness uses the following fields.
-	silent, stalled int    // consecutive ticks without input, and stuck in one write
-	writes          uint64 // the outbox's write counter at the last tick
+	silent, stalled int    // consecutive checks without input; consecutive checks stuck in one write
+	writes          uint64 // the outbox's write counter at the last liveness check
 }
 
-// stop makes the lane's goroutines return. If the peer closed the link, replies may still be in flight on
-// this lane, so stop gives them closeFlush to arrive.
+// stop ends the goroutines that read and write this connection. If the peer closed the link, replies may
+// still be in flight here, so stop waits up to closeFlush for them.
 func (l *lane) stop(closedByPeer bool) {
 	l.out.close()
 	if !closedByPeer || l.socket.SetDeadline(time.Now().Add(closeFlush)) != nil {
@@ -236,7 +239,7 @@ func (l *lane) checkLiveness(limit int) error {
 	case l.stalled > limit:
 		return errStalled
 	case still && idle:
-		_ = l.out.addControl(header{kind: kindPing}, nil) // a closed outbox needs no ping
+		_ = l.out.addControl(header{kind: kindPing}, nil) // fails only if the connection is closing, and then no ping is needed
 	}
 	return nil
 }

@@ -42,7 +42,8 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	}
 }
 
-// A lane queues a ping only after a tick without writes, and never queues two.
+// A connection must queue a ping only after a ping interval without writes, and must never have two pings
+// queued.
 func TestTickPingsAnIdleLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	queued := func() int { return l.out.queuedBytes / frameOverhead }

@@ -23,8 +23,8 @@ type Options struct {
 	Handler  Handler
 	// Secrets returns the current cluster secrets. It is called for each handshake and must not block.
 	Secrets func() secret.Set
-	// Local returns this node's identity. It is called for each handshake, because a running node can join a
-	// cluster and learn new layouts.
+	// Local returns this node's identity. It is called for each handshake, because the identity changes when
+	// a running node joins a cluster or learns of a new ring layout.
 	Local func() Hello
 	// Resolve returns the address at which a node listens, or false if the address is unknown.
 	Resolve func(kv.NodeID) (addr string, ok bool)

@@ -53,8 +53,9 @@ func newOutbox(limit int) *outbox {
 	return o
 }
 
-// add queues a frame and returns the stream offset just past it. The frame has been written completely once
-// sent reaches that offset. add never blocks; at the limit it returns [ErrQueueFull].
+// add queues a frame and returns the offset just past it in the outgoing byte stream. The frame has been
+// written completely once o.sent reaches that offset. add never blocks: if the queued bytes would exceed the
+// limit, it returns [ErrQueueFull].
 func (o *outbox) add(h header, body []byte) (end uint64, err error) {
 	return o.enqueueFrame(h, body, o.limit)
 }
@@ -118,9 +119,9 @@ func (o *outbox) flush(to io.Writer) error {
 	}
 }
 
-// takeBatch waits for frames and returns all that are queued. It reuses done, the previous batch. After
-// waking up it yields once, so that every runnable goroutine can add its frame. Under load this collects tens
-// of frames, and when idle it costs nothing.
+// takeBatch waits for frames and returns all that are queued. The argument done is the previous batch, whose
+// memory it reuses. After waking up it yields once, so that every runnable goroutine can add its frame. Under
+// load this collects tens of frames, and when idle it costs nothing.
 func (o *outbox) takeBatch(done [][]byte) ([][]byte, bool) {
 	o.mu.Lock()
 	for len(o.pending) == 0 && o.state == outboxOpen {

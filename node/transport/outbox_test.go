@@ -69,8 +69,8 @@ func TestOutboxKeepsOrderAndBatches(t *testing.T) {
 	}
 }
 
-// The outbox knows exactly which frames were written completely. This decides between "not run" and "may have
-// run".
+// The outbox must know exactly which frames were written completely, because that decides whether a failed
+// call is reported as "not run" or "may have run".
 func TestOutboxTracksWrittenFrames(t *testing.T) {
 	for most := 1; most < 3*(frameOverhead+10); most++ {
 		o := newOutbox(1 << 20)

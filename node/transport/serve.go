@@ -24,7 +24,8 @@ const maxHandshakes = 256
 // descriptors.
 const acceptPause = 50 * time.Millisecond
 
-// linkKey identifies an accepted link, so that its two connections can be paired.
+// linkKey identifies a link, the pair of connections that another node has dialed, so that the two can be
+// matched when they arrive.
 type linkKey struct {
 	node  kv.NodeID
 	start uint64
@@ -47,7 +48,8 @@ func (t *TCP) acceptLoop() {
 	}
 }
 
-// startHandshake adds an accepted connection to the pre-auth pool and runs its handshake in a new goroutine.
+// startHandshake adds an accepted connection to the bounded pool of unauthenticated connections, and runs its
+// handshake in a new goroutine.
 func (t *TCP) startHandshake(raw net.Conn) {
 	guest := t.preAuth.Add(raw)
 	t.running.Go(func() {
@@ -56,8 +58,8 @@ func (t *TCP) startHandshake(raw net.Conn) {
 	})
 }
 
-// acceptConn runs the handshake on an accepted connection, and then attaches the connection to its link or
-// hands it over as a stream.
+// acceptConn runs the handshake on an accepted connection. It then adds the connection to the dialer's link
+// (its pair of connections for calls), or passes it to [Options.Stream] if the dialer requested a raw stream.
 func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Entry) {
 	var s socket
 	var remote Hello
@@ -72,7 +74,7 @@ func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Entry) {
 	if err != nil {
 		level := logLevelFor(err)
 		refused, _ := errors.AsType[*HandshakeError](err)
-		loggedByDialer := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs this itself, since its address is out of date
+		loggedByDialer := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs its own outdated address
 		if evicted := errors.Is(err, net.ErrClosed); evicted || loggedByDialer || level > zap.DebugLevel && !t.logLimiter.Allow() {
 			level = zap.DebugLevel
 		}
@@ -205,7 +207,8 @@ func (s *requestTable) remove(req *Request) {
 	s.bytes -= req.size
 }
 
-// handleRequestFrame handles a frame that the accepting side of a link receives.
+// handleRequestFrame handles a frame from a node that has dialed this node, such as a request or a
+// cancellation.
 func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
@@ -245,7 +248,8 @@ func (t *TCP) serveRequest(l *lane, f frame) error {
 
 func (t *TCP) isClosing(k *link) bool { return t.ctx.Err() != nil || k.ctx.Err() != nil }
 
-// reply sends the reply to a request that arrived on this lane. A large reply uses the bulk lane.
+// reply sends the reply to a request that arrived on this connection. A large reply is sent on the link's
+// separate connection for large bodies.
 func (l *lane) reply(req *Request, body []byte) {
 	l.requests.remove(req)
 	if len(body) > l.link.limits.MaxBody {
@@ -259,7 +263,7 @@ func (l *lane) reply(req *Request, body []byte) {
 	}
 }
 
-// refuse rejects a request that arrived on this lane.
+// refuse sends a refusal instead of a reply to a request that arrived on this connection.
 func (l *lane) refuse(req *Request, r refusalCode, text string) {
 	l.requests.remove(req)
 	l.link.count.busy.Add(1)
@@ -267,6 +271,6 @@ func (l *lane) refuse(req *Request, r refusalCode, text string) {
 }
 
 func (l *lane) sendRefusal(id uint64, r refusalCode, text string) {
-	// if the link is closed, the caller needs no refusal
+	// The error is ignored: if the connection is closed, the peer's call fails anyway.
 	_ = l.out.addControl(header{kind: kindRefuse, id: id}, appendRefusal(nil, r, text))
 }

@@ -341,8 +341,8 @@ func (t *TCP) drawJitter() float64 {
 	return t.opts.Rand()
 }
 
-// laneStream is the lane number that requests a raw stream instead of a lane of a link. A node that accepts
-// no streams closes the connection.
+// laneStream is the lane number that a dialer sends in the handshake to request a raw byte stream instead of
+// a connection for calls. A node that accepts no streams closes the connection.
 const laneStream = 255
 
 // DialStream opens an authenticated connection to a node, for any protocol other than calls. The peer

@@ -114,8 +114,8 @@ func TestARequestIDUsedTwiceEndsTheConnection(t *testing.T) {
 	awaitClosed(t, nc)
 }
 
-// A large reply uses the bulk lane of its link, so that it does not delay small replies. If the link has no
-// bulk lane, it uses the lane of the request.
+// A large reply must use the separate connection for large bodies (the bulk lane), so that it does not delay
+// small replies. If there is no such connection, it must use the connection of the request.
 func TestLargeRepliesTakeTheBulkLane(t *testing.T) {
 	c := newCluster(t)
 	b := c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
@@ -181,7 +181,7 @@ func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 		calls.Go(func() { _, _ = a.Call(ctx, 2, 1, make([]byte, size)) })
 	}
 	for _, size := range []int{64 << 10, 64<<10 + 1} {
-		nc := <-lanes // lanes arrive in the order in which they were dialed
+		nc := <-lanes // connections arrive in the order in which they were dialed
 		defer nc.Close()
 		if f, err := transport.RawFrames(nc)(); err != nil || len(f.Body) != size {
 			t.Errorf("got %d bytes, want %d, error %v", len(f.Body), size, err)
@@ -356,8 +356,8 @@ func TestAPanicEndsTheProcess(t *testing.T) {
 	}
 }
 
-// When a node that was down connects to this one, calls to it skip the redial backoff. Other nodes may depend
-// on it as soon as it is ready.
+// When a node that was down connects to this one, calls to it must skip the redial backoff, because the
+// cluster may rely on that node as soon as it is ready.
 func TestANodeThatConnectedIsCalledAtOnce(t *testing.T) {
 	c := newCluster(t)
 	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {

@@ -85,8 +85,8 @@ func (t *TCP) serverTLS(raw net.Conn) (s socket, binding []byte, err error) {
 	return bindTLS(secured, raw)
 }
 
-// bindTLS returns the socket for a TLS connection, and the exported keying material that the proofs must
-// cover.
+// bindTLS returns the socket for a TLS connection, and keying material exported from its session. The
+// handshake's HMAC proofs include that material, which ties them to this session.
 func bindTLS(secured *tls.Conn, raw net.Conn) (socket, []byte, error) {
 	state := secured.ConnectionState()
 	binding, err := state.ExportKeyingMaterial(bindingLabel, nil, 32)

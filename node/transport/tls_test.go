@@ -68,7 +68,8 @@ func wantRefusal(t *testing.T, err error, want transport.Reason) {
 	}
 }
 
-// The handshake fails if a man in the middle terminates TLS and forwards the proofs.
+// The handshake must fail if a man in the middle terminates TLS and forwards the handshake messages
+// unchanged.
 func TestAManInTheMiddleIsDetected(t *testing.T) {
 	c := newCluster(t)
 	own := untrustedCertificate(t)

@@ -80,8 +80,8 @@ func submitUpdates(b *testing.B, s *storage.Store, n, size int, sync bool) {
 	submitUpdatesFor(b, s, 0, n, size, sync)
 }
 
-// submitUpdatesFor is like submitUpdates, but writes fallback records for the node target. A target of 0
-// writes the node's own records.
+// submitUpdatesFor is like submitUpdates, but writes hint records (records held for an unreachable node) for
+// the node with the id target. A target of 0 writes this node's own records.
 func submitUpdatesFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sync bool) {
 	b.Helper()
 	var actor atomic.Uint64
@@ -108,9 +108,9 @@ func submitUpdatesFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size 
 	})
 }
 
-// BenchmarkTrees measures the cost of maintaining Merkle trees. It alternates between two stores: one updates
-// the node's own records, which the trees cover, and the other updates fallback records, which they do not.
-// It reports the throughput and CPU time of the first as a percentage of the second.
+// BenchmarkTrees measures the cost of maintaining Merkle trees. It alternates between two stores. The first
+// updates the node's own records, which the trees cover. The second updates hinted handoff records, which the
+// trees do not cover. It reports the throughput and CPU time of the first as a percentage of the second.
 func BenchmarkTrees(b *testing.B) {
 	const turn = 20_000
 	for _, sync := range []bool{false, true} {
@@ -290,7 +290,8 @@ func openStoreTimed(b *testing.B, d *disk, o storage.Options) (*storage.Store, t
 	return s, opened
 }
 
-// runWorkers runs fn in 64 goroutines. Their next function returns true n times in total.
+// runWorkers runs fn in 64 goroutines that share n operations. fn calls next before each operation, and next
+// returns false once all n are taken.
 func runWorkers(n int, fn func(random *rand.Rand, next func() bool)) {
 	var left atomic.Int64
 	left.Store(int64(n))

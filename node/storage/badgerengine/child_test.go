@@ -65,8 +65,8 @@ func childWrite(s *storage.Store) error {
 	return <-failed
 }
 
-// rotateStep is the distance between the write numbers of childRotate. It makes every fifth value a large
-// one.
+// rotateStep is the increment between the numbers of childRotate's writes. testValue returns a large value
+// for every 50th number, so every fifth write is large.
 const rotateStep = 10
 
 // childRotate repeatedly makes enough unsynced writes to rotate the log several times, followed by one synced

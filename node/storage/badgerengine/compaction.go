@@ -82,7 +82,7 @@ func (t compactionTracer) Start(ctx context.Context, name string, o ...trace.Spa
 type compactionTrace struct {
 	noop.Span
 
-	onEnd []func() // functions returned by [Options.Compacting]
+	onEnd []func() // to call when the compaction ends; from [Options.Compacting]
 }
 
 // End is called by badger after a compaction, whether it succeeded or failed.
@@ -146,8 +146,8 @@ func (e *badgerEngine) checkCompactionInputs(description string) error {
 	return errors.Join(errs...)
 }
 
-// compactionInputs returns the tables that the described compaction may read. If it cannot parse the
-// description, it returns all tables.
+// compactionInputs returns the tables that a compaction may read, given its description in badger's trace. If
+// it cannot parse the description, it returns all tables.
 func compactionInputs(description string, tables []tableInfo) []tableInfo {
 	m := compactionPattern.FindStringSubmatch(description)
 	if m == nil {
@@ -200,7 +200,7 @@ type compactorSwitch struct {
 	db           *badger.DB
 	throttle     *throttle
 	memtableFull <-chan struct{} // signaled whenever a memtable fills up
-	idleTimeout  time.Duration   // minimum time between that signal and stopping the compactors
+	idleTimeout  time.Duration   // how long the compactors keep running after a memtable fills up
 	stop         chan struct{}
 	done         chan struct{}
 }
@@ -277,17 +277,17 @@ const (
 type throttle struct {
 	db      atomic.Pointer[badger.DB] // nil until the database is open
 	closing chan struct{}             // closed when the database begins to close
-	pauses  atomic.Int64              // number of pauses so far
+	pauses  atomic.Int64              // number of times that a compaction was paused
 
 	mu         sync.Mutex
-	resumeAt   time.Time // end of the latest pause that was assigned
+	resumeAt   time.Time // when the latest compaction pause ends
 	lastActive time.Time // when a compaction last reported progress
 }
 
 func newThrottle() *throttle { return &throttle{closing: make(chan struct{})} }
 
-// pauseAfterTable pauses the calling compaction. args are the arguments of badger's tableWrittenPrefix
-// message.
+// pauseAfterTable pauses the calling compaction after it has built an output table. args are the arguments of
+// the log message in which badger reports that table.
 func (p *throttle) pauseAfterTable(args []any) {
 	if len(args) == 0 {
 		return
@@ -297,7 +297,8 @@ func (p *throttle) pauseAfterTable(args []any) {
 	}
 }
 
-// pauseAfter blocks a compaction that has just worked for the duration took, until it may continue.
+// pauseAfter throttles a compaction by blocking it. The argument took is how long the compaction has just
+// worked, and determines the length of the pause.
 func (p *throttle) pauseAfter(took time.Duration) {
 	p.mu.Lock()
 	p.lastActive = time.Now()
@@ -314,8 +315,9 @@ func (p *throttle) pauseAfter(took time.Duration) {
 	}
 }
 
-// reservePause returns how long a compaction must pause after working for the duration took. The pauses of
-// concurrent subcompactions add up. Time beyond maxPause is dropped, and not charged to later compactions.
+// reservePause returns how long a compaction must pause, given how long it has just worked (took). The pauses
+// of concurrent subcompactions add up. A pause is capped at maxPause, and the excess is not carried over to
+// later pauses.
 func (p *throttle) reservePause(now time.Time, took time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

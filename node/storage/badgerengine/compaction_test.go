@@ -105,8 +105,8 @@ func compactorsRunning() bool {
 	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("runCompactor"))
 }
 
-// Every call of Options.Compacting is followed by a call of the function that it returns. Otherwise a node
-// would keep the extra threads that it uses during compactions.
+// The function that Options.Compacting returns must be called after every compaction. A node adds threads
+// while a compaction runs, and would otherwise keep them.
 func TestCompactionsAreAnnounced(t *testing.T) {
 	var begun, ended atomic.Int64
 	o := smallOptions
@@ -141,7 +141,7 @@ func TestPauseDurations(t *testing.T) {
 		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // concurrent with the previous step, so the pauses add up
 		{300 * time.Millisecond, 10 * time.Millisecond, 30 * time.Millisecond},
 		{0, time.Minute, maxPause},
-		{maxPause, 10 * time.Millisecond, 30 * time.Millisecond}, // the excess of the previous step is not carried over
+		{maxPause, 10 * time.Millisecond, 30 * time.Millisecond}, // the previous pause was capped; the rest is not carried over
 	}
 	for i, s := range steps {
 		now = now.Add(s.after)
@@ -151,7 +151,8 @@ func TestPauseDurations(t *testing.T) {
 	}
 }
 
-// Badger still logs the message that the throttle relies on to pause compactions.
+// Compactions must be paused. The throttle depends on the text of a badger log message, so this test fails if
+// a new version of badger changes that text.
 func TestCompactionsPause(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
@@ -262,7 +263,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	if err := s.Close(); err == nil {
 		t.Error("Close succeeded, want an error")
 	}
-	if err := closeBadger(e.db, newAlarm()); err != nil { // the engine's Close left badger open
+	if err := closeBadger(e.db, newAlarm()); err != nil { // the engine's Close skips badger after a failure, so close it here
 		t.Error(err)
 	}
 }

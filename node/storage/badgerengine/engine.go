@@ -131,12 +131,12 @@ type badgerEngine struct {
 
 	compacting func() (ended func())
 
-	// The remaining fields are used only by the committing goroutine, and afterwards by Close.
+	// The remaining fields are used only by the goroutine that calls Commit, and afterwards by Close.
 	version uint64 // version of the latest commit, which may be unfinished
 	wal     *walSyncer
 	failed  bool // whether a commit or a sync has failed
-	// uncheckedBytes is the number of bytes committed since the last check for free file descriptors. It
-	// stays a fraction of a memtable's size.
+	// uncheckedBytes is the number of bytes committed since the engine last checked that file descriptors are
+	// available. The check is repeated several times per memtable.
 	uncheckedBytes int
 }
 
@@ -167,7 +167,7 @@ func (e *badgerEngine) Get(key []byte) ([]byte, error) {
 	return e.getAt(version, key)
 }
 
-// getAt reads key at the given version. The caller must have registered the read with e.readers.
+// getAt reads key as of the given commit version. The caller must have registered the read with e.readers.
 func (e *badgerEngine) getAt(version uint64, key []byte) ([]byte, error) {
 	value, err := getValue(e.db, version, key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
@@ -223,8 +223,8 @@ func (e *badgerEngine) commitBatch(b *engine.Batch, sync bool) error {
 	if err := e.alarm.err(); err != nil {
 		return err
 	}
-	// Try to detect a file descriptor shortage here, where only writes wait. If it is detected later, while
-	// badger rotates its log, reads wait too.
+	// Check now that file descriptors are available, because waiting here blocks only writes. If the shortage
+	// is found later, while badger rotates its write-ahead log, waiting blocks reads too.
 	if e.uncheckedBytes += b.Size(); e.uncheckedBytes > e.maxBatch {
 		e.shortages.awaitResources()
 		e.uncheckedBytes = 0
@@ -275,7 +275,7 @@ func (e *badgerEngine) writeTxn(b *engine.Batch) (err error) {
 	select {
 	case err := <-done:
 		return err
-	case <-e.alarm.raised: // after a background failure, the commit may never finish
+	case <-e.alarm.raised: // if a flush or compaction has failed, the commit may never finish
 		return e.alarm.cause
 	}
 }
@@ -305,7 +305,7 @@ func (e *badgerEngine) Close() error {
 	}
 	select {
 	case <-e.compactors.done:
-	case <-e.alarm.raised: // the switch may be waiting for a compaction that never ends
+	case <-e.alarm.raised: // after a failure, stopping the compactors may take forever
 	}
 	err = closeBadger(e.db, e.alarm)
 	if err == nil {
@@ -339,7 +339,8 @@ func (e *badgerEngine) Scan(from, to []byte, fn func(key, value []byte) error) e
 	return e.scanLatest(false, from, stopAt(to, fn))
 }
 
-// stopAt wraps fn so that an ascending scan ends just before the key to. A nil to means no upper bound.
+// stopAt wraps the scan callback fn so that an ascending scan stops at the exclusive upper bound given by the
+// argument to. A nil bound means no limit.
 func stopAt(to []byte, fn func(key, value []byte) error) func(key, value []byte) error {
 	return func(key, value []byte) error {
 		if to != nil && bytes.Compare(key, to) >= 0 {
@@ -368,7 +369,7 @@ func (e *badgerEngine) View(prefix []byte, fn func(value []byte) bool) {
 		return
 	}
 	defer e.readers.endRead(version)
-	var ignored error // the caller falls back to Get, which reports the same damage
+	var ignored error // not returned: the caller reads the rest with Get, which reports the error
 	defer recoverFaults(&ignored)()
 	it := e.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{Prefix: prefix})
 	defer closeIterator(it)
@@ -386,8 +387,8 @@ func (e *badgerEngine) View(prefix []byte, fn func(value []byte) bool) {
 
 var errStopScan = errors.New("end of the range")
 
-// scanLatest calls fn for each key of the visible version, starting at first, in descending order if back is
-// set. It stops when fn returns an error.
+// scanLatest calls fn for each key as of the last finished commit, starting at the key given by the argument
+// first. The order is descending if back is set. It stops when fn returns an error.
 func (e *badgerEngine) scanLatest(back bool, first []byte, fn func(key, value []byte) error) error {
 	version, ok := e.readers.beginRead()
 	if !ok {
@@ -397,8 +398,8 @@ func (e *badgerEngine) scanLatest(back bool, first []byte, fn func(key, value []
 	return e.scanAt(version, back, first, fn)
 }
 
-// scanAt is like scanLatest, but reads the given version. The caller must have registered the read with
-// e.readers.
+// scanAt is like scanLatest, but reads the database as of the given commit version. The caller must have
+// registered the read with e.readers.
 func (e *badgerEngine) scanAt(version uint64, back bool, first []byte, fn func(key, value []byte) error) error {
 	it, err := newIterator(e.db, version, back)
 	if err != nil {
@@ -442,7 +443,7 @@ func seekIterator(it *badger.Iterator, from []byte) (err error) {
 }
 
 func closeIterator(it *badger.Iterator) {
-	var err error // ignored, because the scan has already finished or failed
+	var err error // not reported, because the scan's result is already decided
 	defer recoverFaults(&err)()
 	it.Close()
 }

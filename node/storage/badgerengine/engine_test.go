@@ -103,7 +103,7 @@ func TestCloseOnAFailingDisk(t *testing.T) {
 	if err := os.Rename(moved, inside); err != nil {
 		t.Fatal(err)
 	}
-	waitForLock(t, inside) // the abandoned badger holds its lock until its retry succeeds
+	waitForLock(t, inside) // badger is still open, and holds its lock until its flush succeeds
 	s = openStore(t, d)
 	verifyWrites(t, s, 100)
 	closeStore(t, s)
@@ -138,8 +138,8 @@ func TestUnreadablePages(t *testing.T) {
 	_ = s.Close()
 }
 
-// After overwrites, removals and kills, the Merkle trees are correct, and no start has to rebuild them from
-// the records.
+// After overwrites, removals and kills, the Merkle trees must be correct, and opening the store must never
+// rebuild them from the records.
 func TestTreesSurviveKills(t *testing.T) {
 	d := newDisk(t)
 	for start := range uint64(4) {
@@ -177,7 +177,7 @@ func removeRecord(t *testing.T, s *storage.Store, n uint64) {
 	}
 }
 
-// closeOrKill closes the store cleanly if start is odd, and simulates a kill otherwise.
+// closeOrKill closes the store cleanly if the iteration number start is odd, and simulates a kill otherwise.
 func closeOrKill(t *testing.T, s *storage.Store, d *disk, start uint64) {
 	t.Helper()
 	if start%2 == 1 {

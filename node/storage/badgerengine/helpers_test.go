@@ -158,7 +158,7 @@ func closeStore(tb testing.TB, s *storage.Store) {
 	}
 }
 
-// fillStore performs the writes numbered [from, to), and syncs the last one.
+// fillStore writes the test records with the numbers in [from, to), and syncs the last write.
 func fillStore(tb testing.TB, s *storage.Store, from, to uint64) {
 	tb.Helper()
 	for n := from; n < to; n++ {
@@ -194,8 +194,8 @@ func testOptions() storage.Options {
 	return storage.Options{Random: random.Uint64, Now: time.Now, JournalLen: 64}
 }
 
-// testValue returns the value that write number n stores. Every 50th value is large enough to be stored in
-// pieces.
+// testValue returns the value of the n-th test record. Every 50th value is large enough to be stored outside
+// its record.
 func testValue(n uint64) []byte {
 	size := 100 + n%900
 	if n%50 == 0 {
@@ -214,7 +214,7 @@ func testSlot(n uint64) kv.Slot {
 	return kv.Slot{Partition: uint16(n % testPartitions), Key: kv.Key{Bucket: "b", Name: strconv.FormatUint(n, 10)}}
 }
 
-// testUpdate returns the update that performs write number n.
+// testUpdate returns an update that writes the n-th test record.
 func testUpdate(n uint64, sync bool, done func(error)) storage.Update {
 	value := testValue(n)
 	u := storage.Update{Slot: testSlot(n), Sync: sync, Size: len(value), Done: done}
@@ -237,7 +237,7 @@ func submitWrite(s *storage.Store, n uint64, sync bool) error {
 	return <-done
 }
 
-// readBack returns an error unless the store holds the value of write number n.
+// readBack returns an error unless the store holds the n-th test record with the correct value.
 func readBack(s *storage.Store, n uint64) error {
 	r, err := s.Get(testSlot(n))
 	if err != nil {

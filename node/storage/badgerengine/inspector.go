@@ -23,12 +23,12 @@ import (
 )
 
 const (
-	// startupCheckTime limits the time spent verifying tables at startup. The newest levels go first, because
-	// damage there can expose an older version of a key in a lower level. The first calls of Patrol verify
-	// the remaining tables.
+	// startupCheckTime limits the time spent verifying table checksums at startup. The newest LSM levels are
+	// verified first, because damage there can expose an older version of a key in a lower level. The
+	// periodic check (Patrol) verifies the remaining tables soon afterwards.
 	startupCheckTime = time.Second
-	// patrolBytes is the number of bytes that one call of Patrol verifies. The call may exceed it by one
-	// table.
+	// patrolBytes is how many bytes of tables one call of Patrol, the periodic checksum check, verifies. The
+	// call may exceed it by one table.
 	patrolBytes = 32 << 20
 )
 
@@ -60,8 +60,8 @@ func newInspector(dir string, log *zap.Logger) *inspector {
 // indexOnly is an empty key range. Checking it verifies a table's index but none of its blocks.
 var indexOnly = engine.Range{From: []byte{}, To: []byte{}}
 
-// checkTable verifies and repairs a table's index and the blocks that may hold keys in part. It is not an
-// error if a compaction deletes the table before or during the check.
+// checkTable verifies and repairs a table's index, and those of its blocks that overlap the key range given
+// by the argument part. It is not an error if a compaction deletes the table before or during the check.
 func (in *inspector) checkTable(id uint64, part engine.Range) error {
 	path := table.NewFilename(id, in.dir)
 	f, err := checkFile(path, part)
@@ -87,10 +87,9 @@ func (in *inspector) checkTable(id uint64, part engine.Range) error {
 	return nil
 }
 
-// isDeleted reports whether a compaction has dropped a table from the database.
-//
-// The file cannot answer this. Badger truncates it before it removes it, so for a moment
-// a deleted table looks like a damaged one. The manifest can: badger updates it first.
+// isDeleted reports whether a compaction has dropped a table from the database. It consults the manifest,
+// which badger updates first. The table's file cannot tell: badger truncates it before removing it, so for a
+// moment a deleted table looks damaged.
 func (in *inspector) isDeleted(id uint64) bool {
 	manifest, err := readManifest(in.dir)
 	_, listed := manifest.Tables[id]
@@ -124,8 +123,8 @@ func (in *inspector) checkAtStartup(manifest badger.Manifest) error {
 	return nil
 }
 
-// checkOverdue verifies about patrolBytes of the tables that have not been verified within the interval
-// every.
+// checkOverdue verifies the tables whose last verification is older than the given interval. It stops after
+// about patrolBytes.
 func (in *inspector) checkOverdue(tables []tableInfo, every time.Duration) error {
 	var errs []error
 	budget := int64(patrolBytes)
@@ -141,9 +140,9 @@ func (in *inspector) checkOverdue(tables []tableInfo, every time.Duration) error
 	return errors.Join(errs...)
 }
 
-// overdueTables returns the ids of the tables that have not been verified within the interval every, most
-// overdue first. It also forgets deleted tables. A table written since startup counts as verified when it is
-// first listed here.
+// overdueTables returns the ids of the tables whose last verification is older than the given interval, most
+// overdue first. It also forgets deleted tables. A table written since startup counts as verified when
+// overdueTables first sees it.
 func (in *inspector) overdueTables(tables []tableInfo, every time.Duration, now time.Time) []uint64 {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -163,7 +162,7 @@ func (in *inspector) overdueTables(tables []tableInfo, every time.Duration, now 
 	return due
 }
 
-// checkRange verifies and repairs the blocks of all tables that may hold keys in part.
+// checkRange verifies and repairs all table blocks that overlap the given key range.
 func (in *inspector) checkRange(tables []tableInfo, part engine.Range) error {
 	var errs []error
 	for _, t := range tables {
@@ -181,7 +180,8 @@ func (in *inspector) damageFound() engine.Damage {
 	return in.damage
 }
 
-// takeLost returns the key ranges in which entries were lost since the previous call.
+// takeLost returns the key ranges in which table damage has destroyed entries, as found since the previous
+// call.
 func (in *inspector) takeLost() []engine.Range {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -33,14 +33,14 @@ var deletionStages = map[string]func(path string) error{
 	"removed":   os.RemoveAll,
 }
 
-// A compaction can delete tables after an inspection has listed them. That is not damage.
+// If a compaction deletes tables after a checksum check has listed them, the check must not report damage.
 func TestTablesDeletedDuringInspection(t *testing.T) {
 	original := readFiles(t, newFilledDisk(t).path)
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
-				// The engine logs a warning when it repairs a flipped bit. With a flipped bit in every
-				// table, the first warning interrupts the inspection right after its first table.
+				// interrupt, if set, runs when the engine logs the warning about a repaired bit. Every table
+				// has a flipped bit, so the test can act right after the check of the first table.
 				var interrupt atomic.Pointer[func()]
 				core, logs := observer.New(zap.WarnLevel)
 				e, paths := openCopy(t, original, zap.New(core, zap.Hooks(func(zapcore.Entry) error {

@@ -100,12 +100,12 @@ func (l logger) alarmIfFatal(format string, args []any) {
 	}
 }
 
-// alarm carries events from badger's log to the engine. It is raised at most once, when badger's background
-// work fails.
+// alarm passes events that the logger sees in badger's messages on to the engine. The alarm is raised at most
+// once, when a flush or compaction fails.
 type alarm struct {
 	once   sync.Once
 	raised chan struct{}
-	cause  error // may be read once raised is closed
+	cause  error // why the alarm was raised; valid once the channel raised is closed
 
 	rotated  atomic.Bool   // set when a memtable fills up; the next commit clears it
 	flushing chan struct{} // signaled whenever a memtable fills up
@@ -120,7 +120,7 @@ func (a *alarm) raise(cause error) {
 	})
 }
 
-// err returns the cause of the alarm, or nil if it has not been raised.
+// err returns the background failure of badger that raised the alarm, or nil if there was none.
 func (a *alarm) err() error {
 	select {
 	case <-a.raised:

@@ -39,9 +39,9 @@ const (
 	// record cache searches each of them. At l0StallTrigger tables, flushes wait for the compaction.
 	l0CompactionTrigger = 16
 	l0StallTrigger      = 24
-	// baseLevelSize is the target size in bytes of the first level below level 0. With a node's memtable
-	// size, it is about the size of a full level 0. A smaller level would be rewritten just as often, and
-	// would also spill into the next level constantly.
+	// baseLevelSize is the target size in bytes of the first LSM level below level 0. With the memtable size
+	// that nodes use, it is about the size of a full level 0. A smaller level would be rewritten just as
+	// often, and would also spill into the next level constantly.
 	baseLevelSize = 128 << 20
 	// minTableSize is the smallest target size of the tables that a compaction writes. It is small for two
 	// reasons. A compaction can pause only between tables. And each of up to ten subcompactions holds a
@@ -70,9 +70,9 @@ func (o Options) Reserve(disk uint64) uint64 {
 	logs := (maxFullMemTables + 1) * table
 	flushes := maxFullMemTables * table
 	fixed := logs + flushes + 4*valueLogSize
-	// One compactor rewrites all of level 0 and the base level, while the other may be compacting into the
-	// last level. They cannot write more than is stored, so on a small disk, half of the remaining space is
-	// enough.
+	// Estimate the output of two concurrent compactions: one rewrites level 0 and the base level, and the
+	// other writes into the last level. Their output cannot exceed the stored data, so on a small disk it is
+	// capped at half of the remaining space.
 	compactions := l0StallTrigger*table + baseLevelSize + lastLevelOutput(disk, baseTableSize(disk, heapLimit()))
 	return fixed + min(compactions, (disk-min(disk, fixed))/2)
 }

@@ -14,8 +14,8 @@ func TestLastLevelOutput(t *testing.T) {
 	}
 }
 
-// The reserve must leave room for data on a small disk. That is safe, because a compaction writes no more
-// than is stored.
+// On a small disk, the space reserved for the engine's temporary files must leave room for data. A smaller
+// reserve is safe there, because a compaction writes no more than is stored.
 func TestReserve(t *testing.T) {
 	o := Options{MemTableSize: 8 << 20}
 	for _, disk := range []uint64{100 << 20, 400 << 20, 1 << 30, 100 << 30} {

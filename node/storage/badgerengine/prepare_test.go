@@ -48,7 +48,7 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 	fillStore(t, s, 0, writes)
 	d.Kill(t)
 	closeStore(t, s)
-	for range 2 { // the second open finds no oversized log
+	for range 2 { // the first open flushes the oversized log, so the second finds none
 		s = openStore(t, d)
 		verifyWrites(t, s, writes)
 		closeStore(t, s)

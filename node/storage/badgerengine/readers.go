@@ -15,7 +15,7 @@ import (
 // readTs).
 type readTracker struct {
 	mu      sync.Mutex
-	visible uint64             // latest version that new reads see
+	visible uint64             // version of the last finished commit, which new reads use
 	active  map[uint64]int     // number of reads in progress, by version
 	pinned  map[*snapshot]bool // unreleased snapshots; close does not wait for them
 	closed  bool
@@ -26,8 +26,8 @@ func newReadTracker(visible uint64) *readTracker {
 	return &readTracker{visible: visible, active: map[uint64]int{}, pinned: map[*snapshot]bool{}}
 }
 
-// beginRead registers a read and returns the version that it must use, or false after close. Each successful
-// call must be paired with a call of endRead.
+// beginRead registers a read and returns the database version that it must use. It returns false if the
+// tracker is closed. Each successful call must be paired with a call of endRead.
 func (r *readTracker) beginRead() (version uint64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -38,8 +38,8 @@ func (r *readTracker) beginRead() (version uint64, ok bool) {
 	return r.visible, true
 }
 
-// pinSnapshot assigns the visible version to s, and protects that version from compaction until
-// unpinSnapshot. It returns false after close.
+// pinSnapshot sets s to the version of the last finished commit, and makes compactions keep that version
+// until unpinSnapshot. It returns false if the tracker is closed.
 func (r *readTracker) pinSnapshot(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -78,8 +78,8 @@ func (r *readTracker) endRead(version uint64) {
 	}
 }
 
-// publishVersion makes all commits up to version visible. It returns the oldest version that a read or
-// snapshot may still need.
+// publishVersion makes all commits up to the given version visible to new reads. It returns the oldest
+// version that a read or snapshot may still need.
 func (r *readTracker) publishVersion(version uint64) (oldest uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -197,7 +197,7 @@ func readReplicaCopies(t *testing.T, from dirContents) []replicaCopy {
 }
 
 // checkRecovery opens a damaged disk, reads all keys, repairs them as anti-entropy would, and verifies the
-// result. It returns a label for the outcome.
+// result. It returns a short description of how the store coped with the damage.
 func checkRecovery(t *testing.T, d *disk, others []replicaCopy, what string) (outcome string) {
 	t.Helper()
 	e, err := d.openWith(smallOptions)
@@ -298,8 +298,8 @@ func (h *repairer) checkKey(key uint64) error {
 	return nil
 }
 
-// readAll reads every key. Each key must be correct, cause an error that reveals the damage, or belong to a
-// Merkle leaf that is known to be suspect.
+// readAll reads every key. Each read must return the correct value or an error that reports damage, unless
+// the key's Merkle leaf is already suspected of having lost records.
 func (h *repairer) readAll() (outcome string) {
 	outcome = "intact"
 	for key := range uint64(rotKeys) {
@@ -319,8 +319,8 @@ func (h *repairer) readAll() (outcome string) {
 	return outcome
 }
 
-// repairAll rebuilds the suspect Merkle leaves, and restores each incorrect key and its large value from the
-// undamaged copies.
+// repairAll rebuilds the Merkle leaves that are suspected of having lost records, and restores each incorrect
+// key and its large value from the undamaged copies.
 func (h *repairer) repairAll() {
 	for partition := range uint16(testPartitions) {
 		for leaf := range 256 {

@@ -33,7 +33,8 @@ const (
 	// spareMapBytes is how much memory must be mappable before badger may continue: enough for one
 	// write-ahead log.
 	spareMapBytes = 16 << 20
-	// shortagePollInterval is the time between checks for the end of a shortage.
+	// shortagePollInterval is how often a blocked caller checks whether file descriptors and memory maps are
+	// available again.
 	shortagePollInterval = 20 * time.Millisecond
 	// nonTableFiles estimates the file descriptors that a node needs in addition to its tables: for some
 	// client and peer connections, logs, and compaction output.
@@ -81,9 +82,9 @@ type shortageWaiter struct {
 // files.
 func (s *shortageWaiter) awaitResources() { _ = s.retryDuringShortage(probeResources) } // badger will run into any other error itself
 
-// retryDuringShortage calls fn repeatedly until its result is not a shortage error. If the database begins to
-// close meanwhile, it raises the alarm, so that Close abandons badger instead of waiting. The write-ahead
-// logs hold the unflushed data.
+// retryDuringShortage calls fn until it stops failing for lack of file descriptors or memory maps. If the
+// database begins to close meanwhile, it reports a background failure, so that Close leaves badger open
+// instead of waiting for it. Unflushed data is safe in the write-ahead logs.
 func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	err := fn()
 	if !isShortage(err) {

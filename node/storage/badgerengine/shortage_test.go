@@ -72,7 +72,7 @@ func TestFileDescriptorShortage(t *testing.T) {
 		select {
 		case err := <-done:
 			done <- err
-		case <-time.After(waits): // the shortage lasts this long
+		case <-time.After(waits): // the writes are still blocked
 			if errors.Is(waiter.Shortage(), engine.ErrShortage) {
 				short++
 				if canRead(t, s, waits) {
@@ -138,7 +138,7 @@ func TestFewOpenFiles(t *testing.T) {
 	closeStore(t, s)
 }
 
-// writeRange performs the writes numbered [from, to).
+// writeRange writes the test records with the numbers in [from, to).
 func writeRange(s *storage.Store, from, to uint64) error {
 	for n := from; n < to; n++ {
 		if err := submitWrite(s, n, n%16 == 0); err != nil {

@@ -43,7 +43,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// appendTrailer appends to dst the trailer that badger writes after data with the checksum sum.
+// appendTrailer appends to dst the trailer that badger writes after a block or index. sum is the checksum to
+// encode in it.
 func appendTrailer(dst []byte, sum uint32) []byte {
 	start := len(dst)
 	if sum != 0 {
@@ -200,9 +201,12 @@ func compareKeys(a, b []byte) int {
 	return bytes.Compare(a[i:], b[j:])
 }
 
-// rebuildBlock returns a valid block of exactly size bytes that holds as many of entries as fit, or nil if it
-// cannot build one. first is the first key of the original block. The block is padded with a filler entry,
-// which has no effect because it deletes a version of a key that is older than any real version.
+// rebuildBlock builds a replacement for a damaged table block: a valid block of exactly size bytes with as
+// many of the entries as fit. It returns nil if that is impossible. The argument first is the first key of
+// the original block.
+//
+// The block is padded with a filler entry. The filler has no effect, because it deletes a key at a version
+// older than any real one.
 func rebuildBlock(size int, entries []blockEntry, first []byte) []byte {
 	for {
 		if len(entries) > 0 {

@@ -48,7 +48,7 @@ type walSyncer struct {
 	dirtyBytes int        // approximate bytes written since the last writeback or sync
 
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
-	syncErr error          // first error of such a sync; read it only after syncing.Wait
+	syncErr error          // first error of a sync from beginSync; read only after syncing.Wait
 }
 
 // writebackBytes is how many bytes may accumulate in the page cache before the kernel is asked to start
@@ -117,7 +117,7 @@ func (l *walSyncer) followRotation() error {
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
 func (l *walSyncer) closeDeleted() error {
-	l.syncing.Wait() // a pending sync may be using them; rotations are rare, so waiting is cheap
+	l.syncing.Wait() // a running sync may be using the logs; this wait is rare
 	var errs []error
 	l.older = slices.DeleteFunc(l.older, func(f *os.File) bool {
 		var st unix.Stat_t
@@ -240,8 +240,8 @@ func (e *badgerEngine) ClearLogState() error {
 	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
 }
 
-// saveLogState durably records the state of the write-ahead logs, unless they are intact. A worse state from
-// an earlier start takes precedence until ClearLogState is called.
+// saveLogState writes a marker file if the write-ahead logs were found incomplete or damaged. If an earlier
+// startup recorded a worse state, that state is kept until ClearLogState is called.
 func (in *inspector) saveLogState() error {
 	path := filepath.Join(in.dir, damagedName)
 	text, err := os.ReadFile(path)
@@ -304,8 +304,8 @@ func isPartlyWritten(log []byte, at int) bool {
 		return false // invalid meta bytes, so the entry is damaged
 	}
 	if log[at] == 0 {
-		// A complete entry begins with a nonzero transaction flag. The copy into the log may store the first
-		// bytes last, so a killed process can leave the later bytes without them.
+		// The entry was written only in part: a complete one begins with a nonzero transaction flag. A memory
+		// copy may store its first bytes last, so a kill can leave them zero although later bytes are set.
 		return true
 	}
 	size := logChecksumOffset(log[at:]) + checksum

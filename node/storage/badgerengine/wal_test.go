@@ -98,7 +98,7 @@ func TestLogState(t *testing.T) {
 			t.Errorf("killed at byte %d: log state %d, want intact", at, got)
 		}
 	}
-	for _, at := range starts { // a large memory copy stores the bytes before the first 32-byte boundary last
+	for _, at := range starts { // a large memory copy may write its first bytes (up to a 32-byte boundary) last
 		log := bytes.Clone(text)
 		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
@@ -119,7 +119,7 @@ func TestLogState(t *testing.T) {
 	if err := os.WriteFile(path, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	// Every start reports the damage until ClearLogState is called.
+	// Every reopening must report the damaged log, until ClearLogState is called.
 	for start, want := range []engine.LogState{engine.LogDamaged, engine.LogDamaged, engine.LogIntact} {
 		s = openStore(t, d)
 		e := d.lastEngine(t)

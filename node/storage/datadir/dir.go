@@ -55,7 +55,7 @@ type Identity struct {
 	Emptied bool     // the node's previous disk was lost; set by [Dir.TakeOver], reset by [Dir.ClearPending]
 
 	Former  kv.NodeID // node id before the last [Dir.Renew], or 0
-	Renewed bool      // the data belongs to Former and is invalid; set by [Dir.Renew], reset by [Dir.ClearPending]
+	Renewed bool      // the data belongs to the Former id and must not be served; see [Dir.Renew], [Dir.ClearPending]
 }
 
 // Open opens the data directory of the node called name, and locks it until Close is called or the process
@@ -153,15 +153,16 @@ func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	if m.Node == name {
 		return nil
 	}
-	// The directory was renewed, and another node may have taken its old name. Adopt the new name.
+	// The directory has been given a new node id, and another node may have taken its old name. Store the
+	// name that the caller uses now.
 	return d.updateMarker(func(m *marker) error {
 		m.Node = name
 		return nil
 	})
 }
 
-// checkName returns [ErrForeign] if the marker names a different node. A renewed directory accepts any name,
-// because its former node has left the cluster.
+// checkName returns [ErrForeign] if the marker file names a different node. A directory that was given a new
+// node id by [Dir.Renew] accepts any name, because its former node has left the cluster.
 func (m marker) checkName(path, name string) error {
 	if m.Node == name || m.Former != 0 {
 		return nil
@@ -273,8 +274,8 @@ func (d *Dir) Renew(random func() uint64) error {
 	})
 }
 
-// ClearPending resets the Emptied and Renewed flags. Call it once the loss of the disk, or the invalidation
-// of its data, is durably recorded elsewhere.
+// ClearPending resets [Identity.Emptied] and [Identity.Renewed]. Call it once the node has durably recorded
+// elsewhere what they report: that its previous disk was lost, or that its data belongs to a former node id.
 func (d *Dir) ClearPending() error {
 	return d.updateMarker(func(m *marker) error {
 		m.Emptied, m.Renewed = false, false

@@ -282,8 +282,8 @@ func TestDirTakeOver(t *testing.T) {
 	}
 }
 
-// A renewed directory has a new node id. Until ClearPending, its marker has a format that releases which
-// would serve the old data reject.
+// Renew must give the directory a new node id. Until ClearPending, the marker file must use a newer format,
+// so that old releases refuse to open the directory instead of serving its invalid data.
 func TestDirRenew(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDir(t, path, fixed(7))
@@ -315,7 +315,8 @@ func TestDirRenew(t *testing.T) {
 		t.Errorf("identity %+v, want %+v", d.Identity(), want)
 	}
 	mustClose(t, d)
-	// A renewed directory accepts a new name, because another node may have taken the old one.
+	// After Renew, the directory must accept a new node name, because another node may have taken the old
+	// one.
 	d, err := datadir.Open(path, "bert", fixed(8))
 	if err != nil {
 		t.Fatal(err)

@@ -16,8 +16,9 @@ import (
 const (
 	markerName   = "STARLING"
 	markerFormat = 1
-	// renewedFormat is the marker format while [Identity.Renewed] is set. The first release rejects this
-	// format; it would otherwise serve the invalid data.
+	// renewedFormat is the format version of the marker file while the directory holds the invalid data of a
+	// former node id ([Identity.Renewed]). The first release rejects this version, and so cannot serve that
+	// data.
 	renewedFormat = 2
 )
 
@@ -29,15 +30,17 @@ type marker struct {
 	Node    string      `json:"node"`
 	Cluster hexID       `json:"cluster,omitzero"`
 	Engine  engineState `json:"engine,omitzero"`
-	// Emptied says that the node's previous disk was lost, and that this is not yet recorded anywhere else.
+	// Emptied says that this directory replaces the node's lost disk. It is cleared once the node has
+	// recorded the data loss elsewhere.
 	Emptied bool `json:"emptied,omitzero"`
-	// Former is the previous node id of the directory; that node has permanently left the cluster. Renewed is
-	// set until it is recorded elsewhere that the directory's data is invalid.
+	// Former is the directory's previous node id, which has permanently left the cluster. Renewed says that
+	// the stored data belongs to that id and is invalid. It is cleared once the node has recorded this
+	// elsewhere.
 	Former  kv.NodeID `json:"former,omitzero"`
 	Renewed bool      `json:"renewed,omitzero"`
 }
 
-// minFormat returns the oldest marker format that can represent m.
+// minFormat returns the oldest format version of the marker file that can represent m.
 func (m marker) minFormat() int {
 	if m.Renewed {
 		return renewedFormat

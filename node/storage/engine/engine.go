@@ -73,7 +73,7 @@ type Snapshot interface {
 	Release()
 }
 
-// Viewer is an engine that can read many large values with less garbage than Get and Scan make.
+// Viewer is an engine that can read many large values with fewer allocations than Get and Scan.
 type Viewer interface {
 	// View calls fn with the values of the keys that begin with prefix, in ascending order, until fn returns false. A
 	// value is valid only during the call. View stops silently at an error: the caller reads the rest with Get.
@@ -180,12 +180,13 @@ type Checker interface {
 	// Check verifies the files that may hold keys in the range [from, to). As in [Engine.Scan], a nil to
 	// means no upper bound.
 	Check(from, to []byte) error
-	// Patrol verifies some of the files that have not been verified within the interval every. It must be
-	// called once a second.
+	// Patrol verifies the checksums of some files whose last verification is older than the given interval.
+	// It must be called once a second.
 	Patrol(every time.Duration) error
 	// Damage returns the damage found since the engine was opened.
 	Damage() Damage
-	// Lost returns the key ranges in which entries were lost. Each range is returned only once.
+	// Lost returns the key ranges in which file damage has destroyed entries. Each range is returned only
+	// once.
 	Lost() []Range
 }
 
@@ -207,7 +208,8 @@ func (r Range) Overlaps(o Range) bool {
 // crashed. A larger value is worse.
 type LogState uint8
 
-// The log states. In each of them, the writes that were in progress during the crash may be missing.
+// The states in which a write-ahead log can be found after a crash. In each of them, the writes that were in
+// progress during the crash may be missing.
 const (
 	// LogIntact means that no completed write is missing.
 	LogIntact LogState = iota
@@ -222,9 +224,10 @@ const (
 type Replayer interface {
 	Engine
 
-	// LogState returns the worst state in which the log was found at any start since the last ClearLogState.
+	// LogState returns the worst state in which the write-ahead log was found at any startup since the last
+	// ClearLogState.
 	LogState() LogState
-	// ClearLogState is called once the node has handled the result of LogState, so that later starts do not
-	// report it again.
+	// ClearLogState forgets the damage that LogState reported, so that later startups do not report it again.
+	// It is called once the node has handled the damage.
 	ClearLogState() error
 }

@@ -16,8 +16,8 @@ func (e DamageError) Is(err error) bool { return err == kv.ErrDamaged }
 
 // Errors of engines.
 var (
-	// ErrNotFound means that the engine has no value for a key. When reading a large value, it means that a
-	// piece is missing because the value was replaced: read the record again.
+	// ErrNotFound means that the engine has no value for a key. When reading a large value, which is stored
+	// in pieces outside its record, it means that the value was replaced meanwhile: read the record again.
 	ErrNotFound = errors.New("not found")
 
 	// ErrCorrupt means that the disk returned something other than what was written. Only other replicas can

@@ -150,7 +150,7 @@ func testSnapshots(t *testing.T, d Disk) {
 	if _, err := released.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Release: %v", err)
 	}
-	closeEngine(t, e) // Close must not wait for the unreleased snapshot
+	closeEngine(t, e) // Close must return although a snapshot is still open
 	if _, err := kept.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Close: %v", err)
 	}

@@ -38,11 +38,11 @@ const (
 	// The records of a partition are contiguous, so one scan transfers the partition. Within it, the records
 	// of each Merkle leaf are contiguous, and within a leaf the items of each collection.
 	SpaceRecord Space = 'r'
-	// SpaceHint holds records on behalf of other nodes. The key is the target node u64, followed by the
-	// layout of SpaceRecord, so the records for one target are contiguous.
+	// SpaceHint holds records for hinted handoff to other nodes. The key is the id of the target node (u64),
+	// followed by the same fields as in SpaceRecord, so the records for one node are contiguous.
 	SpaceHint Space = 'h'
-	// SpaceMissed holds entries saying that a target node missed a write to a key. The key is the target node
-	// u64, followed by the layout of SpaceRecord.
+	// SpaceMissed holds hints that another node missed a write to a key. The storage key is the id of that
+	// node (u64), followed by the same fields as in SpaceRecord.
 	SpaceMissed Space = 'n'
 	// SpaceValue holds the pieces of large values, which are stored outside their records. The key is:
 	// partition u16, actor u64, counter u64, piece u16. Actor and counter form the dot, the unique id of the
@@ -55,10 +55,11 @@ const (
 	// SpacePart holds the pieces of records and metadata values that are too large for one entry. The key is:
 	// id u64, piece u16.
 	SpacePart Space = 'p'
-	// SpaceJournal holds, for each transaction, its changes to the Merkle trees. The key is the entry number
-	// u64.
+	// SpaceJournal holds each transaction's changes to the Merkle trees, for crash recovery. The key is the
+	// number of the journal entry (u64).
 	SpaceJournal Space = 'd'
-	// SpacePage holds checkpointed Merkle trees, one per entry. The key is: partition u16, n_max u8.
+	// SpacePage holds checkpointed Merkle trees, one per entry. The key is: partition u16, n_max u8. A tree
+	// covers the records whose largest replication factor is n_max.
 	SpacePage Space = 't'
 	// SpaceIndex holds the key index. An entry says that the node has a record for a key, or items of one
 	// kind under it. The key is: bucket length u8, bucket, name, the bytes 0 0, partition u16, item kind u8.
@@ -91,19 +92,19 @@ const maxMetaName = 1 << 10
 // Address is a parsed storage key. Its space determines which fields are used; the others are zero.
 type Address struct {
 	Space Space
-	// Slot locates a record or a missed write. For a large value it has no key, and for a key index entry no
-	// item name.
+	// Slot holds the partition, key and target node of a record or hint. For a large value it has no key, and
+	// for a key index entry no item name.
 	Slot  kv.Slot
 	Dot   vclock.Dot // id of the write that created a large value
-	ID    uint64     // id of a set of parts, or number of a journal entry
-	NMax  uint8      // n_max of a Merkle tree; its partition is in Slot
-	Piece uint16     // index of the piece within a large value or a set of parts
+	ID    uint64     // id of a large entry that is split into parts, or number of a journal entry
+	NMax  uint8      // replication factor that a Merkle tree covers; its partition is in Slot
+	Piece uint16     // index of the piece, if a large value or entry is split into several
 	Name  string     // name of a metadata entry
 	Score float64    // score of a sorted set member
 }
 
-// SlotAddress returns the address of the record in slot s: a hint record if s has a target, and a local
-// record otherwise.
+// SlotAddress returns the address of the record in slot s. If s names a target node, that is a hint record
+// held for that node. Otherwise it is one of this node's own records.
 func SlotAddress(s kv.Slot) Address {
 	if s.Target != 0 {
 		return Address{Space: SpaceHint, Slot: s}
@@ -138,13 +139,15 @@ func (a Address) TreeID() merkle.ID { return merkle.ID{Partition: a.Slot.Partiti
 // MetaAddress returns the address of a metadata entry.
 func MetaAddress(name string) Address { return Address{Space: SpaceMeta, Name: name} }
 
-// withPiece returns the address of piece i of the value or entry at a.
+// withPiece returns the address of the i-th piece of a large value or entry, given the address of any of its
+// pieces.
 func (a Address) withPiece(i int) Address {
 	a.Piece = uint16(i)
 	return a
 }
 
-// PiecesEnd returns the first key after all pieces of the value or entry at a.
+// PiecesEnd returns the exclusive upper bound of the storage keys of the pieces into which the large value or
+// entry at this address is split.
 func (a Address) PiecesEnd() []byte { return Successor(a.withPiece(MaxPieces - 1).Bytes()) }
 
 // Bytes encodes the address as a storage key.
@@ -453,8 +456,8 @@ func TargetOf(key []byte) kv.NodeID {
 	return kv.NodeID(r.Uint64())
 }
 
-// ItemsPrefix returns the common prefix of the storage keys of a collection's items. own is the slot of the
-// key's main record.
+// ItemsPrefix returns the common prefix of the storage keys of a collection's items. The argument own locates
+// the collection's key.
 func ItemsPrefix(own kv.Slot, kind kv.ItemKind) []byte {
 	return SlotAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
 }

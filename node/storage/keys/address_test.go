@@ -18,8 +18,8 @@ var allSpaces = []Space{
 	SpacePart, SpaceJournal, SpacePage, SpaceMeta, SpaceStore, SpaceIndex, SpaceItems, SpaceScore,
 }
 
-// addresses generates addresses in the given spaces. It draws from few values, so that encodings that can
-// collide do.
+// addresses generates random addresses in the given key spaces. Each field has few possible values, so that
+// any ambiguity in the encoding is likely to cause a collision.
 func addresses(spaces ...Space) *rapid.Generator[Address] {
 	return rapid.Custom(func(t *rapid.T) Address {
 		number := func(label string, limit int) int { return rapid.IntRange(0, limit).Draw(t, label) }

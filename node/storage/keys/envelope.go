@@ -26,7 +26,7 @@ type payloadKind byte
 
 const (
 	kindWhole payloadKind = 0 // the payload is the data itself
-	kindParts payloadKind = 1 // the payload is a [Reference] to parts that hold the data
+	kindParts payloadKind = 1 // the data is split into parts, and the payload is a [Reference] to them
 )
 
 // NewEnvelope returns an empty envelope with capacity for a payload of size bytes. Append the payload to it,

@@ -26,7 +26,8 @@ const (
 // PieceCount returns the number of pieces needed for length bytes.
 func PieceCount(length uint64) uint64 { return (length + pieceBytes - 1) / pieceBytes }
 
-// SetPieces returns the operations that write data in pieces, starting at the address first.
+// SetPieces returns the operations that split data into pieces and store them. The argument first is the
+// address of the first piece.
 func SetPieces(first Address, data []byte) []engine.Op {
 	ops := make([]engine.Op, 0, PieceCount(uint64(len(data))))
 	for i := 0; len(data) > 0; i++ {
@@ -47,7 +48,7 @@ func DeletePieces(first Address, length uint64) []engine.Op {
 	return ops
 }
 
-// ReadPieces reads length bytes from the pieces that start at the address first. It returns
+// ReadPieces reads length bytes that [SetPieces] stored, given the address of the first piece. It returns
 // [engine.ErrNotFound] if a piece is missing.
 func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	count := PieceCount(length)
@@ -72,18 +73,18 @@ func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	return data, nil
 }
 
-// minViewedPieces is the number of pieces at which an [engine.Viewer] pays off. Its buffers need about as
-// much memory as reading two pieces with Get.
+// minViewedPieces is the number of pieces from which a large value is read with [engine.Viewer] instead of
+// Get. The Viewer's buffers need about as much memory as reading two pieces with Get.
 const minViewedPieces = 3
 
-// viewPieces appends pieces to data, which must be empty, and stops at the first one that is missing or
-// damaged. It avoids Get because badger's Get copies a piece three times, so the garbage of a few large reads
-// would exceed the memory reserved for responses.
+// viewPieces appends the pieces of a large value to data, which must be empty. It stops at the first piece
+// that is missing or damaged. It avoids badger's Get, which copies each piece three times: a few large reads
+// would then allocate more than the memory reserved for responses.
 func viewPieces(e engine.Viewer, first Address, length uint64, data []byte) []byte {
 	prefix := first.withPiece(0).Bytes()
 	prefix = prefix[:len(prefix)-2] // strip the piece number
 	e.View(prefix, func(envelope []byte) bool {
-		// fails if the envelope belongs to another key
+		// The checksum covers the storage key, so this also fails if a piece was skipped.
 		_, piece, err := openEnvelope(first.withPiece(len(data)/pieceBytes).Bytes(), envelope)
 		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), pieceBytes) {
 			return false
@@ -129,9 +130,9 @@ func parseReference(b []byte) (Reference, error) {
 	return ref, nil
 }
 
-// SealEntry returns the operations that store the payload of an unsealed envelope under key. A small payload
-// goes into entry itself. A large one is split into parts, under an id obtained from id, and entry holds the
-// reference ref to them.
+// SealEntry adds the checksum to an envelope from [NewEnvelope], and returns the operations that store it
+// under key. A small payload needs only the operation entry. A large payload is split into parts, whose
+// storage keys use a number from the function id. entry then stores ref, the reference to those parts.
 func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry engine.Op, ref Reference) {
 	payload := envelope[EnvelopeBytes:]
 	if len(payload) <= pieceBytes {

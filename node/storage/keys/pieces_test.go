@@ -129,7 +129,8 @@ func TestEntriesOfAllLengths(t *testing.T) {
 	}
 }
 
-// Parts from two different writes of the same length are detected as corrupt.
+// A large entry whose parts come from two different writes must be detected as corrupt, even if the lengths
+// match.
 func TestPartsOfDifferentWrites(t *testing.T) {
 	at, e := MetaAddress("fact"), mapEngine{}
 	for seed := range uint64(2) {

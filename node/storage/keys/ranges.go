@@ -22,14 +22,16 @@ func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
 	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
 }
 
-// ItemsRange returns the key range of the items of one collection, starting at the item named first.
+// ItemsRange returns the storage key range of the items of one collection, without the items whose names sort
+// before the argument first.
 func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
 	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
 	_, to = PrefixRange(at)
 	return append(at, first...), to
 }
 
-// TargetRange returns the key range of one target node. The keys of space s must begin with a target.
+// TargetRange returns the storage key range of the entries that are held for one other node. The keys of
+// space s must begin with that node's id.
 func TargetRange(s Space, target kv.NodeID) (from, to []byte) {
 	return PrefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
 }
@@ -39,18 +41,20 @@ func MetaRange(prefix string) (from, to []byte) {
 	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
 }
 
-// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and sort after the name after.
+// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and are
+// greater than the argument after.
 func IndexRange(bucket, prefix, after string) (from, to []byte) {
 	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
 	if after != "" && after >= prefix {
-		// skips the entries of after itself, but not those of longer names
+		// A name ends in the bytes 0 0, so this bound skips that exact name but no longer name that begins
+		// with it.
 		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1)
 	}
 	return from, to
 }
 
-// ScoresRange returns the key range of the score index entries that q selects. own is the slot of the sorted
-// set's main record.
+// ScoresRange returns the storage key range of the score index entries that q selects. The argument own
+// locates the sorted set's key.
 func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
 	at := func(p kv.Place) []byte {
 		return ScoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).Bytes()

@@ -47,7 +47,7 @@ func (d *Disk) Open() engine.Engine {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.generation++
-	d.makeDurable() // the engine contract counts data found at open as synced
+	d.makeDurable() // [engine.Engine] promises that data found at open is durable
 	return &memEngine{disk: d, generation: d.generation}
 }
 

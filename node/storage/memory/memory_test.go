@@ -16,7 +16,7 @@ type disk struct{ *memory.Disk }
 
 func (d disk) Open(testing.TB) engine.Engine { return d.Disk.Open() }
 
-func (disk) Kill(testing.TB) {} // the next Open kills the previous engine
+func (disk) Kill(testing.TB) {} // nothing to do: the next Open stops the previous engine
 
 func (d disk) Crash(_ testing.TB, seed uint64) { d.Disk.Crash(memory.LoseSome(seed)) }
 

@@ -73,9 +73,9 @@ func (c *Cache) Set(key, value []byte) {
 	}
 }
 
-// enlargeEvery is the number of insertions into full shards between two conversions to huge pages.
-// Conversions are spread out because each blocks commits for 0.7 ms, or for several milliseconds in a virtual
-// machine.
+// enlargeEvery paces the conversion of the cache's memory to huge pages: one page is converted per this many
+// insertions into full shards. Each conversion blocks commits for 0.7 ms, or for several milliseconds in a
+// virtual machine.
 const enlargeEvery = 1024
 
 // enlargePages counts an insertion into a full shard. After every enlargeEvery of these, it converts the next
@@ -83,7 +83,8 @@ const enlargeEvery = 1024
 func (c *Cache) enlargePages() {
 	n := c.fullSets.Add(1)
 	if at := n / enlargeEvery * hugepage.Size; n%enlargeEvery == 0 && at < int64(len(c.memory)) {
-		hugepage.Collapse(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // twice the page size contains a whole aligned page
+		// a range of two huge pages always contains one aligned huge page
+		hugepage.Collapse(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))])
 	}
 }
 

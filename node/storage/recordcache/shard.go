@@ -28,7 +28,7 @@ const (
 	// reclaim the gaps, instead of evicting them. If gaps are spread evenly, this moves 16 entries for each
 	// one reclaimed, which costs less than one lookup in the engine.
 	manyGaps = (shardSize - ringStart) / 16
-	maxMoves = 32 // most entries moved to make room for one insertion
+	maxMoves = 32 // maximum number of entries moved to make room for one insertion
 
 	// MaxPair is the largest combined size of a key and its value that is cached, in bytes.
 	MaxPair = 32 << 10
@@ -37,10 +37,10 @@ const (
 type shard struct {
 	mu     sync.Mutex
 	memory []byte
-	// first is the offset of the oldest entry, and next is where the next entry goes. The entries in between,
-	// including deleted ones, are contiguous and wrap around the end of the ring.
+	// The field first is the offset of the oldest entry, and next is the offset for the next insertion. The
+	// entries in between, including deleted ones, are contiguous and wrap around the end of the ring buffer.
 	first, next int
-	free        int // unused bytes between next and first
+	free        int // unused bytes between the newest and the oldest entry
 	gaps        int // bytes taken by deleted entries
 	used        int // number of occupied index slots
 }
@@ -113,8 +113,8 @@ func (s *shard) makeRoom(size int) (full bool) {
 	}
 }
 
-// padToEnd fills the last rest bytes of the ring with a deleted entry, because an entry cannot wrap around
-// the end.
+// padToEnd fills the remaining bytes at the end of the ring buffer with a deleted entry, because an entry
+// cannot wrap around.
 func (s *shard) padToEnd(rest int) {
 	entry(s.memory[s.next:]).encode(rest, 0, nil, nil)
 	s.gaps += rest

@@ -22,7 +22,7 @@ const (
 	// ForRecords is an ordinary write, which may not use the reserved space.
 	ForRecords  Purpose = iota
 	ForRemovals         // deletes and garbage collection, which eventually free space
-	ForMetadata         // small metadata that the node needs to keep working, such as the cluster layout
+	ForMetadata         // small metadata that the node needs to keep working, such as the ring layout
 )
 
 // gauge decides with hysteresis whether the disk is full. It becomes full when free space falls below low,
@@ -50,7 +50,7 @@ func (g gauge) requiredFree(purpose Purpose) uint64 {
 	switch {
 	case purpose == ForMetadata:
 		return g.meta
-	case purpose == ForRemovals: // removals are small, so the engine will not need its whole reserve at once
+	case purpose == ForRemovals: // deletes write little, so they may use part of the reserved space
 		return g.meta + (g.low-min(g.low, g.meta))/4
 	case g.full:
 		return g.high
@@ -58,8 +58,9 @@ func (g gauge) requiredFree(purpose Purpose) uint64 {
 	return g.low
 }
 
-// queueSlack is the amount that may still be written after free space has crossed a watermark: the store's
-// default queue size plus the default number of bytes between two measurements.
+// queueSlack is how many bytes may still be written after free disk space has fallen below a watermark. It is
+// the default size of the store's write queue, plus the default number of bytes written between two
+// measurements of free space.
 const queueSlack = 80 << 20
 
 // MinLow returns the lowest safe low watermark for an engine that may need reserve bytes beyond its stored
@@ -73,9 +74,9 @@ func DefaultLow(total, reserve uint64) uint64 {
 	return max(MinLow(reserve), 256<<20, min(total/50, 8<<30))
 }
 
-// High returns the free space at which a full disk accepts writes again, which is a tenth above low. On a
-// small disk the difference is at most a quarter of the space for data, because the engine's log and last
-// tables remain even after a compaction.
+// High returns the high watermark: the free space at which a full disk accepts writes again. It is a tenth
+// above the low watermark. On a small disk the gap is at most a quarter of the space for data, because the
+// engine's log and last tables cannot be freed even by a compaction.
 func High(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
 // Config configures a [Guard].
@@ -106,7 +107,7 @@ type Guard struct {
 	mu         sync.Mutex
 	gauge      gauge
 	measuredAt time.Time
-	written    int // bytes written since measuredAt
+	written    int // bytes written since free space was last measured
 }
 
 // Admit returns nil if a write for the given purpose may proceed. It returns [engine.ErrDiskFull] if there is
@@ -145,12 +146,13 @@ func (g *Guard) AddWritten(n int) {
 	}
 }
 
-// claimRefresh reports whether a new measurement is due. Only one of several concurrent callers gets true.
+// claimRefresh reports whether free disk space is due to be measured again. Only one of several concurrent
+// callers gets true.
 func (g *Guard) claimRefresh() bool {
 	now := g.cfg.Now()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	// the clock may jump backwards
+	// A negative interval means that the clock jumped backwards, and also triggers a measurement.
 	if since := now.Sub(g.measuredAt); g.written < g.cfg.Bytes && since >= 0 && since < g.cfg.Interval {
 		return false
 	}

@@ -67,7 +67,8 @@ func TestGuardMeasuresPeriodically(t *testing.T) {
 	step("a failed measurement keeps the last result", 4, false)
 }
 
-// During a shortage, record writes are refused, but metadata writes are admitted.
+// While the engine is out of file descriptors or memory maps, record writes must be refused, but metadata
+// writes must be admitted.
 func TestShortage(t *testing.T) {
 	w := NewGuard(Config{Shortage: func() error { return engine.ErrShortage }})
 	if err := w.Admit(ForRecords); !errors.Is(err, engine.ErrShortage) {

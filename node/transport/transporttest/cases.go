@@ -210,7 +210,7 @@ func testContextEndsWithReply(t caseRun) {
 	receive(t, call, "the reply")
 }
 
-// mustConnect connects to bob, so that the next call does not have to wait for a connection.
+// mustConnect connects to the test node bob, so that the next call does not have to wait for a connection.
 func mustConnect(t caseRun, from transport.Transport) {
 	t.Helper()
 	if err := from.Reachable(timeoutContext(t, testTimeout), bob); err != nil {
@@ -267,7 +267,7 @@ func testNodeRestarts(t caseRun) {
 	}
 }
 
-// eventuallyRefused calls bob until the call fails with a refused connection.
+// eventuallyRefused calls the test node bob until the call fails with a refused connection.
 func eventuallyRefused(t caseRun, a transport.Transport) {
 	t.Helper()
 	ctx := timeoutContext(t, testTimeout)

@@ -193,7 +193,8 @@ func (e *endpoint) sendRequest(x *exchange, request func(context.Context) *trans
 	}
 }
 
-// findRoute returns the receiver of x and sets the uptimes of both ends in x. The caller must hold net.mu.
+// findRoute returns the node that receives the call x. It records in x the current uptime of both nodes, so
+// that the call fails if either goes down. The caller must hold net.mu.
 func (e *endpoint) findRoute(x *exchange) (*endpoint, error) {
 	receiver := e.net.nodes[x.to]
 	switch {
@@ -217,7 +218,7 @@ func (e *endpoint) serveInbox(l *uptime, inbox <-chan *transport.Request) {
 		case <-l.ctx.Done():
 			return
 		case req := <-inbox:
-			if l.ctx.Err() == nil { // select picks randomly if the node has also gone down
+			if l.ctx.Err() == nil { // check again, because select may pick a request although the node is down
 				req.Serve(e.handler)
 			}
 		}

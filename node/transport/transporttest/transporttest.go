@@ -37,7 +37,7 @@ func (c Case) Run(t *testing.T, join Join) {
 type asyncCaller struct{ transport.Transport }
 
 func (b asyncCaller) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
-	done := make(chan result, 2) // leave space for a second result, so that it is detected
+	done := make(chan result, 2) // room for two, so that a second call of the callback is detected
 	b.Go(ctx, to, m, body, func(reply []byte, err error) { done <- result{reply, err} })
 	r := <-done
 	if len(done) > 0 {
@@ -159,7 +159,7 @@ type result struct {
 	err   error
 }
 
-// startCall calls bob in a new goroutine, and returns a channel for the result.
+// startCall calls the test node bob in a new goroutine, and returns a channel for the result.
 func startCall(ctx context.Context, from transport.Transport, body string) <-chan result {
 	done := make(chan result, 1)
 	go func() {

@@ -13,12 +13,12 @@ import (
 
 // Filters holds a Bloom filter for each Merkle leaf of one partition. It is not safe for concurrent use.
 type Filters struct {
-	first [merkle.Leaves]uint64   // first filter of each leaf, one word long
-	more  map[uint8][]bloomFilter // further filters of each leaf, each sized for as many keys as preceded it
+	first [merkle.Leaves]uint64   // each leaf's initial Bloom filter, a single 64-bit word
+	more  map[uint8][]bloomFilter // filters added as a leaf grows; each is sized for the record count at that time
 }
 
-// ResetLeaf replaces the filters of a leaf with the one-word filter first: 0 matches no key, and [MatchAll]
-// every key.
+// ResetLeaf replaces the Bloom filters of a Merkle leaf with a single 64-bit filter, the argument first. 0
+// matches no key, and [MatchAll] matches every key.
 func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
 	delete(k.more, leaf)
 	k.first[leaf] = first
@@ -30,7 +30,8 @@ func (k *Filters) Has(leaf uint8, hash uint64) bool {
 		slices.ContainsFunc(k.more[leaf], func(f bloomFilter) bool { return f.mayContain(hash) })
 }
 
-// Add adds a key hash to a leaf. records is the number of records in the leaf, including the new one.
+// Add adds a key hash to the Bloom filters of a Merkle leaf. records is the number of records in the leaf,
+// including the new one.
 func (k *Filters) Add(leaf uint8, hash uint64, records int) {
 	if k.Has(leaf, hash) {
 		return
@@ -69,12 +70,13 @@ func NewFilters(fresh bool) *Filters {
 const (
 	numProbes       = 8
 	firstFilterKeys = 6  // capacity of a leaf's first filter, in keys
-	bitsPerKey      = 16 // size of the further filters
-	// LargeLeaf is the number of records above which a leaf is slow to scan. The filters of such a leaf use
-	// bitsPerKeyLarge, so that false positives, which cause scans, are rare.
+	bitsPerKey      = 16 // size per key of the filters that are added as a leaf grows
+	// LargeLeaf is the number of records above which a Merkle leaf is slow to scan. A Bloom filter false
+	// positive causes a scan, so such a leaf gets larger filters (bitsPerKeyLarge).
 	LargeLeaf       = 1024
 	bitsPerKeyLarge = 32
-	// MatchAll is the one-word filter of a leaf whose keys are unknown.
+	// MatchAll is a 64-bit Bloom filter that matches every key. It is used for a Merkle leaf whose keys are
+	// unknown.
 	MatchAll = ^uint64(0)
 )
 

@@ -28,7 +28,8 @@ const (
 	// maxBytes limits the total memory of all live indexes.
 	maxBytes = 64 << 20
 	// idleTimeout is how long an index must go unread before it may be evicted. Indexes in use are never
-	// evicted for others, so that collections which do not all fit are not scanned over and over.
+	// evicted. Otherwise, when they do not all fit in memory, they would keep evicting each other and be
+	// rebuilt over and over.
 	idleTimeout = time.Minute
 	// indexOverhead is the memory that an index needs in addition to its items, in bytes.
 	indexOverhead = 1 << 10
@@ -56,7 +57,7 @@ type indexState uint8
 const (
 	stateBuilding indexState = iota
 	stateReady
-	stateTooLarge // the index is an empty placeholder that stops reads from rebuilding it for a while
+	stateTooLarge // over the memory limit; an empty placeholder delays the next attempt to build it
 )
 
 // itemChange is the new state of an item. Its score is NaN if the item has none.
@@ -111,7 +112,8 @@ func (x *Index) ScoreBounds(q *kv.Scores) (from, to int) {
 	return from, max(from, to)
 }
 
-// Names returns the names of up to limit items in order, starting at first.
+// Names returns the names of up to limit items in sorted order. It skips the names that sort before the
+// argument first.
 func (x *Index) Names(first string, limit int) (names []string) {
 	from := x.byName.countWhile(func(p kv.Place) bool { return p.Name < first })
 	for _, p := range x.byName.slice(from, from+limit) {
@@ -146,7 +148,7 @@ func (x *Index) Places(q *kv.Scores) (places []kv.Place, more bool) {
 
 // Registry holds the live indexes of a store. The zero value is ready to use, and safe for concurrent use.
 type Registry struct {
-	inUse atomic.Bool // byPrefix is not empty
+	inUse atomic.Bool // whether byPrefix has any entries
 
 	mu       sync.Mutex
 	byPrefix map[string]*Index // indexes by the storage key prefix of their items
@@ -294,8 +296,9 @@ func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 	l.accountGrowth(x, x.sizeOf(c.Name))
 }
 
-// mayBuild reports whether x may be built: its collection has no index and there is memory for one, or the
-// existing index is idle or has a different cutoff. l.mu must be held.
+// mayBuild reports whether the index x may be built. If its collection has no index, there must be memory for
+// one. If it has one, that index must be idle or use a different cutoff time for expired items. l.mu must be
+// held.
 func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
 		return old.state == stateReady && old.since != x.since || old.isIdle()
@@ -349,7 +352,7 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 	default:
 		x.state, x.byName, x.byScore, x.lastRead = stateReady, byName, byScore, time.Now()
 		grown := 0
-		for _, c := range x.backlog { // the scan may already have seen some of these changes
+		for _, c := range x.backlog { // harmless if the scan already saw a change: applyChange is idempotent
 			grown += x.applyChange(c) - x.sizeOf(c.Name)
 		}
 		x.backlog = nil

@@ -67,8 +67,8 @@ func (l *sortedList) remove(p kv.Place) (removed kv.Place, found bool) {
 	return removed, true
 }
 
-// countWhile returns the number of leading items for which before is true. before must be true for a prefix
-// of the list and false for the rest.
+// countWhile returns the number of leading items that satisfy the predicate. The predicate must be true for a
+// prefix of the list and false for the rest.
 func (l *sortedList) countWhile(before func(kv.Place) bool) (n int) {
 	complete := sort.Search(len(l.chunks), func(c int) bool { return !before(l.chunks[c][len(l.chunks[c])-1]) })
 	for _, chunk := range l.chunks[:complete] {

@@ -31,12 +31,13 @@ type Coherent struct {
 	Backend engine.Cache // nil if caching is off
 	stripes [numStripes]stripe
 
-	// Hits and Misses count the results of Get. Warmed is for the caller to count the records that it
-	// preloads.
+	// Hits and Misses count the results of Get. Warmed counts the records preloaded at startup, and is
+	// incremented by the caller that loads them.
 	Hits, Misses, Warmed atomic.Uint64
 }
 
-// isCached reports whether a storage key is of a kind that is cached: a local record or an item count.
+// isCached reports whether entries with this kind of storage key are cached. Only this node's own records and
+// the item counts of collections are.
 func isCached(key []byte) bool {
 	return keys.Space(key[0]) == keys.SpaceRecord || keys.Space(key[0]) == keys.SpaceItems
 }
@@ -55,8 +56,8 @@ func (s *stripe) commitCount() (commits uint64) {
 	return s.commits
 }
 
-// isUnchanged reports whether no commit has touched the stripe since commitCount returned commits. s.mu must
-// be held.
+// isUnchanged reports whether no commit has written a key of this lock stripe since commitCount returned the
+// given count. s.mu must be held.
 func (s *stripe) isUnchanged(commits uint64) bool { return s.inFlight == 0 && s.commits == commits }
 
 // StripeOf returns the index of the lock stripe that key belongs to.
@@ -78,8 +79,8 @@ func (c *Coherent) Get(key []byte) ([]byte, bool) {
 	return payload, ok
 }
 
-// BeginRead must be called before key is read from the engine. Pass its result to AddIfCurrent and
-// GetIfNewer.
+// BeginRead returns the commit counter of key's lock stripe, with which AddIfCurrent and GetIfNewer detect a
+// concurrent write. It must be called before key is read from the engine.
 func (c *Coherent) BeginRead(key []byte) (commits uint64) {
 	if c.Backend == nil {
 		return 0
@@ -87,7 +88,8 @@ func (c *Coherent) BeginRead(key []byte) (commits uint64) {
 	return c.stripeFor(key).commitCount()
 }
 
-// BeginScan is like BeginRead for all keys. Index its result with [StripeOf].
+// BeginScan is like BeginRead, but returns the commit counters of all lock stripes. [StripeOf] gives the
+// index of a key's counter.
 func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 	for i := range c.stripes {
 		commits[i] = c.stripes[i].commitCount()
@@ -95,8 +97,9 @@ func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 	return commits
 }
 
-// AddIfCurrent caches a payload that was read from the engine, unless a commit may have replaced it since
-// BeginRead returned commits. It reports whether the payload was cached.
+// AddIfCurrent caches a payload that was read from the engine, unless a commit may have replaced it since the
+// call of BeginRead. The argument commits is the result of that call. It reports whether the payload was
+// cached.
 func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref keys.Reference) bool {
 	if c.Backend == nil || payload == nil || !ref.IsZero() || len(payload) > MaxRecordBytes {
 		return false
@@ -111,8 +114,8 @@ func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref 
 	return true
 }
 
-// GetIfNewer returns the cached payload of key, but only if a commit may have changed the key since BeginRead
-// returned commits.
+// GetIfNewer returns the cached payload of key, but only if a commit may have changed the key since the call
+// of BeginRead. The argument commits is the result of that call.
 func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
 	if c.Backend == nil {
 		return nil, false
