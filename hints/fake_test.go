@@ -42,7 +42,7 @@ type world struct {
 	requests     []sentRequest
 	seed         uint64
 	edits        uint64 // number of hints written
-	edited       uint64 // value of edits at the last call of takeWrites
+	edited       uint64 // value of the field edits at the last call of takeWrites
 }
 
 // peer configures the behavior of a fake node.
@@ -128,7 +128,8 @@ func key(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprintf("k%d", i)}
 
 func partition(k kv.Key) uint16 { return uint16(k.Hash() % 4) }
 
-// write stores a new version of k with n=3. If target is not 0, it writes the fallback record for that node.
+// write stores a new version of k with n=3. If target is not 0, it stores the version on behalf of that node,
+// as a sloppy write does.
 func (w *world) write(target kv.NodeID, k kv.Key) {
 	defer w.lock()()
 	slot := kv.Slot{Target: target, Partition: partition(k), Key: k}
@@ -136,7 +137,7 @@ func (w *world) write(target kv.NodeID, k kv.Key) {
 	w.slots[slot], _ = w.slots[slot].Put(kv.Sibling{Kind: kv.KindValue, N: 3}, w.slots[slot].Clock, 1, mint, time.Time{})
 }
 
-// miss writes k locally and records a hint for target.
+// miss writes k locally, and records a hint that the replica target missed the write.
 func (w *world) miss(target kv.NodeID, k kv.Key) {
 	w.write(0, k)
 	w.log.Missed(target, partition(k), k)
@@ -163,7 +164,7 @@ func (w *world) backlog(target kv.NodeID) Backlog {
 	return Backlog{Target: target}
 }
 
-// setLimits sets the Log's size limits per target and in total.
+// setLimits sets the limits on the size of the hints for one replica and for all replicas.
 func (w *world) setLimits(target, total int64) {
 	w.log.mu.Lock()
 	defer w.log.mu.Unlock()
@@ -175,7 +176,7 @@ func (w *world) slowDisk(d time.Duration) {
 	w.disk = d
 }
 
-// setOwners sets the owners of all partitions.
+// setOwners makes the given nodes the replicas of every partition.
 func (w *world) setOwners(owners ...kv.NodeID) {
 	defer w.lock()()
 	for p := range uint16(4) {
@@ -216,7 +217,7 @@ func (w *world) takeMarks() []mark {
 	return list
 }
 
-// fallbackCount returns the number of stored fallback records.
+// fallbackCount returns the number of records that are stored on behalf of unreachable replicas.
 func (w *world) fallbackCount() (n int) {
 	defer w.lock()()
 	for slot := range w.slots {
@@ -233,7 +234,7 @@ func (w *world) fetched(id kv.NodeID) map[kv.Key]uint64 {
 	return maps.Clone(w.peers[id].holds)
 }
 
-// entries returns the stored hints for target, sorted.
+// entries returns the stored hints for the replica target, sorted.
 func (w *world) entries(target kv.NodeID) (list []Missed) {
 	defer w.lock()()
 	for _, m := range w.missed {

@@ -25,9 +25,9 @@ import (
 )
 
 // FallbackNodes returns the nodes of the preference list that may substitute for an unreachable replica, best
-// choice first. excluded must reject the request's own replicas and the nodes that an operator took down. All
-// nodes walk the list in the same order (DeCandia et al., "Dynamo", 2007, section 4.6), so a sloppy read
-// queries the nodes that a sloppy write chose.
+// choice first. The function excluded must return true for the request's own replicas and for nodes that an
+// operator marked as down. All nodes walk the list in the same order (DeCandia et al., "Dynamo", 2007,
+// section 4.6), so a sloppy read queries the nodes that a sloppy write chose.
 func FallbackNodes(preference []kv.NodeID, excluded func(kv.NodeID) bool) []kv.NodeID {
 	return slices.DeleteFunc(slices.Clone(preference), excluded)
 }
@@ -40,8 +40,9 @@ type Missed struct {
 	Partition uint16
 	Key       kv.Key
 	Since     time.Time // time of the first missed write, with millisecond precision
-	// Edition is assigned by the store on every write of the hint, and is returned by scans. Removing a hint
-	// has no effect if the stored Edition differs, which means that the hint was rewritten after the scan.
+	// Edition is the version of the stored hint. The store assigns it on every write, and scans return it. A
+	// removal is ignored if its Edition differs from the stored one, because the hint was then rewritten
+	// after the scan.
 	Edition uint64
 }
 
@@ -54,22 +55,22 @@ type Store interface {
 	// ScanMissed calls fn for each hint of target, in a stable order. If fn returns an error, the scan stops
 	// and returns that error unwrapped.
 	ScanMissed(target kv.NodeID, fn func(Missed) error) error
-	// MissedTargets returns the sorted IDs of all targets that have hints.
+	// MissedTargets returns the sorted IDs of all replicas for which hints are stored.
 	MissedTargets() ([]kv.NodeID, error)
-	// Get returns the record in a slot, or the zero Record if the slot is empty.
+	// Get returns the record at the given storage location, or the zero Record if there is none.
 	Get(slot kv.Slot) (kv.Record, error)
 }
 
 // FallbackStore holds the records that this node stores in place of unreachable replicas. They must not be
 // lost: an acknowledged write may have counted this node toward its write quorum.
 type FallbackStore interface {
-	// HintTargets returns the sorted IDs of the replicas for which fallback records exist.
+	// HintTargets returns the sorted IDs of the replicas on whose behalf this node stores records.
 	HintTargets() ([]kv.NodeID, error)
-	// ScanHints calls fn for each fallback record of target, in a stable order. If fn returns an error, the
-	// scan stops and returns that error unwrapped.
+	// ScanHints calls fn for each record that is stored on behalf of the replica target, in a stable order.
+	// If fn returns an error, the scan stops and returns that error unwrapped.
 	ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error
-	// DropHint removes a fallback record, but only if it still has the given digest. If it returns nil, it
-	// calls done exactly once. done must not block.
+	// DropHint removes a record that is stored on behalf of another replica, but only if the record still has
+	// the given digest. If it returns nil, it calls done exactly once. done must not block.
 	DropHint(slot kv.Slot, digest uint64, done func(error)) error
 }
 
@@ -78,21 +79,22 @@ type Peers interface {
 	// Connected reports whether there is an open connection to the node, and is always true for this node. It
 	// must not block.
 	Connected(id kv.NodeID) bool
-	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. If fallback is set, the
-	// source's fallback records are included. If both nodes are this node, it merges its fallback records
-	// into its own records.
+	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. If fallback is set, it
+	// also pulls the records that the source stores on behalf of other replicas (fallback records). If both
+	// nodes are this node, it merges its fallback records into its own records.
 	//
-	// held reports, per key, whether the result is durable. room is the number of keys that the node accepts
-	// in the next request. If room is 0, the caller should wait for pause. A busy node may instead return a
-	// [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
+	// The result held reports, per key, whether the merged record is durable. The result room is the number
+	// of keys that the node accepts in the next request. If room is 0, the caller should wait for the
+	// duration pause. A busy node may instead return a [*kv.Error] with [kv.CodeOverloaded] and a retry
+	// delay.
 	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, capacity int, pause time.Duration, err error)
 }
 
 // Ownership reports the current replicas of each partition.
 type Ownership interface {
-	// Owners returns the first n owners of a partition in every active layout, without duplicates. n may
-	// exceed the number of owners.
+	// Owners returns the first n replicas of a partition in every active ring layout, without duplicates. n
+	// may exceed the number of replicas.
 	Owners(partition uint16, n int) []kv.NodeID
 	// Digest returns a value that changes whenever the results of Owners may have changed.
 	Digest() uint64

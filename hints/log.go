@@ -31,12 +31,12 @@ const (
 // LogConfig configures a [Log]. All fields are required except the limits.
 type LogConfig struct {
 	Store Store
-	// MarkDivergent schedules anti-entropy for a partition with target, because hints for that partition were
+	// MarkDivergent schedules anti-entropy between this node and target for a partition whose hints were
 	// dropped. It must not block.
 	MarkDivergent func(target kv.NodeID, partition uint16)
-	// TargetBytes and TotalBytes limit the approximate size on disk of the hints for one target and for all
-	// targets. Zero selects the default. Each hint also takes 20 to 40 bytes of memory, less than half of its
-	// size on disk.
+	// TargetBytes and TotalBytes limit the approximate size on disk of the hints for one replica and for all
+	// replicas. Zero selects the default. Each hint also takes 20 to 40 bytes of memory, less than half of
+	// its size on disk.
 	TargetBytes, TotalBytes int64
 	Now                     func() time.Time
 	Log                     *zap.Logger
@@ -55,24 +55,24 @@ type Log struct {
 	cfg       LogConfig
 	wake      chan struct{} // signals that there is something to flush
 	full      chan struct{} // signals that a full batch is queued
-	newTarget chan struct{} // signals that the first hint for a target was stored
+	newTarget chan struct{} // signals that the first hint for some replica was stored
 	loaded    chan struct{} // closed once the stored hints have been counted at startup
-	seed      maphash.Seed  // hash seed for entry IDs
+	seed      maphash.Seed  // seed for hashing a hint's replica and key into an entryID
 
 	mu        sync.Mutex
 	queued    map[entryID]struct{} // IDs of the hints in queue
 	queue     []Missed             // hints waiting to be stored, in arrival order and without duplicates
-	unflushed usageTable           // upper bound on how much the queued hints will add to stored
+	unflushed usageTable           // upper bound on the disk space that the queued hints will take
 	stored    usageTable
 	since     map[entryID]int64      // time of the first missed write for each stored hint, in Unix milliseconds
-	replays   map[kv.NodeID]struct{} // targets whose hints are being replayed, and so may be removed
+	replays   map[kv.NodeID]struct{} // replicas whose hints are being replayed and may be removed
 	dropped   map[kv.NodeID]uint64
 	marks     map[mark]struct{}
 	storeErr  error // error of the last write to the store, or nil if it succeeded
 }
 
-// entryID identifies a hint by a seeded hash of its target and key. Clients cannot force a collision. If one
-// occurs, the second hint is lost and its write is left to anti-entropy.
+// entryID identifies a hint by a seeded hash of its target replica and key. Clients cannot force a collision.
+// If one occurs, the second hint is lost and anti-entropy repairs its write.
 type entryID uint64
 
 func (l *Log) idOf(target kv.NodeID, key kv.Key) entryID {
@@ -123,8 +123,8 @@ func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	}
 }
 
-// isCovered reports whether an existing hint already covers a new missed write. That is true if the hint is
-// queued, or if it is stored and no replay can have read it.
+// isCovered reports whether a newly missed write needs no new hint, because a hint for the same key and
+// replica exists. That hint must be queued, or stored while no replay can have read it.
 func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	if _, queued := l.queued[at]; queued {
 		return true
@@ -210,9 +210,9 @@ func (l *Log) flush() {
 	}
 }
 
-// takeBatch removes the next batch of hints from the queue. A write missed after this point gets a new hint,
-// because the batch may be replayed before that write is committed. A hint that is already stored keeps its
-// original time.
+// takeBatch removes the next batch of hints from the queue. If a replica later misses another write to one of
+// these keys, it gets a new hint, because the batch may be replayed before that write is committed. A hint
+// that is already stored keeps its original time.
 func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -273,7 +273,8 @@ func (l *Log) submitAndWait(add, remove []Missed) error {
 	return <-done
 }
 
-// recordCommit updates the usage tables after the store has committed a change. It is called in commit order.
+// recordCommit updates the count and size of the hints for each replica after the store has committed a
+// change. It is called in commit order.
 func (l *Log) recordCommit(add, remove []Missed, removed []bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -313,8 +314,8 @@ func (l *Log) endReplay(target kv.NodeID) {
 	delete(l.replays, target)
 }
 
-// replaceEntries removes delivered or redirected hints, and adds the hints that replace the redirected ones.
-// The size limits do not apply to the added hints.
+// replaceEntries removes hints that were delivered or whose target is no longer a replica, and adds the hints
+// for the new replicas. The size limits do not apply to the added hints.
 func (l *Log) replaceEntries(add, remove []Missed) error {
 	l.addUnflushed(add)
 	err := l.submitAndWait(add, remove)
@@ -349,8 +350,8 @@ func (l *Log) reportMarks() {
 	}
 }
 
-// snapshotUsage returns, per target, the usage of the stored hints and the number of hints dropped since the
-// node started.
+// snapshotUsage returns, for each target replica, the number and size of its stored hints, and the number of
+// hints dropped since the node started.
 func (l *Log) snapshotUsage() (usage map[kv.NodeID]Usage, dropped map[kv.NodeID]uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -368,14 +369,15 @@ func (l *Log) setOldest(target kv.NodeID, oldest, begun time.Time) {
 	l.stored.setOldest(target, oldest)
 }
 
-// sortedTargets returns the sorted IDs of all targets that have hints.
+// sortedTargets returns the sorted IDs of all replicas for which there are hints.
 func (l *Log) sortedTargets() []kv.NodeID {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.stored.sortedTargets()
 }
 
-// Usage describes the hints or the fallback records that this node stores for one target.
+// Usage describes the data that awaits handoff to one replica: either its hints, or the records that are
+// stored on its behalf.
 type Usage struct {
 	Count  int
 	Bytes  int64     // approximate size on disk
@@ -396,10 +398,10 @@ func (a *Usage) addEntry(bytes int64, since time.Time) {
 	}
 }
 
-// usageTable tracks the number and size of the hints for each target. The zero value is an empty table.
+// usageTable tracks the number and size of the hints for each replica. The zero value is an empty table.
 type usageTable struct {
 	byTarget map[kv.NodeID]Usage
-	total    int64 // bytes for all targets
+	total    int64 // size of the hints for all replicas, in bytes
 }
 
 func (a *usageTable) addEntry(m Missed) {
@@ -433,5 +435,5 @@ func (a *usageTable) setOldest(target kv.NodeID, oldest time.Time) {
 	}
 }
 
-// sortedTargets returns the sorted IDs of all targets that have stored hints.
+// sortedTargets returns the sorted IDs of all replicas for which hints are stored.
 func (a *usageTable) sortedTargets() []kv.NodeID { return slices.Sorted(maps.Keys(a.byTarget)) }

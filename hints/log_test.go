@@ -124,11 +124,11 @@ func TestLogLimits(t *testing.T) {
 			for i := range n {
 				w.miss(target, key(100+i))
 			}
-			time.Sleep(2 * flushInterval) // wakes up halfway between two flushes again
+			time.Sleep(2 * flushInterval) // two whole intervals, so the test stays halfway between flushes
 		}
 		most := int(w.log.cfg.TargetBytes / each)
 		fill(2, 900)
-		fill(2, 900) // the same keys, which must not add hints
+		fill(2, 900) // repeats the same keys, which must not add hints
 		if o := w.backlog(2); o.Missed.Count != 900 || o.Dropped != 0 {
 			t.Errorf("coalescing: %+v", o)
 		}
@@ -142,8 +142,9 @@ func TestLogLimits(t *testing.T) {
 		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
-		// Each flush marks partitions in ascending order. The Log flushes at most once per flushLen hints,
-		// plus once at the end and once for a wake-up whose hints an earlier flush has already taken.
+		// Each flush reports its partitions for anti-entropy in ascending order, which lets the test count
+		// the flushes. Allow one flush per flushLen hints, one at the end, and one for a wake-up that finds
+		// the queue already flushed.
 		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {
 			if marks[i].partition <= marks[i-1].partition {
@@ -197,7 +198,8 @@ func TestLogModel(t *testing.T) {
 					for i := range 7 {
 						delete(model, entryKey{target, key(i)})
 					}
-				case op < 90: // a hint whose key is missed again during the replay must survive
+				// If the replica misses another write to the key during the replay, the hint must survive.
+				case op < 90:
 					time.Sleep(flushInterval * 2)
 					w.log.beginReplay(target)
 					seen := w.entries(target)

@@ -13,40 +13,43 @@ import (
 )
 
 const (
-	pageLen        = 1 << 14 // maximum entries held in memory per target
-	pageBytes      = 4 << 20 // maximum total size of the entries in one page
-	firstBatchKeys = 64      // keys in the first repair request, before the target has reported its capacity
+	pageLen        = 1 << 14 // most hints or records read into memory at once for one replica
+	pageBytes      = 4 << 20 // most bytes of hints or records read into memory at once
+	firstBatchKeys = 64      // keys in the first repair request, before the replica reports how many it accepts
 	maxBatchKeys   = 1 << 10
 	requestTimeout = 10 * time.Second
-	minBusyWait    = 10 * time.Millisecond // minimum delay before a busy target is retried
+	minBusyWait    = 10 * time.Millisecond // minimum delay before a busy replica is retried
 	maxBusyWait    = 30 * time.Second
 )
 
-// pass is one iteration over the hints, or over the fallback records, of one target. It runs in steps, and
-// only one goroutine may use it at a time. A caller that abandons a pass must call releasePage.
+// pass is one iteration over the data that awaits handoff to one replica, the target. It covers either the
+// target's hints, or the whole records stored on its behalf (fallback records). It runs in steps, and only
+// one goroutine may use it at a time. A caller that abandons a pass must call releasePage.
 type pass struct {
 	*Replayer
 
-	target     kv.NodeID
-	fallback   bool // the pass covers fallback records rather than hints
-	targetDown bool // the target is unreachable, so only entries for keys that it does not own are redirected
+	target   kv.NodeID
+	fallback bool // the pass covers records stored on behalf of the target, not hints
+	// targetDown means that the target replica is unreachable. The pass then only redirects the entries for
+	// keys that the target no longer owns.
+	targetDown bool
 
 	begun           time.Time
 	capacity        int     // number of keys that the target accepts in the next request
-	page            []entry // entries that were read but not yet sent
+	page            []entry // hints or records that were read from the store but not yet sent
 	lastPage        bool    // no entries follow the current page
-	remaining       Usage   // entries that were visited and stay stored; the next page skips that many
+	remaining       Usage   // visited entries that stay in the store; the next read skips them
 	removed         int     // number of entries removed so far
 	damaged         bool    // some entries could not be read
-	undelivered     bool    // a replica failed to pull a fallback record
-	includeFallback bool    // repair requests must ask the target to pull fallback records too
+	undelivered     bool    // a replica failed to pull a record that this node holds for it
+	includeFallback bool    // the target must also pull the records that this node holds on behalf of others
 }
 
-// stepResult is the result of one step of a pass.
+// stepResult is the result of trying to deliver one batch of hints or records to a replica.
 type stepResult struct {
-	passDone bool          // the pass is complete
-	progress bool          // the step removed at least one entry
-	wait     time.Duration // the delay that a busy target asked for
+	passDone bool          // all of the pass's entries have been visited
+	progress bool          // at least one hint or record was removed from the store
+	wait     time.Duration // the delay that a busy replica asked for
 	err      error
 }
 
@@ -54,7 +57,7 @@ func (r *Replayer) newPass(target kv.NodeID, fallback, targetDown bool) *pass {
 	return &pass{Replayer: r, target: target, fallback: fallback, targetDown: targetDown, begun: r.cfg.Now(), capacity: firstBatchKeys}
 }
 
-// runStep delivers one batch, of as many entries as the target accepts in one request.
+// runStep delivers one batch of hints or records, as large as the target replica accepts in one request.
 func (p *pass) runStep(ctx context.Context) stepResult {
 	if len(p.page) == 0 && !p.lastPage {
 		if err := p.readPage(ctx); err != nil {
@@ -78,8 +81,8 @@ func (p *pass) runStep(ctx context.Context) stepResult {
 	return stepResult{passDone: over, progress: p.removed > before, wait: wait, err: err}
 }
 
-// releasePage discards the current page. For a pass over hints, it also tells the Log that the replay has
-// ended.
+// releasePage discards the entries that were read but not yet sent. If they are hints, it also tells the Log
+// that the replay has ended.
 func (p *pass) releasePage() {
 	p.page = nil
 	if !p.fallback {
@@ -113,7 +116,8 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	err := p.scanEntries(visit)
-	// Check this after the scan, so that any fallback record that a hint in the page refers to is seen.
+	// A hint may refer to a record that this node holds on behalf of another replica. Look for such records
+	// only after the scan, so that none is overlooked for the hints just read.
 	p.includeFallback = p.fallback || p.hasFallbackRecords()
 	if errors.Is(err, errPageFull) {
 		return nil
@@ -164,7 +168,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	}
 	for i, d := range batch {
 		if d.fallback && lacking[i] == 0 {
-			lacking[i] = 1 // the key has no replicas until a new layout names some, so keep the record
+			lacking[i] = 1 // the key has no replicas until the ring changes, so keep the record
 		}
 	}
 	for _, a := range requests {
@@ -184,7 +188,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	return wait, p.applyReplies(batch, lacking, misrouted, wait > 0)
 }
 
-// hasFallbackRecords reports whether this node may store fallback records for any target.
+// hasFallbackRecords reports whether this node may be storing records on behalf of any other replica.
 func (p *pass) hasFallbackRecords() bool {
 	targets, err := p.cfg.Fallback.HintTargets()
 	return len(targets) > 0 || err != nil
@@ -192,8 +196,9 @@ func (p *pass) hasFallbackRecords() bool {
 
 var errBadReply = errors.New("the reply to a repair request has the wrong number of keys")
 
-// requestRepair sends one repair request, and reports which keys the node confirmed. If the node is busy, it
-// returns how long to wait. Otherwise, if the node is the target, it updates p.capacity.
+// requestRepair asks one node to pull some keys of a batch, and reports which of them the node has stored. If
+// the node is busy, it returns how long to wait. Otherwise, if the node is the pass's target replica, it
+// saves the batch size that the node accepts in p.capacity.
 func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry) (held []bool, wait time.Duration, err error) {
 	if !p.cfg.Peers.Connected(a.to) {
 		return nil, 0, fmt.Errorf("node %v is not connected", a.to)
@@ -248,7 +253,8 @@ func (p *pass) applyReplies(batch []entry, lacking, misrouted []int, busy bool) 
 	return p.dropMissed(held, toRedirect)
 }
 
-// dropFallback removes the delivered fallback records, except any that changed after they were read.
+// dropFallback removes the records that were stored on behalf of another replica and are now delivered. It
+// keeps any that changed after they were read.
 func (p *pass) dropFallback(delivered []entry) error {
 	done := make(chan error, len(delivered))
 	var errs []error
@@ -299,9 +305,9 @@ func (p *pass) dropMissed(held, toRedirect []entry) error {
 	return nil
 }
 
-// redirectHint returns the hints that replace m for the key's current replicas, or keep if m must stay. The
-// number of replicas comes from the local record. Without a local record there is nothing to deliver, and m
-// is dropped.
+// redirectHint returns new hints for the key's current replicas, to replace the hint m. It sets keep instead
+// if m must stay. The number of replicas comes from the local record. Without a local record there is nothing
+// to deliver, and m is dropped.
 func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	n := 0
 	for _, target := range []kv.NodeID{0, m.Target} {
@@ -317,7 +323,8 @@ func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	return redirectToOwners(m, p.cfg.Ownership.Owners(m.Partition, n), p.cfg.Self)
 }
 
-// publishUsage updates the statistics with the entries that a finished pass left in the store.
+// publishUsage updates the backlog statistics with the hints or records that are still stored after a
+// finished pass.
 func (p *pass) publishUsage() {
 	if !p.fallback {
 		p.cfg.Hints.setOldest(p.target, p.remaining.Oldest, p.begun)
@@ -330,13 +337,14 @@ func (p *pass) publishUsage() {
 	}
 }
 
-// entry is one item to deliver to a target: either a hint or a fallback record.
+// entry is one item to hand off to a replica: either a hint, or a whole record that is stored on its behalf
+// (a fallback record).
 type entry struct {
 	Missed
 
 	fallback bool
-	digest   uint64 // digest of the fallback record
-	n        int    // replication factor (n_max) of the fallback record
+	digest   uint64 // digest of the record, if the entry is a whole record and not a hint
+	n        int    // the record's replication factor (n_max), if the entry is not a hint
 	bytes    int64  // approximate size on disk
 }
 
@@ -346,9 +354,9 @@ type repairRequest struct {
 	entries []int
 }
 
-// routeBatch groups a batch into one repair request per node, in batch order. An entry normally goes to its
-// target. If the target does not own the key, a fallback record goes to all current replicas instead, and the
-// index of a hint is returned in misrouted.
+// routeBatch divides a batch into one repair request per node, in batch order. An entry normally goes to the
+// replica that it was stored for. If that node no longer owns the key, a whole record goes to all current
+// replicas instead. A hint is then not sent, and its index is returned in misrouted.
 func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID) (requests []repairRequest, misrouted []int) {
 	for i, d := range batch {
 		takers := []kv.NodeID{d.Target}
@@ -385,8 +393,8 @@ func addToRequest(requests []repairRequest, to kv.NodeID, index int) []repairReq
 	return requests
 }
 
-// redirectToOwners returns one replacement for m per current replica, except for this node. It returns keep
-// instead if the target is still a replica, or if the key has no replicas yet.
+// redirectToOwners returns a copy of the hint m for each current replica except this node. It sets keep
+// instead if m's target is still a replica, or if the key has no replicas yet.
 func redirectToOwners(m Missed, owners []kv.NodeID, self kv.NodeID) (replacements []Missed, keep bool) {
 	if slices.Contains(owners, m.Target) || len(owners) == 0 {
 		return nil, true

@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	sweepInterval        = 500 * time.Millisecond // how often to look for targets that have hints
-	fallbackScanInterval = 5 * time.Second        // how often to look for targets that have fallback records
-	rerouteInterval      = 5 * time.Minute        // how often to check whether a down target still owns the keys stored for it
+	sweepInterval        = 500 * time.Millisecond // how often to look for replicas with pending hints
+	fallbackScanInterval = 5 * time.Second        // how often to look for records held on behalf of other replicas
+	rerouteInterval      = 5 * time.Minute        // how often to check whether a down node still owns the keys held for it
 	minBackoff           = 250 * time.Millisecond // delay after the first failure; doubles with each further failure
 	maxBackoff           = 15 * time.Second
-	workers              = 8 // maximum number of targets served concurrently
+	workers              = 8 // maximum number of replicas that receive hints concurrently
 )
 
 // ReplayConfig configures a [Replayer]. All fields are required.
@@ -33,20 +33,21 @@ type ReplayConfig struct {
 	Peers     Peers
 	Ownership Ownership
 	Now       func() time.Time
-	Random    func() uint64 // called by only one goroutine
+	Random    func() uint64 // source of retry jitter; called by only one goroutine
 	Log       *zap.Logger
 }
 
-// Replayer delivers hints and fallback records to their targets. It starts as soon as a target is reachable,
-// and sends as fast as the target allows. Targets are served independently, each by one goroutine at a time.
-// All pending entries are in the store, so replay resumes after a restart of either node.
+// Replayer performs the handoff. It delivers hints, and records stored on behalf of unreachable replicas, to
+// those replicas (the targets). It starts as soon as a target is reachable, and sends as fast as the target
+// allows. Targets are served independently, each by one goroutine at a time. All pending entries are in the
+// store, so replay resumes after a restart of either node.
 type Replayer struct {
 	cfg                          ReplayConfig
 	replayed, redirected, failed atomic.Uint64
 	lastProgress                 atomic.Int64 // when an entry was last delivered or redirected, in Unix nanoseconds
 
 	mu            sync.Mutex
-	fallbackUsage map[kv.NodeID]Usage // fallback records per target, as of the last pass
+	fallbackUsage map[kv.NodeID]Usage // records held on behalf of each replica, as last counted
 }
 
 // NewReplayer returns a Replayer. It delivers nothing until [Replayer.Run] is called.
@@ -54,20 +55,20 @@ func NewReplayer(cfg ReplayConfig) *Replayer {
 	return &Replayer{cfg: cfg, fallbackUsage: make(map[kv.NodeID]Usage)}
 }
 
-// Backlog describes the hints and fallback records that wait for one target.
+// Backlog describes the hints and records that await handoff to one replica.
 type Backlog struct {
 	Target   kv.NodeID
-	Missed   Usage  // hints, one for each key that the target missed a write to
-	Fallback Usage  // fallback records, as of the last pass
+	Missed   Usage  // hints, one for each key of which the replica missed a write
+	Fallback Usage  // whole records held on behalf of the replica, as last counted
 	Dropped  uint64 // hints dropped at a size limit since the node started
 }
 
-// Stats holds the current backlog of each target, and totals since the node started.
+// Stats holds the current handoff backlog of each replica, and totals since the node started.
 type Stats struct {
 	Backlogs   []Backlog // sorted by target
-	Replayed   uint64    // hints and fallback records that were delivered
-	Redirected uint64    // hints that were redirected to a key's current replicas
-	Failed     uint64    // replay steps that failed
+	Replayed   uint64    // number of hints and records that were handed off
+	Redirected uint64    // hints readdressed because their target was no longer a replica
+	Failed     uint64    // number of failed attempts to deliver a batch
 }
 
 // Stats returns a snapshot of the backlogs and counters.
@@ -84,11 +85,12 @@ func (r *Replayer) Stats() Stats {
 	return s
 }
 
-// LastProgress returns when an entry was last delivered or redirected. It returns the Unix epoch if that has
-// not happened since the node started.
+// LastProgress returns when a hint or record was last delivered, or readdressed to a new replica. It returns
+// the Unix epoch if that has not happened since the node started.
 func (r *Replayer) LastProgress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
 
-// Run replays entries until ctx is canceled. It returns after all steps in progress have finished.
+// Run hands off hints and records until ctx is canceled. It returns after all deliveries in progress have
+// finished.
 func (r *Replayer) Run(ctx context.Context) {
 	select {
 	case <-r.cfg.Hints.loaded:
@@ -116,22 +118,25 @@ func (r *Replayer) Run(ctx context.Context) {
 	}
 }
 
-// target is the replay state of a node for which hints or fallback records are stored.
+// target is the handoff state of a node for which this node stores hints or records.
 type target struct {
 	id            kv.NodeID
-	due           time.Time // when the next step may start
-	busy          bool      // a step is running
+	due           time.Time // when the next batch may be sent to this node
+	busy          bool      // a batch is being delivered
 	down          bool      // the target is unreachable
-	pass          *pass     // the current pass; nil between passes
-	pendingPasses []bool    // passes still to run: true for fallback records, false for hints
-	stuck         bool      // a pass left entries in the store
-	undelivered   bool      // a pass left fallback records that a replica failed to pull
+	pass          *pass     // the current iteration over the node's hints or records; nil if none
+	pendingPasses []bool    // iterations still to run: true over whole records, false over hints
+	stuck         bool      // the last iteration left undelivered hints or records in the store
+	undelivered   bool      // a replica failed to pull some of the records held for this node
 	backoff       time.Duration
 	result        stepResult
-	// random is separate for each target, so that the order of simultaneous steps does not affect the jitter.
+	// random supplies retry jitter. Each target has its own generator, so that the jitter does not depend on
+	// the order in which concurrent deliveries finish.
 	random *rand.Rand
 
-	routed   uint64 // ownership digest at the last pass that ran while the target was down
+	// routed is the Ownership.Digest with which this node's entries were last checked for new replicas while
+	// it was down.
+	routed   uint64
 	routedAt time.Time
 }
 
@@ -140,11 +145,11 @@ type schedule struct {
 	*Replayer
 
 	targets         map[kv.NodeID]*target
-	fallbackTargets []kv.NodeID // targets with fallback records, as of the last scan
+	fallbackTargets []kv.NodeID // replicas for which this node holds whole records, as of the last scan
 	sweepAt         time.Time
-	sweepScheduled  bool // sweepSoon has already been called since the last sweep
+	sweepScheduled  bool // sweepSoon has already scheduled the next search for new hints
 	fallbackScanAt  time.Time
-	active          int // number of steps in progress
+	active          int // number of batches being delivered
 	finished        chan *target
 	running         sync.WaitGroup
 }
@@ -154,18 +159,18 @@ func withJitter(d time.Duration, random uint64) time.Duration {
 	return d/2 + time.Duration(random%uint64(d))
 }
 
-// delayBy schedules the target's next step about d from now.
+// delayBy schedules the next delivery to the target about d from now.
 func (t *target) delayBy(now time.Time, d time.Duration) {
 	t.due = now.Add(withJitter(d, t.random.Uint64()))
 }
 
-// backOff delays the target's next step. The delay doubles with each call, up to limit.
+// backOff delays the next delivery to the target. The delay doubles with each call, up to limit.
 func (t *target) backOff(now time.Time, limit time.Duration) {
 	t.backoff = min(max(2*t.backoff, minBackoff), limit)
 	t.delayBy(now, t.backoff)
 }
 
-// sweepTargets looks for new targets with hints or fallback records, if a sweep is due.
+// sweepTargets looks for new replicas that have hints or records awaiting handoff, if it is time to do so.
 func (s *schedule) sweepTargets(now time.Time) {
 	if now.Before(s.sweepAt) {
 		return
@@ -184,14 +189,15 @@ func (s *schedule) sweepTargets(now time.Time) {
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.fallbackScanAt // without targets, only the next scan for fallback records is needed
+	s.sweepAt = s.fallbackScanAt // nothing awaits handoff, so sleep until the next scan for records
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
 }
 
-// sweepSoon schedules a sweep in about sweepInterval. Further calls before that sweep do nothing, so that the
-// number of random draws does not depend on the number of wake-ups.
+// sweepSoon schedules a search for replicas with new hints in about sweepInterval. Further calls before that
+// search do nothing. This keeps replay deterministic: the number of random values drawn does not depend on
+// the number of wake-ups.
 func (s *schedule) sweepSoon(now time.Time) {
 	if s.sweepScheduled {
 		return
@@ -209,7 +215,8 @@ func (s *schedule) targetsByDue() []*target {
 	})
 }
 
-// startDueSteps starts a step for each target that is due, up to the worker limit.
+// startDueSteps starts delivering one batch to each replica whose next delivery is due, up to the worker
+// limit.
 func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	for _, t := range s.targetsByDue() {
 		if t.busy || t.due.After(now) || s.active == workers || !s.prepareStep(t, now) {
@@ -224,7 +231,8 @@ func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	}
 }
 
-// prepareStep reports whether there is work for t. If so, t.pass is ready for its next step.
+// prepareStep reports whether there is anything to hand off for t. If so, t.pass is ready to deliver its next
+// batch.
 func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	down := !s.cfg.Peers.Connected(t.id)
 	if t.down != down {
@@ -242,8 +250,8 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	return true
 }
 
-// planPasses chooses the next passes for t, and reports whether there are any. For a down target, it plans
-// passes only if the ownership has changed or rerouteInterval has passed.
+// planPasses schedules iterations over the hints and records stored for t, and reports whether there are any.
+// If t is down, it does so only after the partitions' replicas have changed or rerouteInterval has passed.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
 	digest := s.cfg.Ownership.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
@@ -260,8 +268,9 @@ func (s *schedule) planPasses(t *target, now time.Time) bool {
 	return len(t.pendingPasses) > 0
 }
 
-// passesFor returns the passes that a target needs. Fallback records come first, because they may be the only
-// copies of acknowledged writes.
+// passesFor returns the iterations that a node's backlog needs: true for the whole records held on its
+// behalf, and false for its hints. The records come first, because they may be the only copies of
+// acknowledged writes.
 func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	if slices.Contains(s.fallbackTargets, id) {
 		stages = append(stages, true)
@@ -272,7 +281,7 @@ func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	return stages
 }
 
-// finishStep processes the result of a step and schedules the target's next one.
+// finishStep processes the result of delivering one batch to t, and schedules the next batch.
 func (s *schedule) finishStep(t *target) {
 	t.busy = false
 	s.active--
@@ -293,7 +302,8 @@ func (s *schedule) finishStep(t *target) {
 	}
 }
 
-// finishPass schedules the next work for a target after a pass, or forgets the target if nothing is left.
+// finishPass is called after an iteration over t's hints or records. It schedules the next work for t, or
+// forgets t if nothing is left.
 func (s *schedule) finishPass(t *target, now time.Time) {
 	left := t.pass.remaining.Count > 0 || t.pass.damaged
 	if t.pass.fallback && !left {
@@ -304,7 +314,7 @@ func (s *schedule) finishPass(t *target, now time.Time) {
 	switch {
 	case len(t.pendingPasses) > 0:
 		t.due = now
-	case t.down && t.undelivered: // rebalancing may be waiting for these fallback records, so retry sooner
+	case t.down && t.undelivered: // rebalancing may be waiting for these records to be handed off, so retry sooner
 		t.routedAt = time.Time{}
 		t.backOff(now, rerouteInterval)
 	case t.down && t.stuck:
@@ -316,7 +326,8 @@ func (s *schedule) finishPass(t *target, now time.Time) {
 	}
 }
 
-// nextWakeup returns when the next sweep or step is due. Steps that finish wake Run by themselves.
+// nextWakeup returns when the next delivery or search for new hints is due. It ignores deliveries in
+// progress, because they wake Run when they finish.
 func (s *schedule) nextWakeup() time.Time {
 	next := s.sweepAt
 	for _, t := range s.targetsByDue() {

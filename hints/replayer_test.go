@@ -202,7 +202,8 @@ func TestRejectedKeysAreRetried(t *testing.T) {
 	})
 }
 
-// TestPages replays more hints than fit into one page.
+// TestPages checks that a backlog too large to read into memory at once is delivered with few scans of the
+// store, even if the replica rejects some keys.
 func TestPages(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.setLimits(1<<30, 1<<30)
@@ -227,8 +228,8 @@ func TestPages(t *testing.T) {
 	})
 }
 
-// TestReplayAfterRestart checks that hints and fallback records survive restarts, including a restart during
-// replay.
+// TestReplayAfterRestart checks that hints, and records held for other replicas, survive restarts, including
+// a restart during replay.
 func TestReplayAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -285,8 +286,8 @@ func TestRedirected(t *testing.T) {
 	}
 }
 
-// TestRedirectedBeyondN checks that a hint is redirected if its target owns the partition, but is not among
-// the first n owners that the record needs.
+// TestRedirectedBeyondN checks that a hint is redirected to the key's replicas if its target is in the
+// partition's preference list, but not among the record's first n nodes.
 func TestRedirectedBeyondN(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(4, func(p *peer) { p.refuse = func(kv.Key) bool { return true } })
@@ -299,8 +300,8 @@ func TestRedirectedBeyondN(t *testing.T) {
 	})
 }
 
-// TestFallbackRecords checks that a fallback record is removed when its target has confirmed it, and no
-// earlier.
+// TestFallbackRecords checks that a record held on behalf of another replica is removed when that replica has
+// confirmed it, and no earlier.
 func TestFallbackRecords(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -329,8 +330,8 @@ func TestFallbackRecords(t *testing.T) {
 	})
 }
 
-// TestFallbackRecordThatChanges checks that a fallback record which changes during handoff is kept until the
-// new version has been delivered too.
+// TestFallbackRecordThatChanges checks that, if a record held for another replica changes during handoff, it
+// is kept until the new version has been delivered too.
 func TestFallbackRecordThatChanges(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.write(2, key(0))
@@ -359,8 +360,8 @@ func TestFallbackRecordThatChanges(t *testing.T) {
 	})
 }
 
-// TestFallbackRecordsRedirected checks that fallback records for a former replica go to all current replicas,
-// which may include this node. The records are kept until every replica has them.
+// TestFallbackRecordsRedirected checks that records held for a former replica go to all current replicas,
+// which may include this node. The records must be kept until every replica has them.
 func TestFallbackRecordsRedirected(t *testing.T) {
 	for _, away := range []bool{true, false} {
 		withWorld(t, func(w *world) {
@@ -378,7 +379,7 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			}
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
-			time.Sleep(2 * time.Minute) // the backoff has grown to about the length of the outage
+			time.Sleep(2 * time.Minute) // wait for the next retry, whose backoff is now about as long as the outage
 			if w.fallbackCount() > 0 || len(w.replay.Stats().Backlogs) > 0 {
 				t.Errorf("down %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
@@ -391,8 +392,8 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 	}
 }
 
-// TestFallbackRecordsWithoutOwner checks that a fallback record is kept while its key has no replicas,
-// because it may be the only copy.
+// TestFallbackRecordsWithoutOwner checks that a record held for another node is kept while its key has no
+// replicas, because it may be the only copy.
 func TestFallbackRecordsWithoutOwner(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(3, func(p *peer) { p.down = true })

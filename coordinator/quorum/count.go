@@ -11,8 +11,11 @@ import (
 )
 
 // Count is the r or w of a request: how many replicas must reply. It is either a number or a keyword such as
-// quorum. A keyword is relative to the replicas that the key has, in total or in a zone: n, or all members of
-// a smaller cluster. In a request, the zero Count selects the default. As a default, it means a quorum.
+// quorum.
+//
+// A keyword is relative to the number of replicas that the key has, in total or in a zone. That total is n,
+// or the number of members if the cluster is smaller. A request with the zero Count uses the default r or w.
+// If that default is itself zero, it means a quorum.
 type Count struct {
 	kind   countKind
 	number int
@@ -80,9 +83,9 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
-// neededAmong returns how many of owners must reply, where c was chosen for a different replication factor n.
-// A number that is at least n requires all owners, and a number that is a majority of n requires a majority
-// of them.
+// neededAmong returns how many of the replicas in owners must reply. c was chosen for n replicas, which may
+// differ from len(owners), so a fixed number is scaled: n or more requires all of owners, and a majority of n
+// requires a majority of owners.
 func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
 	case c.IsNumber() && c.number >= n:
@@ -93,8 +96,8 @@ func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	return neededIn(c, owners)
 }
 
-// Of returns how many of n replicas c requires. For a count by zones, n is the number of replicas in one zone. The
-// result may exceed n.
+// Of returns how many replies c requires out of n replicas. For each_quorum and local_quorum, n is the number
+// of replicas in one zone. The result may exceed n.
 func (c Count) Of(n int) int {
 	switch c.kind {
 	case countAll:

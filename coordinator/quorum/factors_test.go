@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A quorum read and a quorum write share a replica if their coordinators know at least one replication factor
-// in common, whichever other factors only one of them knows.
+// While a bucket's replication factor changes, coordinators may know different sets of factors. A quorum read
+// and a quorum write must still share a replica, as long as both coordinators know one common factor.
 func TestQuorumsOverlapAcrossFactors(t *testing.T) {
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(7)...))
 	rapid.Check(t, func(t *rapid.T) {

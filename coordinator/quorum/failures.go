@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ShortfallError returns the error for a request that too few replicas have served, with the names of those that
-// succeeded and failed. The caller adds the required count and the message.
+// ShortfallError returns the error for a request that missed its quorum. The error names the replicas that
+// succeeded and those that failed. The caller adds the required count and the message.
 func (p Plan) ShortfallError(code kv.Code, t *Tally) *kv.Error {
 	acked, hinted := p.ListAcks(t)
 	return &kv.Error{Code: code, N: p.N, Acked: acked, Hinted: hinted, Failed: p.listFailures(t, t.Owners()), RetryAfter: time.Second}
@@ -45,13 +45,13 @@ func (p Plan) listFailures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 	return failed
 }
 
-// Failure describes why a node has failed, for a client.
+// Failure returns the node's name and the reason why it failed, in the form that is reported to clients.
 func (p Plan) Failure(id kv.NodeID, reason error) kv.Failure {
 	return kv.Failure{Node: p.NodeName(id), Reason: Describe(p.WithNodeName(id, reason))}
 }
 
-// WithNodeName returns the error of a call to a node with the node's name in place of its id. The transport knows only ids.
-// The result keeps only the text of such an error.
+// WithNodeName replaces a node's ID with its name in the error of a call to that node, because the transport
+// knows only IDs. A rewritten error keeps only the text of the original, and does not wrap it.
 func (p Plan) WithNodeName(id kv.NodeID, err error) error {
 	if _, isKV := errors.AsType[*kv.Error](err); isKV || errors.Is(err, context.DeadlineExceeded) {
 		return err
@@ -59,7 +59,8 @@ func (p Plan) WithNodeName(id kv.NodeID, err error) error {
 	return errors.New(strings.ReplaceAll(err.Error(), id.String(), p.NodeName(id)))
 }
 
-// Describe returns the text of an error without its outcome, which only the error of the whole request may state.
+// Describe returns the text of one replica's error. It omits the outcome (whether the write was applied),
+// because only the error of the whole request can state that.
 func Describe(err error) string {
 	if e, ok := errors.AsType[*kv.Error](err); ok {
 		return string(e.Code) + ": " + e.Message
@@ -70,8 +71,8 @@ func Describe(err error) string {
 	return err.Error()
 }
 
-// DescribeTally describes for a person how many replicas have replied and which have failed. For a count by zones, it
-// describes each zone that falls short.
+// DescribeTally returns a human-readable summary of how many replicas have replied and which have failed. For
+// each_quorum and local_quorum, it describes each zone that has too few replies.
 func (p Plan) DescribeTally(t *Tally) string {
 	if t.labels == nil {
 		return p.describeGroup(t, t.Owners(), t.Need())
@@ -82,7 +83,8 @@ func (p Plan) DescribeTally(t *Tally) string {
 			shortfalls = append(shortfalls, t.labels[i]+p.describeGroup(t, g, t.NeededIn(i)))
 		}
 	}
-	slices.Sort(shortfalls) // several layouts may have the same shortfall
+	// Remove duplicates, because several ring layouts may lack the same replies.
+	slices.Sort(shortfalls)
 	return strings.Join(slices.Compact(shortfalls), "; ")
 }
 

@@ -10,21 +10,22 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Plan says which nodes take part in a request for one key under one view.
+// Plan says which nodes take part in a request for one key, according to one view of the ring.
 type Plan struct {
-	View      ring.View // has at least one active layout
+	View      ring.View // the ring layouts known to this node; at least one is active
 	Partition ring.Partition
 	N         int
-	// Groups holds, for each active layout, the first N replicas. Only these count toward r and w.
+	// Groups holds one list for each active ring layout (there are two during rebalancing): the key's first N
+	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
-	// Factors holds other replication factors that the bucket's keys may have been written with. The request
-	// must also reach its count among the replicas for each of them, which Groups lists after the replicas
-	// for N. MaxN is the largest replication factor, or 0 if there is only one.
+	// Factors holds the replication factors, other than N, that the bucket's keys may have been written with.
+	// The request must also reach its r or w under each of them, so Groups lists their replica sets after
+	// those for N. MaxN is the largest replication factor, or 0 if there is only one.
 	Factors bucket.Factors
 	MaxN    int
 }
 
-// NewPlan returns the plan for a key with n replicas. It fails if the view has no layout.
+// NewPlan returns the plan for a key with n replicas. It fails if v has no ring layout yet.
 func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
 	if v.Newest() == nil {
 		return Plan{}, &kv.Error{
@@ -40,10 +41,11 @@ func NewPartitionPlan(v ring.View, p ring.Partition, n int) Plan {
 	return Plan{View: v, Partition: p, N: n, Groups: v.OwnersByLayout(p, n)}
 }
 
-// Owners returns the first k replicas of every active layout, without duplicates. The caller may modify the slice.
+// Owners returns the key's first k replicas in every active ring layout, without duplicates. The caller may
+// modify the slice.
 func (p Plan) Owners(k int) []kv.NodeID { return slices.Clone(p.View.Owners(p.Partition, k)) }
 
-// RestrictTo returns the plan for a read of a single replica.
+// RestrictTo returns a plan that reads only from the replica id.
 func (p Plan) RestrictTo(id kv.NodeID) Plan {
 	p.Groups, p.Factors, p.MaxN = [][]kv.NodeID{{id}}, 0, 0
 	return p
@@ -54,13 +56,14 @@ func (p Plan) Owns(id kv.NodeID) bool {
 	return slices.ContainsFunc(p.Groups, func(g []kv.NodeID) bool { return slices.Contains(g, id) })
 }
 
-// Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the newest layout's
-// preference list.
+// Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the key's
+// preference list in the newest ring layout.
 func (p Plan) Fallbacks() []kv.NodeID {
 	return hints.FallbackNodes(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
 }
 
-// Keeps reports whether the node id should hold r, given the largest n that r was written with.
+// Keeps reports whether the node id should store the record r. That depends on the largest replication factor
+// that r was written with.
 func (p Plan) Keeps(id kv.NodeID, r kv.Record) bool {
 	return int(r.NMax) >= max(p.N, p.MaxN) || p.View.Owns(id, p.Partition, int(r.NMax))
 }
@@ -79,7 +82,8 @@ func (p Plan) IsDown(id kv.NodeID) bool {
 	return ok && m.State == ring.StateDown
 }
 
-// RepliesNeeded returns how many replies c requires, in the layout where it requires the most.
+// RepliesNeeded returns how many replies c requires. If several ring layouts are active, it returns the
+// largest of their requirements.
 func (p Plan) RepliesNeeded(c Count) int {
 	if c.ByZone() || p.MaxN > 0 {
 		return p.NewTally(c).Need()
@@ -87,8 +91,8 @@ func (p Plan) RepliesNeeded(c Count) int {
 	return maxNeeded(c, p.Groups)
 }
 
-// CheckCount rejects a count that a cluster of this size, or with these zones, can never reach. what is "r"
-// or "w".
+// CheckCount returns an error if a cluster of this size, or with these zones, can never supply the replies
+// that c requires. The argument what is "r" or "w", for the error message.
 func (p Plan) CheckCount(what string, c Count) error {
 	if c.kind == countLocalQuorum {
 		return p.checkZone(what, c)
@@ -114,8 +118,8 @@ func invalidCount(format string, args ...any) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// WithFactors returns a plan that also counts replies among the replicas for every replication factor in w. A
-// request under that plan overlaps with requests that used any of those factors.
+// WithFactors returns a plan that must also reach its quorum under every replication factor in w. A request
+// under that plan shares a replica with quorum requests that used any of those factors.
 func (p Plan) WithFactors(w bucket.Factors) Plan {
 	if w == 0 || w == bucket.FactorsOf(p.N) { // the common case: the bucket has a single n
 		return p
@@ -124,7 +128,8 @@ func (p Plan) WithFactors(w bucket.Factors) Plan {
 	for _, n := range w.All() {
 		groups := p.View.OwnersByLayout(p.Partition, n)
 		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
-			return slices.EqualFunc(groups, block, slices.Equal) // n equals p.N, or the cluster has no more nodes
+			// the replica sets are equal if n equals p.N, or if the cluster has no more nodes
+			return slices.EqualFunc(groups, block, slices.Equal)
 		})
 		if !known {
 			p.Groups = append(slices.Clip(p.Groups), groups...)
@@ -135,7 +140,7 @@ func (p Plan) WithFactors(w bucket.Factors) Plan {
 	return p
 }
 
-// NewZonelessTally returns a tally for c that ignores zones.
+// NewZonelessTally returns a Tally that counts replies toward c, regardless of the replicas' zones.
 func (p Plan) NewZonelessTally(c Count) *Tally {
 	t := NewTally(c, p.Groups)
 	if p.MaxN == 0 { // the common case: the bucket has a single n
@@ -151,13 +156,13 @@ func (p Plan) NewZonelessTally(c Count) *Tally {
 	return t
 }
 
-// CanSample reports whether requests under the plan can be sampled for the what-if estimates. They cannot
-// while the layout or the bucket's n changes: they then count among several sets of replicas, and need more
-// replies than r or w says.
+// CanSample reports whether requests under the plan may be sampled to estimate the effect of other r and w
+// values (starling whatif). They may not during rebalancing or a change of the bucket's n, because they then
+// wait for several replica sets and need more replies than r or w says.
 func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
-// QuorumAtLeast returns c, or a quorum if c requires less or counts by zones. Procedures need that much,
-// because each must see the writes of the previous one.
+// QuorumAtLeast returns c, or a quorum if c requires fewer replies or is a per-zone count. Procedures (atomic
+// commands and scripts) need a quorum, because each must see the writes of the previous one.
 func (p Plan) QuorumAtLeast(c Count) Count {
 	if c.ByZone() || c.IsNumber() && c.number < Quorum.Of(p.N) {
 		return Quorum

@@ -19,13 +19,14 @@ import (
 // Invariant: a node counts at most once in a group, and a fallback node counts for at most one replica.
 type Tally struct {
 	need       Count
-	minReplies int           // the fewest replies that can satisfy the tally
-	owners     [][]kv.NodeID // the first n replicas of each active layout
-	groups     [][]kv.NodeID // the sets that must each satisfy need: owners, or owners split by zone
-	labels     []string      // the name of each group for error messages, if the groups are zones
-	groupNeeds []int         // overrides need for each group, if not nil
-	Votes      []Vote        // the replies so far; there are few, so a linear search beats a map
-	voteBuffer [4]Vote       // backs Votes for the usual number of replicas
+	minReplies int           // the fewest replies with which the quorum can be reached
+	owners     [][]kv.NodeID // the key's first n replicas in each active ring layout
+	// the replica sets that must each reach the quorum: the sets in owners, possibly split by zone
+	groups     [][]kv.NodeID
+	labels     []string // the name of each replica set for error messages, if the sets are zones
+	groupNeeds []int    // if not nil, the replies that each replica set needs; overrides the field need
+	Votes      []Vote   // the replies so far; there are few, so a linear search beats a map
+	voteBuffer [4]Vote  // initial storage for Votes, which usually avoids an allocation
 }
 
 // Vote is the result of the call to one replica.
@@ -36,14 +37,15 @@ type Vote struct {
 	Reason   error
 }
 
-// NewTally returns a tally that requires need replies in each group. It keeps a reference to groups.
+// NewTally returns a Tally that requires need replies from each set of replicas in groups. It keeps a
+// reference to groups.
 func NewTally(need Count, groups [][]kv.NodeID) *Tally {
 	t := &Tally{need: need, minReplies: maxNeeded(need, groups), owners: groups, groups: groups}
 	t.Votes = t.voteBuffer[:0]
 	return t
 }
 
-// setNeeds gives each group its own required number of replies.
+// setNeeds sets the required number of replies separately for each set of replicas.
 func (t *Tally) setNeeds(of func(group int) int) {
 	t.groupNeeds = make([]int, len(t.groups))
 	for i := range t.groupNeeds {
@@ -52,7 +54,7 @@ func (t *Tally) setNeeds(of func(group int) int) {
 	t.minReplies = slices.Max(t.groupNeeds)
 }
 
-// NeededIn returns how many replies a group requires.
+// NeededIn returns how many replies are required from the replica set with the given index.
 func (t *Tally) NeededIn(group int) int {
 	if t.groupNeeds != nil {
 		return t.groupNeeds[group]
@@ -67,11 +69,11 @@ func (t *Tally) Clone() *Tally {
 	return &c
 }
 
-// Yes records that a replica has succeeded. A success is final.
+// Yes records that a replica has succeeded. A later failure of that replica does not undo this.
 func (t *Tally) Yes(owner kv.NodeID) { t.setVote(Vote{Owner: owner, Yes: true}) }
 
-// RecordFallback records that the fallback node by has succeeded in place of owner. The call is ignored if by
-// is a replica itself, or already counts for another replica.
+// RecordFallback records that a fallback node (the argument by) has succeeded in place of the replica owner.
+// The call is ignored if that node is a replica itself, or already counts for another replica.
 func (t *Tally) RecordFallback(owner, by kv.NodeID) {
 	v, _ := t.VoteOf(owner)
 	taken := slices.ContainsFunc(t.Votes, func(v Vote) bool { return v.Fallback == by })
@@ -96,7 +98,7 @@ func (t *Tally) Record(owner kv.NodeID, err error) {
 	}
 }
 
-// MarkSilent records a timeout for each node in asked that has not replied.
+// MarkSilent records a timeout for each of the given nodes that has not replied.
 func (t *Tally) MarkSilent(asked []kv.NodeID) {
 	for _, id := range asked {
 		if !t.HasReplied(id) {
@@ -105,24 +107,25 @@ func (t *Tally) MarkSilent(asked []kv.NodeID) {
 	}
 }
 
-// The reasons why a replica does not count, other than an error that it has returned.
+// Reasons why a replica does not count toward the quorum even though it returned no error.
 var (
 	ErrNoReply   = errors.New("no reply in time")
 	ErrTakenDown = errors.New("taken down by the operator")
 	ErrNotInSync = errors.New("not in sync: it has just started, or is still catching up")
 )
 
-// Progress is the state of a tally.
+// Progress says whether a request's quorum is still pending, has been reached, or can no longer be reached.
 type Progress uint8
 
-// The states of a tally.
+// The values of [Progress].
 const (
 	Pending Progress = iota // more replies are needed
 	Reached                 // enough replicas have succeeded
 	Lost                    // too many replicas have failed
 )
 
-// Progress returns Reached if every group has enough successes, and Lost if any group can no longer get them.
+// Progress returns Reached if every set of replicas has enough successes, Lost if any set can no longer get
+// them, and Pending otherwise.
 func (t *Tally) Progress() Progress {
 	state := Reached
 	for i, g := range t.groups {
@@ -138,12 +141,13 @@ func (t *Tally) Progress() Progress {
 	return state
 }
 
-// Counts reports whether a reply from a replica, or in its place, counts in any group.
+// Counts reports whether a reply from the replica owner, or from its fallback node, counts toward the quorum.
 func (t *Tally) Counts(owner kv.NodeID) bool {
 	return slices.ContainsFunc(t.groups, func(g []kv.NodeID) bool { return slices.Contains(g, owner) })
 }
 
-// Wants reports whether a reply from a replica, or in its place, would help a group that still lacks replies.
+// Wants reports whether a reply from the replica owner, or from its fallback node, would help a replica set
+// that has not reached its quorum yet.
 func (t *Tally) Wants(owner kv.NodeID) bool {
 	for i, g := range t.groups {
 		if !slices.Contains(g, owner) {
@@ -156,8 +160,8 @@ func (t *Tally) Wants(owner kv.NodeID) bool {
 	return false
 }
 
-// Owners returns all replicas of the key in the order of the layouts, without duplicates, including those whose zone
-// does not count. The caller must not modify the slice.
+// Owners returns the key's replicas in all active ring layouts, without duplicates. It includes replicas in
+// zones that do not count toward the quorum. The caller must not modify the slice.
 func (t *Tally) Owners() []kv.NodeID {
 	all := slices.Clip(t.owners[0])
 	for _, g := range t.owners[1:] {
@@ -176,10 +180,11 @@ func (t *Tally) HasReplied(owner kv.NodeID) bool {
 	return ok
 }
 
-// Need returns the total number of replies required in the layout that requires the most.
+// Need returns the total number of replies that the quorum requires. If several ring layouts are active, it
+// returns the largest of their requirements.
 func (t *Tally) Need() int { return t.minReplies }
 
-// maxNeeded returns how many replies c requires in the group where it requires the most.
+// maxNeeded returns the largest number of replies that c requires from any one of the replica sets.
 func maxNeeded(c Count, groups [][]kv.NodeID) int {
 	k := 0
 	for _, g := range groups {

@@ -70,7 +70,7 @@ func (d modelTally) isReached(replies []string) bool {
 	return true
 }
 
-// isLost reports whether the count is unreachable however the outstanding replicas reply.
+// isLost reports whether the quorum can no longer be reached, even if all outstanding replicas succeed.
 func (d modelTally) isLost() bool {
 	replied := map[kv.NodeID]bool{}
 	for _, s := range d.replies {
@@ -140,8 +140,8 @@ func anyCount(n int) *rapid.Generator[Count] {
 	return rapid.OneOf(rapid.Map(rapid.IntRange(1, n), Exactly), rapid.SampledFrom([]Count{Quorum, All}))
 }
 
-// A read and a write whose r + w exceeds the larger of their two values of n have a replica in common. This
-// also holds in a layout with fewer than n members.
+// A read and a write must share a replica if r + w exceeds the n of both requests, even in a cluster with
+// fewer than n members.
 func TestTalliesOverlap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := []kv.NodeID{1, 2, 3, 4, 5, 6, 7}[:rapid.IntRange(1, 7).Draw(t, "members")]
@@ -289,7 +289,7 @@ func formatRow(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 }
 
 func formatProgress(tally *Tally) string {
-	missing := 0 // the most replies that any group still needs
+	missing := 0 // the most replies that any replica set still needs
 	for i, g := range tally.groups {
 		yes, _ := tally.CountIn(g)
 		missing = max(missing, tally.NeededIn(i)-yes)

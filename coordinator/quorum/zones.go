@@ -22,11 +22,12 @@ func (p Plan) checkZone(what string, c Count) error {
 		"send the request to a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
 }
 
-// NewTally returns a tally for c among the replicas of the key.
+// NewTally returns a Tally that counts the replies of the key's replicas toward c, taking zones into account.
 //
-// A majority in each zone is also a majority of all replicas, and so overlaps with every other quorum. A majority in
-// one zone overlaps only with counts that include a majority there. If a layout has no replica in the zone, nothing was
-// written to it with that local quorum, and a majority of all replicas is used instead.
+// A majority in each zone is also a majority of all replicas, and so overlaps with every other quorum. A
+// majority in one zone overlaps only with counts that include a majority there. If a ring layout has no
+// replica in that zone, no write with that local quorum went to the layout, and a majority of all its
+// replicas is required instead.
 func (p Plan) NewTally(c Count) *Tally {
 	t := p.NewZonelessTally(c)
 	if !c.ByZone() {
@@ -76,8 +77,8 @@ func zonesOf(l *ring.Layout, owners []kv.NodeID) (zones []string) {
 	return zones
 }
 
-// CanReplace reports whether the fallback node by may count for owner. A count by zones requires both to be in the same
-// zone.
+// CanReplace reports whether a fallback node (the argument by) may count in place of the replica owner. For
+// each_quorum and local_quorum, both must be in the same zone.
 func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
 	if !c.ByZone() {
 		return true
@@ -87,7 +88,8 @@ func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
 	return a.Zone == b.Zone
 }
 
-// NextFallback removes and returns the first node in list that may count for owner. It returns zero if there is none.
+// NextFallback removes and returns the first node in list that may substitute for the replica owner. It
+// returns zero if there is none.
 func (p Plan) NextFallback(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeID {
 	i := slices.IndexFunc(*list, func(id kv.NodeID) bool { return p.CanReplace(c, id, owner) })
 	if i < 0 {

@@ -12,8 +12,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// zonedPlan returns a plan with one layout for each string. The i-th letter of a string is the zone of the
-// i-th replica, and a dot means no zone. The k-th occurrence of a letter is the same node in every layout.
+// zonedPlan returns a plan with one ring layout for each string. The i-th letter of a string is the zone of
+// the i-th replica, and a dot means no zone. The k-th occurrence of a letter is the same node in every
+// layout.
 func zonedPlan(tb testing.TB, layouts ...string) Plan {
 	tb.Helper()
 	p := Plan{N: len(layouts[0])}
@@ -56,7 +57,7 @@ func TestZoneQuorums(t *testing.T) {
 		count   Count
 		yes     string // the names of the nodes that succeed
 		need    int
-		state   string // the expected shortfall; empty if the count is reached
+		state   string // the expected description of missing replies; empty if the quorum is reached
 	}{
 		{"aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
 		{"aaabbb", EachQuorum, "a1 a2 a3 b1", 4, "in zone b 1 of 2 needed"}, // a majority of all replicas is not enough
@@ -69,13 +70,13 @@ func TestZoneQuorums(t *testing.T) {
 		{"aaabbb", localQuorum("a"), "a1 a3", 2, ""},
 		{"aaabbb", localQuorum("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
 		{"aab", localQuorum("b"), "b1", 1, ""},
-		// Both kinds of zone quorum must be reached in every layout.
+		// With two active ring layouts, local_quorum and each_quorum must be reached in both.
 		{"aab aaab", localQuorum("a"), "a1 a3", 2, "in zone a 1 of 2 needed"},
 		{"aab aaab", localQuorum("a"), "a1 a2", 2, ""},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1", 4, "in zone b 1 of 2 needed"},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
-		// Zone b has replicas only in the new layout, so the old layout requires a majority of all its
-		// replicas.
+		// Zone b has replicas only in the new ring layout. In the old layout, a local quorum in b therefore
+		// requires a majority of all replicas.
 		{"aaa aaabbb", localQuorum("b"), "b1 b2", 2, "of all replicas 0 of 2 needed"},
 		{"aaa aaabbb", localQuorum("b"), "b1 b2 a1 a3", 2, ""},
 	} {
@@ -93,8 +94,8 @@ func TestZoneQuorums(t *testing.T) {
 	}
 }
 
-// In every layout, each_quorum overlaps with itself, with quorum and with any local_quorum. Two local quorums
-// overlap if they are in the same zone.
+// In any ring layout, an each_quorum must share a replica with any each_quorum, quorum or local_quorum. Two
+// local quorums must share one if they are in the same zone.
 func TestZoneQuorumsOverlap(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		layouts := rapid.SliceOfN(rapid.StringMatching("[abc.]{1,7}"), 1, 2).Draw(rt, "layouts")

@@ -19,11 +19,11 @@ import (
 )
 
 // Source reads and writes the stored records of one key. [coordinator.Txn] implements it. The records that it
-// returns include their large values.
+// returns include large values, even though those are stored separately.
 type Source interface {
 	Open(ctx context.Context) (coordinator.KeyState, error)
 	Items(ctx context.Context, items []kv.Item) ([]kv.Record, error)
-	// Range returns a page of the visible items in a range.
+	// Range returns one page of the collection items in r that are neither deleted nor expired.
 	Range(ctx context.Context, r coordinator.Range) (coordinator.Page, error)
 	ByScore(ctx context.Context, q kv.Scores) (found []coordinator.ScoredMember, more bool, err error)
 	CountScores(ctx context.Context, q kv.Scores) (uint64, error)
@@ -32,41 +32,43 @@ type Source interface {
 	Confirm(ctx context.Context, readSet coordinator.ReadSet) error
 }
 
-// WriteBuffer is a procedure's private view of one key: the stored records with the procedure's uncommitted
-// writes applied. Its time is fixed at the first access, so nothing expires while the procedure runs. It is
-// not safe for concurrent use.
+// WriteBuffer is the private view that a procedure (an atomic command or script) has of one key: the stored
+// records with the procedure's uncommitted writes applied. Its clock stops at the first access, so nothing
+// expires while the procedure runs. It is not safe for concurrent use.
 type WriteBuffer struct {
 	source Source
 	key    kv.Key
 	clock  *kv.Clock
-	author kv.Author // applies operations to records; set when the key is opened
+	author kv.Author // turns operations into new record versions; set on first access
 
 	opened   bool
 	own      item
 	expiryOp kv.Op                         // the pending change of the key's expiry; its Verb is 0 if there is none
-	kinds    [kv.ItemStream + 1]collection // the items, indexed by kind; index 0 is unused, see own
+	kinds    [kv.ItemStream + 1]collection // the key's collections by kind; index 0 (the value) is unused
 
-	// expiryChanged is set at the home once the expiry has had another value, which WATCH must notice even if a
-	// later write restores the old one.
+	// expiryChanged records that the key's expiry was changed at least once. Redis WATCH must notice that
+	// even if a later write restores the old expiry. It is set only at the key's home, the replica that
+	// orders its writes.
 	expiryChanged bool
 
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
-	usedOpenState bool // the procedure has used the state that Source.Open returned
+	usedOpenState bool // the running command or script has used the result of Source.Open
 	reads         int  // the number of reads from the source after Source.Open
 	dependencies  []dependency
-	prefix        changedPrefix // the changed members at the start of the most recently read score range
+	prefix        changedPrefix // lets score queries skip leading members that were already changed
 }
 
-// item is the buffered state of the key's value or of one of its items. Its records exclude expired versions.
+// item is the buffered state of the key's value, or of one member or field of its collections. Its records
+// exclude expired versions.
 type item struct {
 	stored, current kv.Record
 	listed          bool  // the item was read as part of a range, not by name
-	op              kv.Op // the operation that turns stored into current; its Verb is 0 if unchanged
+	op              kv.Op // the operation that the commit will send; its Verb is 0 if the item is unchanged
 
 	collection *collection // the collection that holds the item; nil for the key's value
-	journaled  bool        // the journal has an entry for the item
+	journaled  bool        // the undo log has an entry for the item
 }
 
 // undoEntry holds the state of an item before a change.
@@ -75,15 +77,15 @@ type undoEntry struct {
 	before item
 }
 
-// existed reports whether the item was visible before the procedure ran, and exists whether it is visible
-// with the buffered writes.
+// existed reports whether the item was present before the buffered writes. The method exists reports whether
+// it is present after them.
 func (i *item) existed() bool { return i.stored.Shows(0) }
 
 func (i *item) exists() bool { return i.current.Shows(0) }
 
 func (i *item) toEntry(name string) coordinator.Entry {
 	s, _ := coordinator.EntryOf(name, i.current, bucket.LWW, 0)
-	if i.op.Verb == kv.VerbSet { // the record does not hold a large value, but the operation does
+	if i.op.Verb == kv.VerbSet { // a large value is not in the record, so take it from the operation
 		s.Data = i.op.Value
 	}
 	if i.collection != nil && len(name) == kv.LongNameBytes {
@@ -92,7 +94,7 @@ func (i *item) toEntry(name string) coordinator.Entry {
 	return s
 }
 
-// storedStamp returns the timestamp of the item before the procedure ran, or 0 if the item did not exist.
+// storedStamp returns the timestamp that the item had before the buffered writes, or 0 if it did not exist.
 func (i *item) storedStamp() kv.HLC {
 	if !i.existed() {
 		return 0
@@ -100,19 +102,19 @@ func (i *item) storedStamp() kv.HLC {
 	return i.stored.LatestStamp()
 }
 
-// collection holds the buffered state of a key's items of one kind.
+// collection holds the buffered state of one of a key's collections, such as its set or its hash.
 type collection struct {
 	kind     kv.ItemKind
-	existed  bool             // the key had items of this kind before the procedure ran
-	tracked  bool             // the read set records whether the key has items of this kind
+	existed  bool             // the collection had items before the buffered writes
+	tracked  bool             // the commit will check that the collection is still empty, or still non-empty
 	known    map[string]*item // the items that were read or changed, by name
-	complete bool             // known contains every stored item of this kind
-	// tails holds the remainder of each long name that was listed or written, by its shortened name. An item
-	// that is read by name needs no entry.
+	complete bool             // the map known contains every stored item of the collection
+	// tails maps the shortened form in which a long item name is stored to the part that was cut off. It
+	// covers the items that were listed or written. An item that is read by its full name needs no entry.
 	tails map[string]string
 
-	// These count the items in known, so that a command in a long transaction need not iterate over all of
-	// them.
+	// These are running counts of the items in the map known, so that a command in a long transaction need
+	// not iterate over all items.
 	visible, added, removed, changed int
 }
 
@@ -162,7 +164,7 @@ func New(source Source, key kv.Key, clock *kv.Clock) *WriteBuffer {
 	return &WriteBuffer{source: source, key: key, clock: clock}
 }
 
-// errOtherKey is returned when a procedure on a single key accesses a different key.
+// errOtherKey is returned when a script that was given a single key accesses a different key.
 var errOtherKey = badRequest("a script can access only the one key that it is given in KEYS: " + useGroup +
 	", or store related data as fields of one hash")
 
@@ -208,8 +210,8 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 
 var itemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// loadItem returns the buffered state of an item, or of the key's value. It reads the item from the source if
-// necessary.
+// loadItem returns the buffered state of a collection item, or of the key's value. It reads the stored record
+// if the buffer does not have it yet.
 func (buf *WriteBuffer) loadItem(ctx context.Context, at kv.Item) (*item, error) {
 	if err := buf.loadItems(ctx, []kv.Item{at}); err != nil {
 		return nil, err
@@ -265,7 +267,8 @@ func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) {
 	}
 }
 
-// loadAll reads all items of a kind into the buffer, and returns the sorted names of the visible ones.
+// loadAll reads a whole collection into the buffer, and returns the sorted names of the items that are not
+// deleted or expired.
 func (buf *WriteBuffer) loadAll(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 	c := &buf.kinds[kind]
 	buf.dependOnAbsence(c)
@@ -303,7 +306,8 @@ func nextStart(p coordinator.Page) string {
 	return p.Names[len(p.Names)-1] + "\x00"
 }
 
-// hasItems reports whether the key has visible items of a kind, including the buffered writes.
+// hasItems reports whether the key's collection of the given kind is non-empty, taking the buffered writes
+// into account.
 func (buf *WriteBuffer) hasItems(ctx context.Context, kind kv.ItemKind) (bool, error) {
 	c := &buf.kinds[kind]
 	if c.visible > 0 {
@@ -349,8 +353,8 @@ func (buf *WriteBuffer) Pending() (ops, size int) {
 	return ops, size
 }
 
-// Commit stores all buffered writes atomically. The error matches [coordinator.ErrChanged] if data that the
-// procedure has read has changed since.
+// Commit stores all buffered writes atomically. The error matches [coordinator.ErrChanged] if another client
+// has changed data that was read through the buffer.
 func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	if !buf.opened {
 		return nil
@@ -366,8 +370,8 @@ func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	return buf.source.Confirm(ctx, readSet)
 }
 
-// collectOps returns the buffered writes as operations, and a read set with the timestamps that their items
-// had.
+// collectOps returns the buffered writes as operations. It also returns a read set with the previous
+// timestamps of the written items, so that the commit can detect conflicts.
 func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) {
 	readSet.Expiry = buf.own.stored.End()
 	for _, kind := range itemKinds {
@@ -391,7 +395,9 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 		buf.expiryChanged) {
 		add(&buf.own, buf.expiryOp)
 	}
-	if len(ops) > 1 { // a conflict would withdraw only the exclusive value, and leave the other writes
+	// Set-if-absent is safe only as the sole operation: on a conflict, only it would be withdrawn and the
+	// other writes would stay.
+	if len(ops) > 1 {
 		for i := range ops {
 			ops[i].Exclusive = false
 		}
@@ -399,7 +405,7 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 	return ops, readSet
 }
 
-// isUnchanged reports whether the item needs no operation in the commit.
+// isUnchanged reports whether the commit has nothing to write for the item.
 func (i *item) isUnchanged() bool {
 	return i.op.Verb == 0 || i.op.Verb == kv.VerbRemove && !i.op.Force && !i.existed() && i.stored.End() == 0
 }

@@ -296,8 +296,8 @@ func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 	})
 }
 
-// A procedure sees the expiry that the bucket's default TTL gives a key, and an expiry that the procedure
-// sets overrides it.
+// A transaction must see the expiry that the bucket's default TTL gives a key. An expiry that the transaction
+// sets must override it.
 func TestBucketTTL(t *testing.T) {
 	set := kv.Op{Verb: kv.VerbSet, Value: []byte("v")}
 	add := kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemSet, Name: "a"}}
@@ -334,8 +334,8 @@ func TestBucketTTL(t *testing.T) {
 	}
 }
 
-// If another client writes while a procedure runs, the commit either fails with ErrChanged, or the result is
-// the same as if that write had come first.
+// If another client writes during a transaction, the commit must either fail with ErrChanged, or have the
+// same result as if that write had come first.
 func TestConcurrentWriteIsSerialized(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		concurrent, serial := newFakeSource(), newFakeSource()
@@ -399,8 +399,8 @@ func TestConcurrentWriteIsSerialized(t *testing.T) {
 	})
 }
 
-// A concurrent write of a field that a procedure has read, by name, in a range or by counting, makes the
-// commit fail. A write of a field that the procedure has not read does not.
+// The commit must fail if another client has written a hash field that the transaction read, whether by name,
+// in a range or by counting. A write to any other field must not make it fail.
 func TestReadSetDetectsConflicts(t *testing.T) {
 	field := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
 	write := func(t *testing.T, buf *WriteBuffer, name, value string) {
@@ -492,7 +492,7 @@ func TestLargeCollections(t *testing.T) {
 	}
 }
 
-// memberCounter counts the members that are read by score.
+// memberCounter counts the sorted set members that score queries read.
 type memberCounter struct {
 	*fakeSource
 
@@ -505,8 +505,8 @@ func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator
 	return found, more, err
 }
 
-// A procedure that pops members one by one does not read the popped members again, and sees them again after
-// a rollback.
+// A script that pops sorted set members one by one must not read the popped members from the store again.
+// After a rollback, it must see them again.
 func TestPopsReadFewMembers(t *testing.T) {
 	const members = 100
 	c := &memberCounter{fakeSource: newFakeSource()}

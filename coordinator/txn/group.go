@@ -10,19 +10,20 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Group is a procedure's private view of a group, which is a set of keys that can change together atomically.
-// It has one [WriteBuffer] for each key. It is not safe for concurrent use.
+// Group buffers the writes of an atomic command or script to a key group, which is a set of keys that can
+// change together atomically. It has one [WriteBuffer] for each key. It is not safe for concurrent use.
 type Group struct {
 	txn     *coordinator.Txn
 	buffers map[kv.Key]*WriteBuffer
 	order   []*WriteBuffer // the buffers in the order of their first use
 }
 
-// NewGroup returns an empty Group. t must be the transaction on the key that represents the group.
+// NewGroup returns a Group without buffered writes. t must be the transaction on the key that represents the
+// whole key group.
 func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv.Key]*WriteBuffer{}} }
 
-// bufferFor returns the write buffer of a key, and creates it on first use. It fails for a key outside the
-// group.
+// bufferFor returns the write buffer of a key, and creates it on first use. It fails if the key is not among
+// the keys that g can change atomically.
 func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	buf := g.buffers[key]
 	if buf != nil {
@@ -42,7 +43,8 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 
 // Commit stores the buffered writes of all keys atomically.
 func (g *Group) Commit(ctx context.Context) error {
-	if len(g.order) == 1 && g.order[0].key == g.txn.Key { // the usual case in a bucket with [kv.GroupSlot]
+	// Only the transaction's own key was used, as is usual in a bucket with [kv.GroupSlot].
+	if len(g.order) == 1 && g.order[0].key == g.txn.Key {
 		return g.order[0].Commit(ctx)
 	}
 	var changes []coordinator.Change
@@ -156,8 +158,8 @@ func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, ki
 	return buf.Count(ctx, o, key, kind)
 }
 
-// List returns a page of the keys of a bucket whose keys all form one group. The page reflects the buffered
-// writes, and may exceed l.Limit.
+// List returns a page of a bucket's keys. All keys of the bucket must form one key group, so that they change
+// together atomically. The page reflects the buffered writes, and may exceed l.Limit.
 func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	page, err := g.txn.List(ctx, l)
 	if err != nil {

@@ -101,7 +101,7 @@ func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coor
 	return names, rest, nil
 }
 
-// KindsOf returns the kinds of visible data under the key. Kind 0 is the key's own value.
+// KindsOf returns the kinds of data, such as set or hash, that the key holds. Kind 0 is its plain value.
 func (buf *WriteBuffer) KindsOf(ctx context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	if err := buf.open(ctx, key); err != nil {
 		return nil, err
@@ -109,7 +109,8 @@ func (buf *WriteBuffer) KindsOf(ctx context.Context, _ coordinator.Options, key 
 	return buf.visibleKinds(ctx)
 }
 
-// Count returns the number of visible items of a kind, including the buffered writes.
+// Count returns the number of items in the key's collection of the given kind, taking the buffered writes
+// into account.
 func (buf *WriteBuffer) Count(ctx context.Context, _ coordinator.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	if err := buf.open(ctx, key); err != nil {
 		return 0, err
@@ -125,7 +126,7 @@ func (buf *WriteBuffer) Count(ctx context.Context, _ coordinator.Options, key kv
 	return n + uint64(c.added) - uint64(c.removed), nil
 }
 
-// List always fails, because a procedure on a single key cannot see other keys.
+// List always fails, because a script that runs on a single key cannot see other keys.
 func (buf *WriteBuffer) List(context.Context, coordinator.List) (coordinator.ListResult, error) {
 	return coordinator.ListResult{}, errNoList
 }

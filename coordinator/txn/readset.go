@@ -13,23 +13,25 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file tracks the read set of a procedure, which is validated at commit in buckets without homes.
+// This file tracks the read set of a procedure (an atomic command or script). In buckets where no single
+// replica orders a key's writes, the commit validates the read set to detect concurrent changes.
 //
 // Besides the items that it reads by name, a procedure may depend on a range of items, on their number, or on
 // their absence. Such a dependency is recorded as the call that read the data. The call is repeated at commit
-// if items of that kind have changed in the meantime.
+// if that collection has changed in the meantime.
 
-// dependency is a read of items of one kind that the procedure relies on. recheck repeats the read, and
+// dependency is a read of a collection whose result must still hold at commit. recheck repeats the read, and
 // returns [coordinator.ErrChanged] if the result differs.
 type dependency struct {
 	kind    kv.ItemKind
 	recheck func(context.Context) error
 }
 
-// readResult is the result of a tracked read. Two results are compared by their checksums.
+// readResult is the result of a read that may be repeated at commit. The two results are compared by their
+// checksums.
 type readResult interface{ checksum() uint64 }
 
-// trackRead calls read, and records a dependency on its result.
+// trackRead calls read, and records the call so that the commit can check that its result is unchanged.
 func trackRead[T readResult](ctx context.Context, buf *WriteBuffer, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
 	buf.reads++
 	got, err := read(ctx)
@@ -53,7 +55,7 @@ func (buf *WriteBuffer) dependOn(kind kv.ItemKind, isValid func(context.Context)
 	}})
 }
 
-// dependOnExistence records that the procedure depends on whether the key has items of c's kind.
+// dependOnExistence makes the commit check that the collection c is still empty, or still non-empty.
 func (buf *WriteBuffer) dependOnExistence(c *collection) {
 	if c.tracked {
 		return
@@ -119,7 +121,7 @@ func (s scoreResult) checksum() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// completeReadSet adds to the read set all data that the procedure has read but not written.
+// completeReadSet adds to the read set all data that the transaction has read but not written.
 func (buf *WriteBuffer) completeReadSet(readSet *coordinator.ReadSet) {
 	if buf.own.isUnchanged() {
 		readSet.Reads = append(readSet.Reads, coordinator.ItemRead{Stamp: buf.own.storedStamp()})
@@ -144,7 +146,8 @@ func (buf *WriteBuffer) completeReadSet(readSet *coordinator.ReadSet) {
 	readSet.Recheck = buf.recheckAll
 }
 
-// dependOnItems records dependencies on items that were read by name but do not fit into the read set.
+// dependOnItems makes the commit recheck items that were read by name but exceed the size limit of the read
+// set.
 func (buf *WriteBuffer) dependOnItems(kind kv.ItemKind, read []coordinator.ItemRead) {
 	for chunk := range slices.Chunk(read, coordinator.MaxOps) {
 		names := make([]kv.Item, len(chunk))
@@ -166,7 +169,7 @@ func (buf *WriteBuffer) dependOnItems(kind kv.ItemKind, read []coordinator.ItemR
 	}
 }
 
-// recheckAll repeats the read of every dependency, and returns the first error.
+// recheckAll repeats every recorded read to check that its result is unchanged, and returns the first error.
 func (buf *WriteBuffer) recheckAll(ctx context.Context) error {
 	for _, r := range buf.dependencies {
 		if err := r.recheck(ctx); err != nil {

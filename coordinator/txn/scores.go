@@ -10,14 +10,14 @@ import (
 
 // This file reads sorted sets by score. It merges the stored members with the buffered writes.
 
-// changedMember is a member of the sorted set that the procedure has added, rescored or removed.
+// changedMember is a member of the sorted set that a buffered write has added, rescored or removed.
 type changedMember struct {
 	oldPlace, newPlace kv.Place
 	existed, exists    bool
 	current            coordinator.ScoredMember
 }
 
-// changedMembers returns the members of the sorted set that the procedure has changed.
+// changedMembers returns the members of the sorted set that have buffered writes.
 func (buf *WriteBuffer) changedMembers() (all []changedMember) {
 	all = make([]changedMember, 0, buf.kinds[kv.ItemZSet].changed)
 	for name, i := range buf.kinds[kv.ItemZSet].known {
@@ -64,8 +64,8 @@ func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// mergeChanges inserts the changed members that fall into the window, and corrects the number of skipped
-// members for changes before the window.
+// mergeChanges applies the buffered writes to the stored members in w. It inserts the changed members that
+// sort into w, and adjusts w.skipped for those that sort before it.
 func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	for _, m := range changed {
 		if w.midRange && m.existed && q.Holds(m.oldPlace) && q.Order(m.oldPlace, w.first) < 0 {
@@ -82,7 +82,8 @@ func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	slices.SortFunc(w.members, func(a, b coordinator.ScoredMember) int { return q.Order(placeOf(a), placeOf(b)) })
 }
 
-// readByScore reads stored members from the source, and records a dependency on the result.
+// readByScore reads stored sorted set members, and records the read so that the commit can check that its
+// result is unchanged.
 func (buf *WriteBuffer) readByScore(ctx context.Context, q kv.Scores) ([]coordinator.ScoredMember, bool, error) {
 	got, err := trackRead(ctx, buf, kv.ItemZSet, func(ctx context.Context) (got scoreResult, err error) {
 		got.found, got.more, err = buf.source.ByScore(ctx, q)
@@ -122,27 +123,28 @@ func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuer
 	return n, err
 }
 
-// window is a contiguous part of the stored members in a score range, without the members that the procedure
-// has changed.
+// window is a contiguous run of the stored sorted set members in a score range, without the members that have
+// buffered writes.
 type window struct {
 	members     []coordinator.ScoredMember
 	first, last kv.Place
-	midRange    bool // the window starts after the beginning of the range
-	skipped     int  // the number of members of the range before the window
-	more        bool // more members of the range follow the window
-	pastEnd     bool // the range ends before the window would start
+	midRange    bool // the window does not start at the beginning of the score range
+	skipped     int  // the number of members in the score range that precede the window
+	more        bool // more members of the score range follow the window
+	pastEnd     bool // the requested offset lies beyond the end of the score range
 }
 
-// changedPrefix records that the procedure has changed all members from one end of a score range up to last.
-// It saves a script that pops members one by one from reading the popped members again.
+// changedPrefix records that all members from one end of a score range up to the member in the field last
+// have buffered writes. With it, a script that pops members one by one need not read the popped members
+// again.
 type changedPrefix struct {
-	start   float64 // the score bound at that end of the range
+	start   float64 // the bound of the score range at which the prefix begins
 	reverse bool
 	last    *kv.Place // the last member of the prefix; nil if the prefix is empty
 }
 
-// prefixOf returns the changed prefix of the range that q selects. It resets the prefix if q selects a
-// different range than the previous query.
+// prefixOf returns the record of which leading members in q's score range have buffered writes. It resets
+// that record if the previous query had a different range.
 func (buf *WriteBuffer) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {
@@ -159,8 +161,8 @@ func (c *collection) isChanged(name string) bool {
 	return i != nil && i.op.Verb != 0
 }
 
-// readWindow reads the stored members that q selects, with enough margin on both sides to allow for any
-// positions of the changed members. changed is the number of those members.
+// readWindow reads the stored members that q selects, plus extra members on both sides, because buffered
+// writes may shift the ranks. The argument changed is the number of members with buffered writes.
 func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
 	c := &buf.kinds[kv.ItemZSet]
 	if c.complete {
@@ -196,8 +198,8 @@ func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int
 	return w, nil
 }
 
-// addPage adds the members of a page that the procedure has not changed. Changed members before the first
-// unchanged one extend prefix.
+// addPage adds to w the members of a page that have no buffered writes. Changed members that precede the
+// first unchanged one are recorded in prefix, so that later queries can skip them.
 func (w *window) addPage(page []coordinator.ScoredMember, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Mutate applies the operations of e to the buffer. If one of them fails, none takes effect.
+// Mutate applies the operations of m to the buffer. If one of them fails, none takes effect.
 func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (done coordinator.MutationResult, err error) {
 	if err := buf.open(ctx, m.Key); err != nil {
 		return done, err
@@ -43,12 +43,13 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		done.Ops = append(done.Ops, one)
 		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
 	}
-	if buf.author.TTL != 0 { // journal the value only if needed, because Savepoint treats any entry as a change
+	// Add the value to the undo log only if needed, because Savepoint treats any entry as a change.
+	if buf.author.TTL != 0 {
 		buf.saveForUndo(&buf.own)
 		buf.own.current = buf.author.Limit(buf.own.current, m.Ops)
 	}
-	// Rollback needs only the oldest journal entry of an item. Later ones would keep every intermediate value
-	// in memory.
+	// Rollback needs only the oldest undo entry of each item. Later entries would keep every intermediate
+	// value in memory.
 	buf.journal = buf.journal[:before+len(slices.DeleteFunc(buf.journal[before:], func(f *undoEntry) bool { return f.before.journaled }))]
 	if removes {
 		err = buf.clearExpiryIfEmpty(ctx)
@@ -56,13 +57,13 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 	return done, err
 }
 
-// saveForUndo appends the current state of an item to the journal.
+// saveForUndo appends the current state of an item to the undo log.
 func (buf *WriteBuffer) saveForUndo(it *item) {
 	buf.journal = append(buf.journal, &undoEntry{it, *it})
 	it.journaled = true
 }
 
-// undoTo undoes the most recent changes until the journal has the given number of entries.
+// undoTo undoes the most recent changes until the undo log has the given number of entries.
 func (buf *WriteBuffer) undoTo(entries int) {
 	for _, f := range slices.Backward(buf.journal[entries:]) {
 		f.item.adjustCounts(-1)
@@ -72,8 +73,8 @@ func (buf *WriteBuffer) undoTo(entries int) {
 	buf.journal, buf.prefix = buf.journal[:entries], changedPrefix{}
 }
 
-// Savepoint makes the writes so far immune to [WriteBuffer.Rollback], so that the failure of the next
-// procedure cannot discard them. It reports whether there were any writes since the previous savepoint.
+// Savepoint protects the writes so far from [WriteBuffer.Rollback], so that they survive if the next command
+// or script in the same buffer fails. It reports whether there were any writes since the previous savepoint.
 func (buf *WriteBuffer) Savepoint() (changed bool) {
 	changed = len(buf.journal) > 0
 	for _, f := range buf.journal {
@@ -134,21 +135,24 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 		}
 	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
 		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
-	default: // an increment after a set or remove becomes a set, which also replaces concurrent increments
+	// An increment after a set or a remove is merged into one set operation, which also overwrites concurrent
+	// increments.
+	default:
 		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 	return done, nil
 }
 
-// isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. In a
-// bucket without homes it must be stored anyway, so that it survives a concurrent removal.
+// isRedundantAdd reports whether op adds a member that the set already has, so that op need not be stored. If
+// no single replica orders the key's writes, op is never redundant, because it must win over a concurrent
+// removal.
 func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
 	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
-// setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry is
-// folded into that operation, so that the commit still has only one. That is not possible for removing the
-// expiry in a bucket with a default TTL, because a write without an expiry gets the default.
+// setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry
+// becomes part of that write, so that the commit still has one operation. The exception is removing the
+// expiry in a bucket with a default TTL, because a write without an expiry would get the default.
 func (buf *WriteBuffer) setExpiry(op *kv.Op) {
 	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
 		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}

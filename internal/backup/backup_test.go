@@ -67,8 +67,8 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 	return x, written
 }
 
-// After each backup the index matches the cluster exactly, and unchanged records were written again only if
-// their pack was stale.
+// After each backup, the index must match the cluster exactly. An unchanged record may be written again only
+// if the pack file that held it was due to be rewritten.
 func TestIndexFollowsCluster(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		space := backup.Space(1 << rapid.IntRange(0, 4).Draw(t, "space"))
@@ -107,7 +107,7 @@ func TestIndexFollowsCluster(t *testing.T) {
 	})
 }
 
-// Records in the format that nodes send are passed through without being parsed.
+// Records that a node streams to the backup command must reach the backup unchanged, without being parsed.
 func TestSentRecords(t *testing.T) {
 	var sent []byte
 	keys := []kv.Key{{Bucket: "b", Name: "k"}, {Bucket: "b", Name: "a b/\xff", Kind: kv.ItemSet, Item: " "}}
@@ -169,7 +169,8 @@ func TestMapRange(t *testing.T) {
 	}
 }
 
-// The reap numbers in a backup do not apply to another cluster.
+// A backup records the cluster's round of tombstone garbage collection. That number must not be used when
+// restoring into another cluster.
 func TestReapNumber(t *testing.T) {
 	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
 	if m.ReapNumber("a", 1) != 7 || m.ReapNumber("b", 1) != 0 || m.ReapNumber("a", 9) != 0 {
@@ -207,8 +208,8 @@ func decodeIndex(text []byte) (backup.Index, error) {
 	return backup.ReadIndex(bytes.NewReader(text), len(text))
 }
 
-// FuzzFiles covers the files of a backup once they are decompressed. A node reads
-// packs too, in the body of a restore.
+// FuzzFiles fuzzes the decoders of decompressed backup files. Nodes run the decoder for record files (packs)
+// too, on the body of a restore request.
 func FuzzFiles(f *testing.F) {
 	must := func(b []byte, err error) []byte {
 		if err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Index lists the pack that holds each record of a range of partitions.
+// Index maps each record in a range of partitions to the pack (a file of records) that holds it.
 type Index struct {
 	Packs   []Pack
 	Entries []Entry
@@ -27,7 +27,7 @@ type Index struct {
 // Pack describes a file of records.
 type Pack struct {
 	Name    string `json:"name"`
-	Records int    `json:"records"` // number of records in the file, including superseded ones
+	Records int    `json:"records"` // number of records in the file, including those that later backups replaced
 	Bytes   uint64 `json:"bytes"`
 }
 
@@ -52,8 +52,8 @@ type indexHeader struct {
 }
 
 // Encode returns the index as text that can be read without Starling. The first line is JSON and lists the
-// packs. Each further line describes a record: its digest, the zero-based number of its pack, its bucket and
-// key and, for a collection item, its kind and name.
+// pack files. Each further line describes a record: its digest, the zero-based number of its pack, its bucket
+// and key and, for a collection item, its kind and name.
 func (x Index) Encode() ([]byte, error) {
 	var out bytes.Buffer
 	head, err := json.Marshal(indexHeader{x.Packs})
@@ -145,7 +145,7 @@ func parseEntry(line string) (e Entry, err error) {
 	return e, e.Key.Validate()
 }
 
-// ByPartition groups the entries of the partitions first to last by partition.
+// ByPartition returns the index entries by partition, for the partitions in the range [first, last].
 func (x Index) ByPartition(space Space, first, last int) map[int][]Entry {
 	out := make(map[int][]Entry)
 	for _, e := range x.Entries {
@@ -156,7 +156,7 @@ func (x Index) ByPartition(space Space, first, last int) map[int][]Entry {
 	return out
 }
 
-// ByPack returns the entries for which keep returns true, by pack and then by key.
+// ByPack returns the entries for which keep returns true, as one map for each pack file.
 func (x Index) ByPack(keep func(kv.Key) bool) []map[kv.Key]Entry {
 	out := make([]map[kv.Key]Entry, len(x.Packs))
 	for _, e := range x.Entries {
@@ -180,7 +180,8 @@ func TreeOf(entries []Entry) (t merkle.Tree) {
 	return t
 }
 
-// Compact returns x without unreferenced packs, and with its entries sorted by key, which compresses best.
+// Compact returns x without the pack files that no entry refers to. It also sorts the entries by key, which
+// makes the index compress best.
 func (x Index) Compact() Index {
 	used := x.entriesPerPack()
 	position := make([]int, len(x.Packs))
@@ -198,7 +199,7 @@ func (x Index) Compact() Index {
 	return out
 }
 
-// Bytes returns the total size of the packs.
+// Bytes returns the total size of the index's pack files.
 func (x Index) Bytes() (n uint64) {
 	for _, p := range x.Packs {
 		n += p.Bytes
@@ -225,19 +226,19 @@ func (x Index) entriesPerPack() []int {
 	return n
 }
 
-// Thresholds for merging packs. Many small packs make a restore slow.
+// Thresholds for merging packs, the files that hold records. Many small packs make a restore slow.
 const (
-	manyPacks     = 16 // number of packs in an index above which some are merged
-	packsPerMerge = 2  // number of packs that one backup rewrites in that case
+	manyPacks     = 16 // if an index has more pack files than this, the smallest are merged
+	packsPerMerge = 2  // number of small pack files that one backup merges
 )
 
-// WithoutStalePacks returns x without the entries of the packs that should be rewritten, so that the next
-// backup writes those records again. These are the packs in which most records are superseded and, if there
-// are many packs, the smallest ones.
+// WithoutStalePacks returns x without the entries of the pack files that should be rewritten, so that the
+// next backup writes those records again. A pack is rewritten if most of its records are outdated, or if it
+// is among the smallest of many packs.
 func (x Index) WithoutStalePacks() Index {
 	used := x.entriesPerPack()
 	stale := make([]bool, len(x.Packs))
-	order := make([]int, 0, len(x.Packs)) // positions of the packs that are at least half current
+	order := make([]int, 0, len(x.Packs)) // indexes of the packs in which at least half of the records are current
 	for i, p := range x.Packs {
 		if stale[i] = 2*used[i] < p.Records; !stale[i] {
 			order = append(order, i)

@@ -5,20 +5,21 @@ import "fmt"
 // The files of a backup are compressed, so a small damaged or forged file can expand to any size.
 // These limits bound the memory that decoding takes. No file that a backup writes reaches them.
 const (
-	// MaxManifestBytes limits a decompressed manifest. With the most partitions and an index for
-	// each, a manifest has 18 MiB.
+	// MaxManifestBytes limits the size of a decompressed manifest. The largest real manifest, with the
+	// maximum number of partitions and an index for each, has 18 MiB.
 	MaxManifestBytes = 32 << 20
-	// maxManifestElements limits the JSON elements of a manifest. A partition takes eight at most.
+	// maxManifestElements limits the number of JSON elements in a manifest. Each partition adds at most
+	// eight.
 	maxManifestElements = 1 << 20
 	maxPartitions       = 1 << 16
 
-	// An index has no size limit, because a partition may hold any number of records. But each
-	// entry has a 64-bit digest and each pack a 256-bit name, and these do not compress. So the
-	// size of the file limits the number of entries, and the length of the line with the packs.
+	// An index has no fixed size limit, because a partition may hold any number of records. However, each
+	// entry has a 64-bit digest and each pack file a 256-bit name, which do not compress. So the compressed
+	// size of an index bounds both its number of entries and the length of its list of packs.
 	minBytesPerEntry  = 4
 	packListExpansion = 16
-	// maxEntryLine is the length of a line whose key and item name are as long as possible and
-	// entirely percent-encoded, rounded up.
+	// maxEntryLine limits the length of one line of an index. It allows for a key and an item name of maximum
+	// length that are entirely percent-encoded.
 	maxEntryLine = 16 << 10
 
 	// Limits on one record: the length of its JSON line, the elements in that line, and the size

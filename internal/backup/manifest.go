@@ -18,7 +18,7 @@ const HashVersion = merkle.HashVersion
 // hold its records, so that release 0.3 can restore it if possible.
 const (
 	formatVersion   = 1
-	formatLongNames = 2 // items may have long names: see [kv.StoredName]
+	formatLongNames = 2 // the backup may contain long member or field names; see [kv.StoredName]
 )
 
 // Manifest describes one backup: the state of the cluster, and the indexes that locate its records.
@@ -39,18 +39,18 @@ type Manifest struct {
 	// Keys and Records count the keys and their records. Each item of a collection is a record of its own.
 	Keys    uint64 `json:"keys"`
 	Records uint64 `json:"records"`
-	Bytes   uint64 `json:"bytes"` // stored size of all files that the backup refers to
-	New     uint64 `json:"new"`   // the part of Bytes that this backup wrote
+	Bytes   uint64 `json:"bytes"` // total size of the files that the backup needs, including those of earlier backups
+	New     uint64 `json:"new"`   // size of the files that this backup wrote itself; included in Bytes
 	// Unreachable maps each replica that could not be reached to the number of partitions affected.
 	Unreachable map[string]int `json:"away,omitempty"`
 }
 
 // Part summarizes one partition in a manifest.
 type Part struct {
-	Reap    uint64      `json:"reap,omitempty"` // reap number (round of tombstone garbage collection) before the partition was read
+	Reap    uint64      `json:"reap,omitempty"` // round of tombstone garbage collection just before the partition was read
 	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records
 	Records uint64      `json:"records,omitempty"`
-	Items   uint64      `json:"items,omitempty"` // number of records minus number of keys
+	Items   uint64      `json:"items,omitempty"` // number of collection items: records minus keys
 }
 
 // Span is a range of consecutive partitions that share one index.
@@ -58,10 +58,11 @@ type Span struct {
 	First int    `json:"first"`
 	Last  int    `json:"last"`
 	Index string `json:"index,omitempty"` // file name of the index; empty if the span has no records
-	Bytes uint64 `json:"bytes,omitempty"` // size of the index and its packs
+	Bytes uint64 `json:"bytes,omitempty"` // total size of the span's index file and record files
 }
 
-// NoteKey raises the format version of the backup if the key requires it.
+// NoteKey raises the format version of the backup if the key has a long member or field name, which the older
+// format cannot hold.
 func (m *Manifest) NoteKey(key kv.Key) {
 	if key.HasLongName() {
 		m.Format = formatLongNames
@@ -106,9 +107,9 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 // Space returns the number of partitions of the cluster that was backed up.
 func (m *Manifest) Space() Space { return Space(len(m.Parts)) }
 
-// ReapNumber returns the reap number (round of tombstone garbage collection) that a restoring cluster
-// compares with its own. For the cluster that was backed up, this is the partition's number when it was read.
-// For any other cluster it is the initial number, 0.
+// ReapNumber returns the round of tombstone garbage collection at which a partition was backed up. A
+// restoring cluster compares it with its current round. For any cluster other than the one that was backed
+// up, ReapNumber returns 0, the initial round.
 func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	if m.Cluster != cluster || partition < 0 || partition >= len(m.Parts) {
 		return 0
@@ -116,8 +117,8 @@ func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	return m.Parts[partition].Reap
 }
 
-// MapRange returns the range of partitions in the other space that overlaps the partitions first to last of
-// s.
+// MapRange translates the partitions [first, last] of s to a cluster with a different partition count, other.
+// It returns the range of partitions there that overlaps them.
 func (s Space) MapRange(first, last int, other Space) (from, to int) {
 	if other >= s {
 		wide := int(other / s)
@@ -130,9 +131,9 @@ func (s Space) MapRange(first, last int, other Space) (from, to int) {
 // spanRecords is the approximate number of records in one index.
 const spanRecords = 1 << 14
 
-// DivideSpans divides the partitions into spans of about spanRecords records. It keeps the boundaries of the
-// previous backup's spans while their number is within a factor of four of the ideal, because an unchanged
-// span need not be written again.
+// DivideSpans divides the partitions into ranges (spans) of about spanRecords records each. It keeps the
+// previous backup's spans if their number is within a factor of four of the ideal, because an unchanged span
+// need not be written again.
 func DivideSpans(space Space, records uint64, before []Span) []Span {
 	want := 1 << bits.Len64(records/spanRecords)
 	want = min(want, int(space))

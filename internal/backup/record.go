@@ -21,14 +21,14 @@ type Record struct {
 	Key       kv.Key
 	Partition int // partition in the cluster that was backed up
 	Record    kv.Record
-	Blobs     []kv.Blob // values that are stored outside the record
+	Blobs     []kv.Blob // large values, which are stored outside the record
 	Digest    uint64    // computed by [kv.Digest]
-	Raw       []byte    // encoding in the pack; valid until the next record is read
+	Raw       []byte    // the record's bytes in the backup file; valid until the next record is read
 }
 
-// AppendRecord appends a record in pack format: a line of JSON, the bytes of its values in sibling order, and
-// a newline. values has one element per sibling, of which only those of values, name tails and attachments
-// are used.
+// AppendRecord appends a record in the format of backup files: a line of JSON, the bytes of its values in
+// sibling order, and a newline. The slice values has one element per sibling. An element is used only if the
+// sibling holds a value, the remainder of a long item name, or the value of a pending write.
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
 	j := kvjson.New(key, partition, r).Complete(r)
 	addAttachments(j, r, values)
@@ -45,8 +45,9 @@ func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][
 	return append(dst, '\n'), nil
 }
 
-// AppendSent appends a record in the format that nodes send: an index line with the record's length in place
-// of the pack number, followed by the record. The receiver can thus store the record without parsing it.
+// AppendSent appends a record in the format in which nodes stream records to a backup: a header line,
+// followed by the encoded record. The header is like a line of an index, with the record's length in place of
+// the pack number. The receiver can thus store the record without parsing it.
 func AppendSent(dst []byte, key kv.Key, digest uint64, record []byte) []byte {
 	return append(appendEntry(dst, Entry{Key: key, Digest: digest, Pack: len(record)}), record...)
 }

@@ -27,7 +27,8 @@ type KeyBatch struct {
 
 	// Count is the number of records in the batch.
 	Count int `json:"count"`
-	// Kinds has the bit 1<<kind set for each kind of data that the key held. Kind 0 is its value.
+	// Kinds has the bit 1<<kind set for each kind of data, such as set or hash, that the key held. Kind 0 is
+	// its plain value.
 	Kinds uint8 `json:"kinds"`
 	// Expires is when the key expires, in Unix milliseconds, or 0 if it does not.
 	Expires int64 `json:"expires,omitempty"`
@@ -51,8 +52,8 @@ func (b *KeyBatch) Bytes() (n int) {
 // IsListOrStream reports whether a record is part of a list or a stream.
 func IsListOrStream(key kv.Key) bool { return key.Kind == kv.ItemList || key.Kind == kv.ItemStream }
 
-// SplitKey divides all records of one key into batches, which must be restored in order. It
-// leaves out the items that have expired by now, and returns their number. It reorders records.
+// SplitKey divides all records of one key into batches, which must be restored in order. It leaves out the
+// collection items that have expired, and returns their number. It reorders the slice records.
 func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	var whole KeyBatch
 	var since kv.HLC
@@ -91,9 +92,9 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	return batches, all - len(records)
 }
 
-// restoreRank orders the records of a key. A list or a stream comes first, because it is
-// restored only into an empty key. Its heads precede its chunks, because Redis commands remove
-// chunks that have no head.
+// restoreRank returns a record's place in the order in which a key's records are restored. A list or a stream
+// comes first, because it is restored only into an empty key. Its head records precede the chunks that hold
+// its elements, because Redis commands remove chunks that have no head.
 func restoreRank(r *Record) int {
 	switch {
 	case r.Key.Kind == 0:
@@ -102,7 +103,7 @@ func restoreRank(r *Record) int {
 		return 4
 	case r.Key.Item == chunklist.HeadName:
 		return 0
-	case strings.HasSuffix(r.Key.Item, chunklist.HeadName): // a consumer group
+	case strings.HasSuffix(r.Key.Item, chunklist.HeadName): // the head record of a stream's consumer group
 		return 1
 	}
 	return 2
@@ -113,7 +114,8 @@ func restoreRank(r *Record) int {
 // next home applies the write. A large pending value is an attachment of the log record. Packs hold
 // attachments in the line of JSON, where release 0.3 ignores them and can still read the records that follow.
 
-// addAttachments copies the contents of the attachments of r from values into j.
+// addAttachments copies the attachments of the log record r (the large values of its pending writes) from the
+// slice values into the JSON record j.
 func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {
 	for i, v := range r.Live {
 		if kv.IsAttachment(v) {
@@ -122,10 +124,12 @@ func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {
 	}
 }
 
-// readAttachments returns the contents of the attachments of r, which was parsed from j.
+// readAttachments returns the attachments of the log record r (the large values of its pending writes) from
+// j, the JSON that r was parsed from.
 func readAttachments(j *kvjson.Record, r kv.Record) (blobs []kv.Blob, err error) {
 	for i, v := range r.Live {
-		if !kv.IsAttachment(v) || i >= len(j.Siblings) || j.Siblings[i].Value == nil { // a node of release 0.3 sends none
+		// A node of release 0.3 does not send the contents of attachments.
+		if !kv.IsAttachment(v) || i >= len(j.Siblings) || j.Siblings[i].Value == nil {
 			continue
 		}
 		if !isContentOf(v, *j.Siblings[i].Value) {
@@ -140,8 +144,9 @@ func isContentOf(v kv.Version, data []byte) bool {
 	return uint64(len(data)) == v.Value.Length && kv.Checksum(data) == v.Value.Checksum
 }
 
-// ApplyPending returns the records of a key as they are once the pending writes in its log record have been applied.
-// It follows the rules by which a new home takes over, as far as the given records show.
+// ApplyPending returns the records of a key with the pending writes from its log record applied. It applies
+// the same rules as a replica that takes over ordering the key's writes (a new home), as far as the given
+// records allow.
 func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 	applied, position := slices.Clone(records), make(map[kv.Key]int, len(records))
 	for i := range records {
@@ -161,7 +166,9 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 			i, applied = len(applied), append(applied, Record{Key: target, Partition: log.Partition})
 		}
 		switch stored := applied[i]; {
-		case stored.Record.HomeNumber() > log.Record.HomeNumber(): // a later home never saw the writes, so none was committed
+		// A replica that later took over the key wrote without seeing these pending writes, so none of them
+		// was committed.
+		case stored.Record.HomeNumber() > log.Record.HomeNumber():
 			return records, nil
 		case exists && kv.CompareVersions(stored.Record, pending) >= 0:
 		default:
@@ -173,7 +180,8 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 	return applied, nil
 }
 
-// replaceRecord returns r under the key of old. It finds the external values of r among the candidates.
+// replaceRecord returns r as a backup record with the same key as old. It takes the large values that r
+// refers to from candidates.
 func replaceRecord(old Record, r kv.Record, candidates []kv.Blob) (Record, error) {
 	values := make([][]byte, len(r.Live))
 	for i, v := range r.Live {

@@ -11,7 +11,7 @@ import (
 // replicas.
 type Summary struct {
 	Partition   int
-	Reap        uint64 // reap number (round of tombstone garbage collection) before the merge
+	Reap        uint64 // round of tombstone garbage collection before the replicas were merged
 	Tree        merkle.Tree
 	Unreachable []string // replicas that could not be reached
 	// Preceding names the replicas that come before this one in the partition's preference list. Writes that
@@ -19,11 +19,11 @@ type Summary struct {
 	Preceding []string
 	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
-	// Unsettled means that the snapshot may hold only part of an atomic change, either because the replica
-	// kept receiving writes from another home (the node that orders a key's writes), or because of NoQuorum.
+	// Unsettled means that the snapshot may hold only part of an atomic change. Either NoQuorum is set, or
+	// the replica kept receiving writes that another node was ordering.
 	Unsettled bool
-	// NoQuorum means that too few replicas were merged to guarantee every acknowledged write to a
-	// linearizable bucket.
+	// NoQuorum means that too few replicas were merged, so acknowledged writes to a linearizable bucket may
+	// be missing.
 	NoQuorum bool
 }
 
@@ -34,17 +34,17 @@ type Want struct {
 	Snapshot  uint64 // snapshot ID from [Summary]; 0 reads the current records
 }
 
-// Update brings the index of a span up to date with the cluster. The caller reads the records of the Merkle
-// leaves that differ (Wants), and writes the records that the last backup lacks.
+// Update brings the backup index of a range of partitions up to date with the cluster. The caller reads the
+// records of the Merkle leaves that differ (Wants), and writes the records that the last backup lacks.
 type Update struct {
 	Wants []Want
 
 	index Index
-	known map[kv.Key]Entry // the last backup's entries in the leaves that are being read
+	known map[kv.Key]Entry // the last backup's index entries for the Merkle leaves being read
 }
 
 // NewUpdate starts an update from the index of the last backup, which may be empty, and the current summaries
-// of the span's partitions.
+// of the partitions that it covers.
 func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
 	if len(summaries) == 0 {
@@ -69,8 +69,8 @@ func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 	return u
 }
 
-// AddRecord adds a record of a wanted leaf to the index, and reports whether the caller must write it. If so,
-// it must be in the next pack passed to [Update.AddPack].
+// AddRecord adds a record from one of the Merkle leaves in Wants to the index, and reports whether the caller
+// must write it. If so, it must be in the next pack file passed to [Update.AddPack].
 func (u *Update) AddRecord(r Record) (write bool) {
 	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
 		u.index.Entries = append(u.index.Entries, e)
@@ -80,13 +80,13 @@ func (u *Update) AddRecord(r Record) (write bool) {
 	return true
 }
 
-// AddPack registers the pack that holds the records written since the previous pack.
+// AddPack adds a pack file to the index. The file must hold the records written since the previous call.
 func (u *Update) AddPack(p Pack) { u.index.Packs = append(u.index.Packs, p) }
 
-// Index returns the updated index. All written records must have been covered by AddPack.
+// Index returns the updated index. AddPack must have been called for every pack file that was written.
 func (u *Update) Index() Index { return u.index.Compact() }
 
-// Matches reports whether the partition is unchanged since p was recorded.
+// Matches reports whether the partition that l summarizes is unchanged since the backup that recorded p.
 func (p Part) Matches(l Summary) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
 
 // PartOf returns the manifest's entry for a partition with the given summary and records.

@@ -15,11 +15,13 @@ import (
 // changing it, and this release preserves such fields. A table with an unknown version must not be read.
 const tableVersion = 1
 
-// slotsVersion is the first byte of a table that has a bucket with [kv.GroupSlot]. The rest is the same. Release 0.3 cannot
-// place the keys of such a bucket, so it must neither start with the table nor learn it from a peer.
+// slotsVersion replaces tableVersion as the first byte if a bucket groups its keys like Redis hash slots
+// ([kv.GroupSlot]). The encoding is otherwise the same. Release 0.3 cannot compute the partitions of such
+// keys, and the unknown version stops it from loading the table from disk or from a peer.
 const slotsVersion = 2
 
-// HasSlots reports whether a bucket with [kv.GroupSlot] was ever created.
+// HasSlots reports whether a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) was ever
+// created.
 func (t Table) HasSlots() bool {
 	for name := range t.entries {
 		if kv.HasSlots(name) {
@@ -98,8 +100,8 @@ func (e Entry) append(dst []byte) []byte {
 	return e.appendChange(dst)
 }
 
-// appendChange appends the fields of the last change. They come last in an entry, so that later releases can
-// add properties.
+// appendChange appends the fields that the bucket's most recent change set. They come last in an encoded
+// entry, so that later releases can add properties.
 func (e Entry) appendChange(dst []byte) []byte {
 	dst = wire.AppendBool(appendStamp(dst, e.Last), e.Deleted)
 	dst = wire.AppendString(wire.AppendString(append(dst, byte(e.N)), e.R), e.W)

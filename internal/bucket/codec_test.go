@@ -13,10 +13,10 @@ import (
 
 // golden pins the encoding of version 1, which nodes of other releases must be able to read.
 const golden = "010105636172747356" + // one bucket, "carts", with an entry of 86 bytes
-	"02" + "018bcfe5687b0000" + "0000000000000007" + "00" + "01" + // generation, first stamp, policy, switched
-	"0000000000000005" + "02" + "03" + "0000000000000006" + "05" + "0000000000000007" + // MigratedAt, uses of n=3 and n=5
-	"01" + "0000000000000007" + // migrated nodes
-	"018bcfe5687b0001" + "0000000000000008" + "00" + // last stamp, deleted
+	"02" + "018bcfe5687b0000" + "0000000000000007" + "00" + "01" + // fields Generation, First, Created and Switched
+	"0000000000000005" + "02" + "03" + "0000000000000006" + "05" + "0000000000000007" + // fields MigratedAt and Uses (n=3 and n=5)
+	"01" + "0000000000000007" + // field Migrated: node 7
+	"018bcfe5687b0001" + "0000000000000008" + "00" + // fields Last and Deleted
 	"05" + "00" + "0132" + "80c0e285e368" + "808040" + "0a" // n, r, w, TTL, max value, max siblings
 
 func exampleTable() Table {
@@ -40,7 +40,8 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// A property added by a later release is preserved, unless this release changes the bucket.
+// A bucket property that a later release added must survive decoding and merging. It is dropped only when
+// this release changes the bucket.
 func TestUnknownFieldsArePreserved(t *testing.T) {
 	e, _ := exampleTable().Get("carts")
 	e.unknownFields = "new"
@@ -76,7 +77,8 @@ func TestDecodeRefusesDamage(t *testing.T) {
 	}
 }
 
-// Release 0.3 reads only version 1. It must read every table except those with a bucket whose keys it cannot place.
+// Release 0.3 reads only version 1 of the encoding. Every table must use that version, unless it has a bucket
+// with [kv.GroupSlot], which release 0.3 does not support.
 func TestVersionOfTable(t *testing.T) {
 	for name, want := range map[string]byte{"plain": 1, "q~tag": 1, "q~one": 1, "q~slot": 2} {
 		table, err := Table{}.Put(name, Change{Policy: LWW, DefaultN: 3}, 1, time.Unix(1, 0))

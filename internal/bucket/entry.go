@@ -44,7 +44,7 @@ func (p Policy) String() string {
 // applies.
 type Properties struct {
 	N           int
-	R, W        string        // quorums, in the syntax of request parameters
+	R, W        string        // default read and write quorums, such as "2" or "quorum"
 	TTL         time.Duration // default TTL for values written without one
 	MaxValue    int           // maximum value size in bytes
 	MaxSiblings int
@@ -98,28 +98,30 @@ type Entry struct {
 	// Generation counts how often the bucket has been created.
 	Generation uint64
 
-	First    Stamp  // the creation that started this generation
-	Created  Policy // the policy given at that creation
-	Switched bool   // the policy was later switched to LWW
+	First    Stamp  // when and by which node the bucket was last created
+	Created  Policy // the conflict policy that the bucket was created with
+	Switched bool   // the conflict policy was switched to last write wins after creation
 
-	Last    Stamp // the most recent change
+	Last    Stamp // when and by which node the bucket was last changed
 	Deleted bool  // the most recent change was a delete
 
 	// HasHomes is set if the bucket is linearizable: one replica, the key's home, orders the writes of each
-	// key. The flag is permanent, even across a delete, because records refer to their homes.
+	// key. The flag survives even a delete of the bucket, because its records refer to their homes.
 	HasHomes bool
 
-	// Uses lists the default replication factors with which values may have been written, in ascending order.
-	// It omits uses up to MigratedAt, the time of the last change for which all nodes have finished migrating
-	// their values. Factors holds the same factors as a set.
+	// Uses lists the replication factors with which the bucket's values may have been written by default, in
+	// ascending order. Factors holds the same factors as a set. MigratedAt is the time of the last change for
+	// which all nodes have migrated their values to the new factor. Uses that ended by then are omitted.
 	Uses       []Use
 	MigratedAt kv.HLC
 	Factors    Factors
-	// Migrated lists the nodes that have migrated their values since the last change, sorted by ID.
+	// Migrated lists the nodes that have moved their values to the current replication factor since the
+	// bucket's last change, sorted by ID.
 	Migrated []kv.NodeID
 }
 
-// Use records that writes used the replication factor N at least until Last, the latest change to or from N.
+// Use records that a bucket's values may have been written with the replication factor N. Last is the time of
+// the latest change to or from N.
 type Use struct {
 	N    uint8
 	Last kv.HLC
@@ -162,13 +164,14 @@ func (e Entry) merge(o Entry) Entry {
 	return out
 }
 
-// sameUses reports whether a migration that was done for e also counts for o.
+// sameUses reports whether e and o have the same last change and the same history of replication factors, so
+// that a migration of values done for e also counts for o.
 func (e Entry) sameUses(o Entry) bool {
 	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
 }
 
-// normalizeUses keeps only the latest use of each replication factor, drops migrated uses, and recomputes
-// Factors.
+// normalizeUses keeps only the latest Use of each replication factor, drops those whose values have all been
+// migrated, and recomputes Factors.
 func (e Entry) normalizeUses() Entry {
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {
@@ -184,8 +187,8 @@ func (e Entry) normalizeUses() Entry {
 	return e
 }
 
-// withFactorChange records that a change at the given time switched the replication factor from before to
-// now.
+// withFactorChange records that the replication factor changed at the given time. The arguments before and
+// now are the old and the new factor.
 func (e Entry) withFactorChange(at kv.HLC, before, now int) Entry {
 	e.Uses, e.Migrated = append(slices.Clip(e.Uses), Use{uint8(before), at}, Use{uint8(now), at}), nil
 	return e.normalizeUses()
@@ -203,8 +206,8 @@ func (e Entry) mergeSameGeneration(o Entry) Entry {
 	return out
 }
 
-// compareChange orders two entries by their last change. Stamps are unique unless a node's disk was rolled
-// back, in which case the contents of the changes break the tie.
+// compareChange orders two entries by the time and node of their last change. These are unique unless a
+// node's disk was rolled back, in which case the contents of the changes break the tie.
 func (e Entry) compareChange(o Entry) int {
 	if c := e.Last.Compare(o.Last); c != 0 {
 		return c

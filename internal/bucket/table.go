@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Limits on creating buckets. Merging ignores them, so that all nodes converge.
+// Limits on creating buckets. Merging two tables ignores these limits, so that all nodes converge.
 const (
 	// MaxBuckets is the maximum number of buckets that have properties at the same time.
 	MaxBuckets = 1000
@@ -31,7 +31,8 @@ var (
 	ErrRefused = errors.New("the bucket was not changed")
 	ErrPolicy  = fmt.Errorf("%w: the policy cannot be changed from lww (last write wins) back to siblings; "+
 		"use another bucket; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
-	// ErrOldMember rejects a bucket with [kv.GroupSlot] while a member still runs release 0.3.
+	// ErrOldMember rejects a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) while a
+	// member still runs release 0.3.
 	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
 		ErrRefused, kv.GroupSlot, kv.GroupTag)
 	ErrTooManyBuckets = fmt.Errorf("%w: at most %d buckets can have properties; delete one, or use a key prefix in an existing bucket",
@@ -98,14 +99,14 @@ type Change struct {
 	Properties
 
 	Policy     Policy
-	KeepPolicy bool // keep the current policy if the bucket exists
+	KeepPolicy bool // ignore Policy if the bucket already exists
 	Home       bool // make the bucket linearizable, permanently
 	DefaultN   int  // the cluster's default replication factor
 	// Unless names another bucket. If that bucket exists, the change has no effect.
 	Unless string
 }
 
-// Put creates a bucket or replaces all of its properties. by is the node that makes the change.
+// Put creates a bucket or replaces all of its properties. The argument by is the node that makes the change.
 func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, error) {
 	if other, known := t.Get(c.Unless); known && !other.Deleted {
 		return t, nil
@@ -162,14 +163,15 @@ func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (T
 	return t.withEntry(name, e), nil
 }
 
-// Migrating returns the sorted names of the buckets, deleted or not, whose values may have different
-// replication factors.
+// Migrating returns the sorted names of the buckets, including deleted ones, whose values may not all have
+// the current replication factor yet.
 func (t Table) Migrating() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
 }
 
-// MarkMigrated records that the node by has migrated its values of a bucket to the replication factor in the
-// entry as. Once all members have done so, the older factors are forgotten.
+// MarkMigrated records that a node (the argument by) has moved its values of a bucket to the replication
+// factor of the given entry (the argument as). Once all members have done so, the older factors are
+// forgotten.
 func (t Table) MarkMigrated(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
 	e, known := t.Get(name)
 	if !known || !e.sameUses(as) {

@@ -21,7 +21,7 @@ type testNode struct {
 
 	t     *testing.T
 	id    kv.NodeID
-	clock time.Duration // time elapsed since begin
+	clock time.Duration // the node's clock, as an offset from the variable begin
 }
 
 func (s *testNode) put(c Change) {
@@ -83,7 +83,8 @@ func TestLaterChangeWins(t *testing.T) {
 	}
 }
 
-// The first of two concurrent creations decides the policy, because that bucket may already hold keys.
+// If two nodes create a bucket concurrently, the earlier creation decides the conflict policy, because that
+// bucket may already hold keys.
 func TestPolicyOfTheFirstCreation(t *testing.T) {
 	for _, first := range []Policy{Siblings, LWW} {
 		a, b := newNodePair(t)
@@ -114,7 +115,8 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	}
 }
 
-// A node that has missed a delete changes the old generation of the bucket.
+// A later change from a node that missed a bucket's delete must win over the delete, but must lose if the
+// bucket was created again.
 func TestDeleteConcurrentWithChange(t *testing.T) {
 	a, b := newNodePair(t)
 	a.put(createWith(LWW))
@@ -156,8 +158,8 @@ func (s *testNode) migrate(as Entry) {
 	s.Table = s.MarkMigrated("b", as, s.id, []kv.NodeID{1, 2})
 }
 
-// Once all members have migrated, only the current replication factor remains, plus any factor from a
-// concurrent change.
+// Once all members have migrated their values, a bucket must remember only its current replication factor,
+// plus any factor from a concurrent change.
 func TestMigration(t *testing.T) {
 	a, b := newNodePair(t)
 	a.put(changeN(5))
@@ -241,7 +243,7 @@ func TestMergeLaws(t *testing.T) {
 func randomStep(t *rapid.T, tables []Table, i int) Table {
 	name := rapid.SampledFrom([]string{"a", "b"}).Draw(t, "bucket")
 	now := begin.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
-	id := kv.NodeID(i%2 + 1) // two nodes are copies of one disk, and generate the same stamps
+	id := kv.NodeID(i%2 + 1) // two nodes share an ID, as if a disk was copied, so their change stamps can collide
 	next, err := tables[i], error(nil)
 	switch rapid.IntRange(0, 5).Draw(t, "what") {
 	case 0:

@@ -46,8 +46,8 @@ func dumpLineJSON(partition int, key, hash, target string) string {
 	return fmt.Sprintf(line, key, partition, target, hash)
 }
 
-// TestStatusReplicas compares two nodes with divergent, missing and hinted records, and checks that this
-// takes few requests.
+// TestStatusReplicas checks that status --replicas reports divergent, missing and hinted records on two
+// nodes, and needs few requests to do so.
 func TestStatusReplicas(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	f.dumps = map[string]string{
@@ -199,7 +199,8 @@ func TestDoctor(t *testing.T) {
 	}
 }
 
-// TestBeforeStart checks configurations with one fault each. The check must not write to disk.
+// TestBeforeStart checks that the pre-start check of starling doctor finds the fault in each configuration,
+// without writing to disk.
 func TestBeforeStart(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

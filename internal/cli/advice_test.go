@@ -75,7 +75,7 @@ var (
 	word    = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
 )
 
-// checkExample parses a complete example command, which has a line to itself.
+// checkExample returns an error if the parser rejects an example command that stands on a line of its own.
 func checkExample(parser *kong.Kong, words []string) error {
 	traced, err := kong.Trace(parser, escapeNegativeNumbers(words))
 	if err = errors.Join(err, traced.Error); errors.Is(err, fs.ErrNotExist) { // the example names a file that does not exist here
@@ -95,8 +95,8 @@ func checkExample(parser *kong.Kong, words []string) error {
 	return nil
 }
 
-// notCommands are the other words that follow "starling" in the project: in labels for key
-// derivation, in tables of measurements, and as an argument of other programs.
+// notCommands are words that follow "starling" in the project's texts but are not subcommands. They occur in
+// labels for key derivation, in tables of measurements, and in arguments of other programs.
 var notCommands = []string{"admin", "certificate", "command", "context", "deploy/chart", "gossip", "node", "starling", "sync"}
 
 // checkMention checks a command that appears within a sentence. The end of such a command is unknown, so only

@@ -39,8 +39,8 @@ type backupCluster struct {
 	configs []node.Config
 	nodes   []*node.Node
 	client  *client.Client
-	// redis has clients for two databases: one that groups keys by hash tag, and one whose keys form a single
-	// group.
+	// redis has clients for two Redis databases. In one, keys with the same hash tag can change together
+	// atomically. In the other, all keys can.
 	redis      []*redis.Client
 	repository string
 }
@@ -126,7 +126,7 @@ func (c *backupCluster) await(what string, done func() bool) {
 	}
 }
 
-// awaitCollection waits until no replica has a record of a key.
+// awaitCollection waits until garbage collection has removed a deleted key's tombstone from all replicas.
 func (c *backupCluster) awaitCollection(path string) {
 	c.t.Helper()
 	for _, n := range c.nodes {
@@ -140,7 +140,7 @@ func (c *backupCluster) awaitCollection(path string) {
 	}
 }
 
-// plainKeys is more keys than fit in one restore request.
+// plainKeys is a number of keys that is too large for one restore request.
 const plainKeys = 3*backupcmd.UndeletesPerRequest + 20
 
 // fill writes data of every type, and returns the keys that it wrote over HTTP.
@@ -268,7 +268,9 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			keys := c.fill()
 			c.run("backup", "create", c.repository)
 			collected, least := repairs.ReapEvery != 0, len(keys)
-			if !collected && trials.All() { // batching is the same in both cases, and collecting this many tombstones is slow
+			// Test large restores only without tombstone garbage collection. Batching is the same with it,
+			// but collecting this many tombstones is slow.
+			if !collected && trials.All() {
 				c.fillPastLimits()
 				least = plainKeys + backup.BatchRecords
 			}
@@ -354,7 +356,8 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 		t.Errorf("a deleted value did not come back as a sibling: %.200s", both)
 	}
 	want["plain/large"] = after["plain/large"]
-	for _, name := range []string{"0/hash", "1/hash"} { // the deleted field returns, and the old TTL does not
+	// The restore must bring back the deleted hash field, but not the key's old TTL.
+	for _, name := range []string{"0/hash", "1/hash"} {
 		want[name] = strings.Replace(want[name], "a:new", "a:new large:"+strings.Repeat("y", 10_000), 1)
 	}
 	c.expectContents("after the restore", keys, want)
@@ -414,8 +417,8 @@ func TestBackupReadsSnapshot(t *testing.T) {
 	}
 }
 
-// A restore must not overwrite newer data, even if the restored records have much higher home epochs than the
-// cluster's, as in a backup of another cluster.
+// A restore must not overwrite newer data, even if the restored records have much higher epochs, as in a
+// backup of another cluster. An epoch counts the changes of the replica that orders a key's writes.
 func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "old")
@@ -468,8 +471,9 @@ func TestBackupWarnsWithoutQuorum(t *testing.T) {
 	}
 }
 
-// A backup must include a write that exists only in its group's log record, as happens when the key's home
-// dies right after a commit. The value is too large to be stored inline in that record.
+// A backup must include a committed write that is only in a log record, and not yet in the key's own record.
+// That happens when the replica that orders the key's writes dies right after the commit. The value here is
+// too large to be stored inline in the log record.
 func TestBackupHasPendingWrites(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "other", "v")
@@ -520,7 +524,8 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	}
 }
 
-// Long set members survive a backup, whether it is restored after they were removed or into another cluster.
+// Long set members must survive a backup, both when it is restored after they were removed, and when it is
+// restored into another cluster.
 func TestBackupOfLongNames(t *testing.T) {
 	prefix := strings.Repeat("p", 3000)
 	members := []string{prefix + "a", prefix + "b", prefix + strings.Repeat("c", 1<<20)}

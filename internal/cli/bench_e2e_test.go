@@ -40,7 +40,8 @@ func TestBenchOwnCluster(t *testing.T) {
 	}
 }
 
-// Compare Starling with the quorum skeleton and the echo server, in two rounds.
+// Two rounds of bench compare, with Starling and the two baseline servers (an echo server and a minimal
+// quorum store), must produce a complete report.
 func TestBenchCompare(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))

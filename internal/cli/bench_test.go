@@ -51,7 +51,8 @@ func TestBenchRunTable(t *testing.T) {
 			t.Errorf("no %q: %+v", want, r)
 		}
 	}
-	// Without a preload, reads find no value, and writes must first read their key to get a context token.
+	// The keys are not preloaded, so reads find no value, and each write must first read its key to get a
+	// causal context.
 	newFakeCluster(t, 1)
 	r = benchRun(t, "--no-preload")
 	for _, want := range []string{"reads found no value", "writes had to read their key first"} {

@@ -71,7 +71,8 @@ func expectRun(t *testing.T, code int, want, args string) {
 	}
 }
 
-// TestOKToStop follows one step of a rolling restart on real nodes.
+// TestOKToStop checks on real nodes that cluster ok-to-stop refuses while another replica is down, and agrees
+// once that replica is back.
 func TestOKToStop(t *testing.T) {
 	d := startDevWithRole(t, "real", "--nodes=3", "--set=partitions=16")
 	t.Setenv("STARLING_ENDPOINT", d.next().Client)
@@ -115,8 +116,9 @@ func awaitOutput(t *testing.T, want, args string) {
 	}
 }
 
-// TestRecoveryCommands takes one of two zones down, restarts the survivor, and then brings the other zone
-// back without its disk. With n=1 that loses half of the partitions.
+// TestRecoveryCommands checks the operator's recovery commands on real nodes. It takes one of two zones down,
+// restarts the survivor, and then brings the other zone back without its disk. With n=1 that loses half of
+// the partitions.
 func TestRecoveryCommands(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "cluster")
 	d := startDevWithRole(t, "real", "--nodes=2", "--zones=2", "--dir="+dir, "--set=partitions=16", "--set=default-n=1")

@@ -66,7 +66,8 @@ func typedLine(getenv func(string) string) string {
 
 // completeLine returns the commands, flags or enumerated values that can complete the last word of line.
 func completeLine(command *kong.Node, line string) []string {
-	// Shells treat "=" as a word break. The "_" keeps the last word from vanishing if it is still empty.
+	// Shells treat "=" as a word break. The appended "_" makes Fields keep the last word even if nothing of
+	// it has been typed yet.
 	words := strings.Fields(strings.ReplaceAll(line, "=", " ") + "_")
 	if len(words) < 2 {
 		return nil
@@ -88,8 +89,8 @@ func completeLine(command *kong.Node, line string) []string {
 	return slices.DeleteFunc(all, func(word string) bool { return word == "" || !strings.HasPrefix(word, typed) })
 }
 
-// listCandidates returns the words that may follow a command: the values of a pending flag, flags, arguments or
-// subcommands.
+// listCandidates returns the words that may follow a command. If pending is a flag that still needs its
+// value, they are its possible values. Otherwise they are flags, arguments or subcommands.
 func listCandidates(command *kong.Node, pending *kong.Flag, typed string) (all []string) {
 	switch {
 	case pending != nil:

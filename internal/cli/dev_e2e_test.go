@@ -37,8 +37,8 @@ func startDev(t *testing.T, args ...string) *devRun {
 	return startDevWithRole(t, "node", args...)
 }
 
-// startDevWithRole runs starling dev in the background. Its nodes are copies of the test binary in the given
-// role; see roleVar.
+// startDevWithRole runs starling dev in the background. Its nodes are copies of the test binary, and role
+// selects whether they are real or fake; see roleVar.
 func startDevWithRole(t *testing.T, role string, args ...string) *devRun {
 	t.Helper()
 	t.Setenv(roleVar, role)

@@ -356,8 +356,8 @@ func (n *fakeNode) Wait() error {
 
 func (n *fakeNode) Close() error { return n.server.Close() }
 
-// serveDump serves /replica with the lines in the requested partitions: either the node's own records or its
-// hints.
+// serveDump serves /replica. It writes the given lines that belong to the requested partitions, either for
+// the node's own records or for its hints.
 func (f *fakeCluster) serveDump(w io.Writer, r *http.Request, lines string) {
 	var first, last int
 	if _, err := fmt.Sscanf(r.URL.Query().Get("partition"), "%d-%d", &first, &last); err != nil {
@@ -403,7 +403,7 @@ var (
 	testSecretRaw = []byte(strings.Repeat("\x5a", 32))
 )
 
-// serveQuarantine serves one page of /quarantine. It uses record indexes as page positions.
+// serveQuarantine serves one page of /quarantine. It uses a record's index as the pagination cursor.
 func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string) {
 	from, _ := strconv.Atoi(r.URL.Query().Get("after"))
 	limit, err := strconv.Atoi(r.URL.Query().Get("limit"))

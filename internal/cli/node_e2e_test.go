@@ -52,8 +52,8 @@ func TestRealCluster(t *testing.T) {
 	})
 }
 
-// testReasons checks that put and delete, which read the key first, report a rejected option with the same
-// message as get.
+// testReasons checks that put and delete report an invalid option with the same message as get. Both commands
+// read the key before they write it.
 func testReasons(t *testing.T, endpoint string) {
 	t.Helper()
 	for _, flag := range []string{"--r=9", "--n=99", "--timeout=5m"} {
@@ -86,7 +86,8 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 	}
 	created := starling(t, "", "token", "create", "--role", "write", "--bucket", "carts", "--rate", "1000", "--secret-file", secretFile)
 	made := created.out
-	// Standard output must hold only the token, because Prometheus sends the whole content of a token file.
+	// Standard output must hold only the token, so that it can be redirected to a token file. Prometheus
+	// sends the whole content of that file.
 	if len(strings.Fields(made)) != 1 || !strings.Contains(created.err, "write carts, until 20") ||
 		!strings.Contains(created.err, "applied on n1") {
 		t.Errorf("a token: %+v", created)

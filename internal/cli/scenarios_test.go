@@ -44,7 +44,7 @@ type scenarioRun struct {
 	t           *testing.T
 	client      *client.Client
 	key         kv.Key
-	lastContext string // the context token of the latest response
+	lastContext string // the causal context token of the latest response
 	lastETag    string // the ETag of the latest response
 	id          kv.WriteID
 }
@@ -85,8 +85,8 @@ func head(k *scenarioRun) (any, error) {
 		s.Siblings, s.Length, s.ContentType, s.Checksum, s.ETag == k.lastETag, s.Context == k.lastContext), err
 }
 
-// list returns a step that writes a second key, whose name extends the scenario's key with awkward bytes, and
-// then lists the keys with that prefix.
+// list returns a step that writes a second key and then lists the keys that begin with the scenario's key.
+// The second key is the scenario's key plus bytes that need escaping.
 func list(l client.List) step {
 	return func(k *scenarioRun) (any, error) {
 		other := k.key
@@ -110,7 +110,7 @@ func put(data string, w client.Write) step {
 	return func(k *scenarioRun) (any, error) { return k.put(data, w) }
 }
 
-// putWithContext returns a step that writes with the context token of the latest response.
+// putWithContext returns a step that writes data with the causal context token of the latest response.
 func putWithContext(data string) step {
 	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Context: k.lastContext}) }
 }

@@ -39,8 +39,8 @@ type nodeProcess struct {
 	log *bufio.Scanner
 }
 
-// startNodeProcess starts a node and waits until it is ready. The node writes its log to out, and the test
-// reads it from in.
+// startNodeProcess starts a node and waits until it is ready. The node writes its log to the file out, and
+// the test reads the log from the given reader.
 func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *syscall.SysProcAttr, args ...string) *nodeProcess {
 	t.Helper()
 	n := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}.AllNodes()[0]
@@ -155,7 +155,7 @@ func TestUnitRestartsOnlyAfterCrashes(t *testing.T) {
 	}
 	defer in.Close()
 	s := startNodeProcess(t, in, out, nil)
-	s.signal(syscall.SIGBUS) // the runtime ends the process in the same way as after a panic
+	s.signal(syscall.SIGBUS) // on SIGBUS, the Go runtime ends the process as it does after a panic
 	_, _ = io.Copy(io.Discard, in)
 	if err := s.Wait(); err == nil || slices.Contains(noRestart, strconv.Itoa(s.ProcessState.ExitCode())) {
 		t.Errorf("systemd does not restart a node that ends with: %v", err)

@@ -34,7 +34,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
-		cfg.Compacting = nil // not a setting, and functions cannot be compared
+		cfg.Compacting = nil // clear this callback: it is not a setting, and functions cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
@@ -183,7 +183,8 @@ func TestServePrecedence(t *testing.T) {
 	}
 }
 
-// The container image changes the default address for clients. Every other way to set it must still win.
+// The container image changes the default of --listen. A flag, an environment variable or the configuration
+// file must still override that default.
 func TestServeListenDefault(t *testing.T) {
 	t.Setenv("STARLING_SECRET", testSecret)
 	dockerfile, err := os.ReadFile(filepath.Join("..", "..", "deploy", "Dockerfile"))
@@ -297,8 +298,8 @@ func (n *scriptedNode) Close() error {
 	return nil
 }
 
-// serveScripted runs serve with a scriptedNode. It calls end when the node starts, and end must arrange for
-// serve to return.
+// serveScripted runs starling serve with a scriptedNode. The callback end runs when the node starts, and must
+// make the command return.
 func serveScripted(t *testing.T, stdin io.Reader, end func(n *scriptedNode, cancel func()), args ...string) (result, *scriptedNode) {
 	t.Helper()
 	t.Setenv("STARLING_SECRET", testSecret)
@@ -373,8 +374,8 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	}
 }
 
-// A node started without settings bootstraps its own cluster. Later starts find the same name, directory and
-// secret, whichever of them is given.
+// A node started without settings bootstraps its own cluster. A later start must use the same name, directory
+// and secret, even if only some of them are given.
 func TestServeAlone(t *testing.T) {
 	t.Chdir(t.TempDir())
 	dir, err := filepath.Abs("starling-data")
@@ -427,7 +428,7 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 	}
 	for _, name := range []string{"STARLING_NAME", "STARLING_DIR", "STARLING_SEEDS", "STARLING_SECRET_FILE", "STARLING_SECRET"} {
 		t.Run(name, func(t *testing.T) {
-			t.Setenv(name, "") // as when a container's environment file expands an unset variable
+			t.Setenv(name, "") // an empty value, as when a container's environment file expands an unset variable
 			if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage {
 				t.Errorf("%+v, %+v", cfg, r)
 			}

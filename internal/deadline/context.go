@@ -24,7 +24,7 @@ type Context struct {
 
 	mu       sync.Mutex
 	canceled bool
-	inner    context.Context // the standard context; nil until it is needed
+	inner    context.Context // the underlying context from package context; nil until it is needed
 	cancel   context.CancelFunc
 }
 
@@ -65,14 +65,15 @@ func (c *Context) Cancel() {
 // Deadline implements [context.Context].
 func (c *Context) Deadline() (time.Time, bool) { return c.At, true }
 
-// Done implements [context.Context]. It creates the standard context, so a caller that already has its own
-// timer should avoid it.
+// Done implements [context.Context]. It allocates the underlying standard context and its timer, so a caller
+// that already has its own timer should avoid it.
 func (c *Context) Done() <-chan struct{} { return c.standardContext().Done() }
 
 // Value implements [context.Context].
 func (c *Context) Value(key any) any { return c.standardContext().Value(key) }
 
-// Err implements [context.Context]. It does not create the standard context while the context is still live.
+// Err implements [context.Context]. While the context has not ended, Err avoids allocating the underlying
+// standard context.
 func (c *Context) Err() error {
 	c.mu.Lock()
 	live := c.inner == nil && !c.canceled

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// Err must report each cause of cancellation, whether the standard context is created before it, after it, or
-// only by Err.
+// Err must report each cause of cancellation, whether the lazily created inner context is created before the
+// cancellation, after it, or by Err itself.
 func TestContextEnds(t *testing.T) {
 	for _, test := range []struct {
 		name string

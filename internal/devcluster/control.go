@@ -40,8 +40,8 @@ var (
 // OpTimeout is long enough for any operation on a single node.
 const OpTimeout = time.Minute
 
-// request is a control request that is passed to the goroutine of Run. That goroutine fills in list, if the
-// operation returns statuses, and then sends the result on reply, which has a buffer of one.
+// request is a control request that is passed to the goroutine of Run. That goroutine stores any node
+// statuses in the field list, and then sends the result on the channel reply, which has a buffer of one.
 type request struct {
 	op    Op
 	name  string

@@ -37,8 +37,9 @@ func TestMain(m *testing.M) {
 // testTimeout limits every wait in these tests. Only a failing test waits that long.
 const testTimeout = 20 * time.Second
 
-// runFakeNode acts as a node. Its arguments are a behavior, the admin address, and an optional beacon
-// address. The node keeps a connection to the beacon open, so that the test can detect its exit.
+// runFakeNode acts as a node. Its arguments are the name of a behavior, the admin address, and an optional
+// beacon address at which the test listens. The node keeps a connection to the beacon open, so that the test
+// can detect its exit.
 func runFakeNode(args []string) {
 	behavior, admin, beacon := args[0], args[1], args[2]
 	_ = os.Stdout.Sync()
@@ -70,8 +71,8 @@ func runFakeNode(args []string) {
 	}
 }
 
-// runFakeSupervisor runs a cluster of two fake nodes until it is killed. Its arguments are the port base, the
-// workspace directory and the beacon address.
+// runFakeSupervisor runs a cluster of two fake nodes until it is killed. Its arguments are the base port, the
+// cluster's directory, and the address at which the test detects the nodes' exits.
 func runFakeSupervisor(args []string) {
 	base, _ := strconv.Atoi(args[0])
 	plan := Plan{Nodes: 2, PortBase: base}
@@ -106,7 +107,7 @@ func fakeConfig(p Plan, h Workspace, beacon string, behaviors map[string]string)
 	}
 }
 
-// freePlan returns a plan whose ports are free.
+// freePlan returns a Plan for the given number of nodes, all of whose ports are free.
 func freePlan(t *testing.T, nodes int) Plan {
 	t.Helper()
 	for range 100 {

@@ -12,7 +12,8 @@ import (
 // overlapping.
 const MaxNodes = 99
 
-// DefaultPortBase gives node 1 the ports 8701, 8801, 8901, 9001 and 8751.
+// DefaultPortBase is the number from which the nodes' ports are derived by default. It gives node 1 the ports
+// 8701, 8801, 8901, 9001 and 8751.
 const DefaultPortBase = 8700
 
 // Plan describes the size and the ports of a cluster. Node i has the client port PortBase+i, the admin port
@@ -27,7 +28,7 @@ type Plan struct {
 
 // Node holds the name, zone and addresses of one node in a [Plan].
 type Node struct {
-	Number int // starts at 1
+	Number int // the node's number in the cluster, starting at 1
 	Name   string
 	Zone   string
 	Listen string // client address; all addresses have the form host:port

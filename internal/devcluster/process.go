@@ -88,7 +88,7 @@ func (p *Process) LogTail(maxLines int) []string {
 	}
 	lines := strings.Split(strings.TrimRight(string(b), "\n"), "\n")
 	if from > p.logStart && len(lines) > 1 {
-		lines = lines[1:] // the first line is incomplete
+		lines = lines[1:] // the read began in the middle of a line, so drop that line
 	}
 	return lines[max(0, len(lines)-maxLines):]
 }

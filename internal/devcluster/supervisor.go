@@ -66,7 +66,7 @@ type Status struct {
 	Log    string `json:"log"`
 }
 
-// Workspace returns the workspace of the cluster that the node belongs to.
+// Workspace returns the directory in which the node's cluster keeps its files.
 func (s Status) Workspace() Workspace { return Workspace{Path: filepath.Dir(filepath.Dir(s.Log))} }
 
 // supervisor holds the state of one call of Run.
@@ -213,7 +213,7 @@ func (s *supervisor) shutdown() error {
 		c.restartOnExit = false
 		s.stopChild(c)
 	}
-	timeout := time.NewTimer(2 * s.StopTimeout) // stopChild kills a process after one StopTimeout
+	timeout := time.NewTimer(2 * s.StopTimeout) // allow twice the time after which stopChild kills a process
 	defer timeout.Stop()
 	for s.countRunning() > 0 {
 		select {
@@ -271,7 +271,8 @@ const (
 	stateStarting state = "starting"
 	stateReady    state = "ready"
 	stateStopping state = "stopping"
-	statePaused   state = "paused" // only reported in a Status; a child tracks suspension in its field paused
+	// statePaused appears only in a Status. A child records suspension in its field paused instead.
+	statePaused state = "paused"
 )
 
 // child is one node and its current process. Only the goroutine of Run accesses it; other goroutines get
@@ -279,7 +280,7 @@ const (
 type child struct {
 	node   Node
 	state  state
-	starts int // number of starts so far, used to ignore late events from an earlier process
+	starts int // number of processes started for this node; identifies late events from earlier ones
 
 	process   *Process
 	stopProbe context.CancelFunc // cancels the readiness probe

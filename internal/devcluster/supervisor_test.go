@@ -264,8 +264,8 @@ func TestListen(t *testing.T) {
 	}
 }
 
-// TestAddAndForget checks that node numbers are never reused, and that the workspace remembers which nodes
-// were added and removed.
+// TestAddAndForget checks that node numbers are never reused, and that the cluster's directory records which
+// nodes were added and removed.
 func TestAddAndForget(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	r.awaitReady(2)

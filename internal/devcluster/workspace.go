@@ -65,8 +65,8 @@ func (h Workspace) Log(node string) string { return filepath.Join(h.Path, node, 
 
 func (h Workspace) planFile() string { return filepath.Join(h.Path, "cluster.json") }
 
-// createFiles creates the files that are missing from the workspace. It writes the plan first, because that
-// file marks the directory as a workspace.
+// createFiles creates the files that are missing from the cluster's directory. It writes cluster.json first,
+// because that file marks the directory as a workspace.
 func (h Workspace) createFiles(p Plan) error {
 	old, err := h.readPlan()
 	switch {
@@ -170,8 +170,8 @@ func (h Workspace) readRoster() (Plan, roster, error) {
 	return p, r, nil
 }
 
-// addNode assigns the next number to a new node, and saves it in the roster. If check returns an error for
-// the node, nothing is saved.
+// addNode assigns the next unused number to a new node, and saves it in nodes.json. If check returns an error
+// for the node, nothing is saved.
 func (h Workspace) addNode(check func(Node) error) (Node, error) {
 	p, r, err := h.readRoster()
 	if err != nil {
@@ -194,7 +194,7 @@ func (h Workspace) addNode(check func(Node) error) (Node, error) {
 	return n, h.writeRoster(r)
 }
 
-// removeNode removes a node from the roster, and deletes its data and its log.
+// removeNode removes a node from nodes.json, and deletes its data and its log.
 func (h Workspace) removeNode(n Node) error {
 	_, r, err := h.readRoster()
 	if err != nil {

@@ -16,24 +16,24 @@ import (
 type State struct {
 	schema.Cluster
 
-	Repairs      map[string]schema.RepairState `json:"repairs"`          // reports by node name
+	Repairs      map[string]schema.RepairState `json:"repairs"`          // each member's report about itself, by node name
 	Unresponsive map[string]string             `json:"silent,omitempty"` // why a node sent no report, by node name
 }
 
 const (
-	// LowSpaceFactor sets the threshold for warning about a disk: it should have this many times the free
-	// space below which writes are refused.
+	// LowSpaceFactor sets the threshold for warning about low disk space, as a multiple of the free space
+	// below which a node refuses writes.
 	LowSpaceFactor = 3
 	// slowSync is the fsync latency above which a disk is reported as slow. Every write waits for an fsync.
 	slowSync = 100 * time.Millisecond
-	// certificateWarning is how long before its expiry a certificate is reported.
+	// certificateWarning is how long before a certificate expires the doctor starts to warn about it.
 	certificateWarning = 7 * 24 * time.Hour
 	// maxHintAge, maxRepairAge and maxReapDelay are the delays at which hinted handoff, anti-entropy and
 	// tombstone garbage collection are reported as stuck. They are far longer than a healthy cluster needs.
 	maxHintAge, maxRepairAge, maxReapDelay = 10 * time.Minute, time.Hour, time.Hour
 	// maxStall is how long rebalancing may make no progress before it is reported.
 	maxStall = time.Minute
-	// freshBackup is the age below which a backup is never reported as old.
+	// freshBackup is the age up to which the doctor never warns that the last backup is too old.
 	freshBackup = 48 * time.Hour
 )
 
@@ -88,7 +88,9 @@ type examination struct {
 	now            time.Time
 	found          []Finding
 	secretMismatch map[string]bool // nodes that are involved in a mismatch of cluster secrets
-	lacksMajority  bool            // the queried node sees at most half of the members, so it may itself be the partitioned one
+	// lacksMajority means that the queried node sees at most half of the members, so it may itself be cut off
+	// by a network partition.
+	lacksMajority bool
 }
 
 func (e *examination) addf(level Level, row Row, remedy, format string, args ...any) {
@@ -130,8 +132,8 @@ func (e *examination) checkQuorums() {
 
 // checkNode runs all per-node checks on n.
 func (e *examination) checkNode(n schema.Node) {
-	// Nodes track connections only to members, so reachability is not checked for a node that is waiting to
-	// replace one.
+	// Skip the reachability check for a node that is not a member, such as one waiting to replace a member.
+	// Nodes track connections only to members.
 	reached := !n.Member || e.checkReachable(n)
 	report, reported := e.Repairs[n.Name]
 	if !reported {
@@ -221,9 +223,9 @@ func (e *examination) summarizeHealthy() string {
 	return strings.Join(parts, "; ")
 }
 
-// ListNonLinearizable returns one line for each Redis database whose keys have no homes (replicas that order
-// their writes). The line gives the command that enables homes, or the reason why they cannot be enabled.
-// Such a database is not a fault.
+// ListNonLinearizable returns one line for each Redis database that is not linearizable, because its keys
+// have no homes (replicas that order their writes). The line gives the command that enables homes, or the
+// reason why they cannot be enabled. The doctor does not count such a database as a problem.
 func ListNonLinearizable(s State) (lines []string) {
 	against := make(map[string]string)
 	for _, report := range s.Repairs {

@@ -25,7 +25,7 @@ func healthyState() State {
 			Node: name, Sync: schema.SyncState{Registered: true, Partitions: 1024}, OldestClean: &clean,
 			Machine: &schema.Machine{
 				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskMinimum: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
-				CertificateExpiry: now.Add(time.Hour), // not reported, because the node renews its own certificate
+				CertificateExpiry: now.Add(time.Hour), // must cause no warning, because the node renews its own certificate
 			},
 			Backup: &schema.BackupInfo{Time: now.Add(-6 * time.Hour), Complete: true},
 		}
@@ -74,7 +74,8 @@ func TestExamine(t *testing.T) {
 		"FAIL  n2 cannot be reached by n3 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
 			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.9:8901", Reason: schema.UnreachableRefused, Inbound: true})
 		},
-		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // gossip has not noticed yet
+		// n2 refuses connections, but gossip still lists it as alive.
+		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableRefused})
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP in both directions": func(s *State) {
@@ -164,7 +165,7 @@ func TestExamine(t *testing.T) {
 	}
 }
 
-// Findings that fail requests come first, and the healthy summary comes last.
+// Findings that make requests fail must come first, and the summary of what is healthy last.
 func TestWorstFirst(t *testing.T) {
 	s := healthyState()
 	s.Repairs["n1"].Machine.OpenFiles = 600
@@ -186,7 +187,8 @@ func TestWorstFirst(t *testing.T) {
 	}
 }
 
-// A node of an older release, which sends no machine report, causes no finding.
+// A node of an older release sends no report about its machine (disk, open files and so on). That must cause
+// no finding.
 func TestPreviousRelease(t *testing.T) {
 	s := healthyState()
 	for name, r := range s.Repairs {
@@ -215,7 +217,7 @@ func TestWeeklyBackups(t *testing.T) {
 	}
 }
 
-// The runbook has exactly the rows in Rows, in the same order.
+// The table in docs/runbook.md must have exactly the entries of Rows, in the same order.
 func TestRunbook(t *testing.T) {
 	text, err := os.ReadFile("../../docs/runbook.md")
 	if err != nil {

@@ -34,7 +34,7 @@ type Finding struct {
 	Level  Level  `json:"level"`
 	Text   string `json:"text"`
 	Remedy string `json:"remedy,omitempty"`  // action to take or command to run
-	Row    Row    `json:"runbook,omitempty"` // runbook row with the details
+	Row    Row    `json:"runbook,omitempty"` // the row of docs/runbook.md that explains the problem
 }
 
 // String returns the finding as one line.

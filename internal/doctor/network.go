@@ -13,8 +13,8 @@ import (
 type complaint struct {
 	by      []string // names of the reporting nodes
 	address string   // address at which they try to reach the node
-	// listening is set if the connection was not refused, and connectsOut if the node has connected to a
-	// reporter. Both suggest that it is running.
+	// The field listening is set if the node did not refuse the connection. The field connectsOut is set if
+	// it has connected to one of the reporting nodes. Both suggest that the node is running.
 	listening, connectsOut bool
 }
 
@@ -24,7 +24,8 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 		if report.Machine == nil {
 			continue
 		}
-		// Nodes of release 0.3, which report no uptime, keep trying to reach a member that was replaced.
+		// Ignore nodes of release 0.3, recognizable by their missing uptime, because they keep trying to
+		// reach a member that was replaced.
 		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.Description, name+" is replaced") {
 			continue
 		}
@@ -41,7 +42,7 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 // checkReachable reports whether all other nodes can reach a member, and adds a finding if not.
 func (e *examination) checkReachable(n schema.Node) bool {
 	c := e.complaintsAbout(n.Name)
-	// Gossip takes a while to notice that a process has exited.
+	// Do not rely only on n.Alive, because gossip takes a while to notice that a process has exited.
 	runs := c.connectsOut || n.Alive && (c.listening || len(c.by) == 0)
 	switch {
 	case !n.Alive && e.secretMismatch[n.Name]: // already reported by checkSecrets
@@ -71,8 +72,9 @@ func (p pairs) add(a, b string) {
 	}
 }
 
-// assignBlame greedily picks a few nodes that explain all pairs, and calls fn with each of them and its
-// partners. A fault on one node shows up in its pairs with all other nodes, but should be reported only once.
+// assignBlame greedily picks a few nodes such that every problem pair includes one of them. It calls fn with
+// each picked node and the nodes that it has a problem with. A fault on one node shows up in its pairs with
+// all other nodes, but should be reported only once.
 func (e *examination) assignBlame(p pairs, fn func(name string, with []string)) {
 	for {
 		worst := ""
@@ -131,7 +133,7 @@ func (e *examination) checkPacketLoss() {
 	})
 }
 
-// reportDown reports a member that is not running, and any garbage collection that it blocks.
+// reportDown reports a member that is not running, and whether it blocks tombstone garbage collection.
 func (e *examination) reportDown(n schema.Node) {
 	if e.hasNameConflict(n.Name) {
 		e.addf(Fail, DiskLost, "mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty",

@@ -70,7 +70,8 @@ func (e *examination) checkMachine(name string, m schema.Machine) {
 	}
 }
 
-// checkSyncState reports a node that is catching up, has quarantined records, or fails a readiness check.
+// checkSyncState reports a node that is catching up after data loss, has quarantined records, or fails a
+// readiness check.
 func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, reached bool) {
 	s := report.Sync
 	if s.Registered && s.CatchingUp > 0 {
@@ -99,10 +100,10 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 	}
 }
 
-// reportNotReady reports a failed readiness check that has no finding of its own.
+// reportNotReady adds a general finding for a failed readiness check that no more specific finding covers.
 func (e *examination) reportNotReady(name, why string) {
 	switch {
-	// The node is waiting for other members, which have their own findings.
+	// The node is not ready only because of problems with other members, which are reported separately.
 	case e.secretMismatch[name] || e.lacksMajority:
 	case e.hasJustStarted(name):
 		e.addf(Warn, NoStart, retrySoon, "%s is starting: %s", name, why)

@@ -20,15 +20,15 @@ const keepRunning = "keep the other nodes running; starling cluster shows the pr
 // retrySoon is the remedy for findings about a node that has just started.
 const retrySoon = "run starling doctor again in a few seconds"
 
-// hasJustStarted reports whether a node has been running for less than the settling time. Nodes of
-// release 0.3 report no uptime, and never count as just started.
+// hasJustStarted reports whether a node has been running for less than settlingTime. Nodes of release 0.3
+// report no uptime, and never count as just started.
 func (e *examination) hasJustStarted(name string) bool {
 	m := e.Repairs[name].Machine
 	return m != nil && m.Uptime > 0 && fromSeconds(m.Uptime) < settlingTime
 }
 
-// FindLost returns the partitions that any node reports as lost, in ascending order, and when the
-// first of them was found.
+// FindLost returns the partitions whose data any node reports as lost, in ascending order, and when the first
+// loss was detected.
 func FindLost(s State) (partitions []int, since time.Time) {
 	for _, report := range s.Repairs {
 		if c := report.Copies; c != nil && len(c.Lost) > 0 {
@@ -75,8 +75,9 @@ func (e *examination) reportRetiring(n schema.Node) {
 	}
 }
 
-// checkReplacement reports a replacement that no other finding covers. The newest layout names the
-// new node from the start, but requests still count on the old one until its partitions are copied.
+// checkReplacement reports a node replacement in progress that no other finding covers. The newest ring
+// layout lists the new node from the start, but quorums still include the old node until its partitions are
+// copied.
 func (e *examination) checkReplacement() {
 	reported := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == CatchingUp })
 	if e.Change != nil && strings.Contains(e.Change.Description, " replaced by ") && !reported {
@@ -100,9 +101,9 @@ func (e *examination) checkUncontacted() bool {
 	return len(names) > 0
 }
 
-// checkStartConfirmed reports a restarted node that cannot rule out a rollback of its disk, because
-// half of the members or more are down. Nodes of release 0.3, which report no uptime, cannot be
-// confirmed by an operator.
+// checkStartConfirmed reports a restarted node that does not serve its data, because too few members are up
+// to confirm that its disk was not rolled back. It skips nodes of release 0.3, which report no uptime and do
+// not support starling cluster confirm-start.
 func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
 	if !n.Member || report.Sync.Registered || !e.lacksMajority || e.secretMismatch[n.Name] ||
@@ -117,7 +118,7 @@ func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairSta
 
 // findServingZones returns the zones in which a majority of the members is alive.
 func (e *examination) findServingZones() (zones []string) {
-	balance := make(map[string]int) // live members minus the others
+	balance := make(map[string]int) // by zone, the number of live members minus the number of down members
 	for _, n := range e.Nodes {
 		switch {
 		case !n.Member || n.Zone == "":

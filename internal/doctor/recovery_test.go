@@ -28,7 +28,7 @@ func TestExamineRecovery(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		edit func(*State)
-		want []string // a prefix of each finding except the final summary
+		want []string // the expected beginning of each finding, except for the final summary
 	}{
 		{"a new node waits", addSuccessor, []string{"WARN  n3 is down, and a new node of the same name is waiting to replace it"}},
 		{"gossip has not noticed that the member is down", func(s *State) {

@@ -10,12 +10,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// CheckStop decides whether a node may be stopped now without losing a quorum or the only
-// up-to-date copies of some keys. An empty name asks whether any one member may be stopped.
+// CheckStop decides whether a node may be stopped now without losing a quorum or the only up-to-date copies
+// of some keys. An empty name asks whether any one member may be stopped.
 //
-// A request may choose any n, so every node that the layout lists for one of the node's
-// partitions counts as a replica. A replica that has not reported its state counts as down.
-// CheckStop uses only fields that nodes of release 0.3 report too.
+// A request may choose any n, so every node in the preference list of one of the node's partitions counts as
+// a replica. A replica that has not reported its state counts as down. CheckStop uses only fields that nodes
+// of release 0.3 report too.
 func CheckStop(s State, name string) schema.StopVerdict {
 	c := &stopCheck{State: s, target: name, reasons: []schema.StopReason{}}
 	c.run()
@@ -27,7 +27,7 @@ type stopCheck struct {
 	State
 
 	target   string          // node to stop; empty means any one member
-	replicas map[string]bool // the other replicas of the target's partitions
+	replicas map[string]bool // the other nodes that replicate partitions of the node to stop
 	reasons  []schema.StopReason
 }
 
@@ -41,7 +41,8 @@ func (c *stopCheck) run() {
 		return
 	}
 	if c.Change != nil {
-		// The state describes only one of the layouts, and the change needs the nodes of both.
+		// Refuse during rebalancing: it needs the nodes of both the old and the new ring layout, and the
+		// reported state describes only one of them.
 		c.addf(schema.StopRebalancing, "", "the cluster is rebalancing (%s): starling cluster shows the progress", c.Change.Description)
 		return
 	}
@@ -60,7 +61,7 @@ func (c *stopCheck) run() {
 	}
 }
 
-// findReplicas fills in c.replicas, and reports whether the target is a replica of any partition.
+// findReplicas fills in c.replicas, and reports whether the node to stop is a replica of any partition.
 func (c *stopCheck) findReplicas() (holdsData bool) {
 	c.replicas = make(map[string]bool)
 	for _, owners := range c.Layout.Partitions {
@@ -75,7 +76,8 @@ func (c *stopCheck) findReplicas() (holdsData bool) {
 	return holdsData
 }
 
-// checkQuorum adds a reason if keys have so few replicas that a majority needs all of them.
+// checkQuorum adds a reason not to stop the node if keys have so few replicas that a majority needs all of
+// them.
 func (c *stopCheck) checkQuorum() {
 	if n := c.Layout.Copies.Wanted; 2*(n-1) <= n {
 		c.addf(schema.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
@@ -83,8 +85,8 @@ func (c *stopCheck) checkQuorum() {
 	}
 }
 
-// checkReplica adds the most important reason, if there is any, why another replica cannot take
-// over from the target.
+// checkReplica adds the most important reason, if there is any, why the replica n could not serve in place of
+// the node to stop.
 func (c *stopCheck) checkReplica(n schema.Node) {
 	state, reported := c.Repairs[n.Name]
 	standing := state.Sync
@@ -121,8 +123,9 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	return by
 }
 
-// checkHints adds a reason if the holder's pending hints show that another replica is behind, or if the
-// holder is the node to stop, which may then have the only copy of those writes.
+// checkHints adds a reason not to stop the node if the hints pending on the node holder show that another
+// replica is behind. It also adds one if holder is itself the node to stop, because it may have the only copy
+// of those writes.
 func (c *stopCheck) checkHints(holder string) {
 	for _, h := range c.Repairs[holder].Hints {
 		explained := slices.ContainsFunc(c.reasons, func(r schema.StopReason) bool { return r.Node == h.Node })

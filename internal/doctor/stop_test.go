@@ -23,7 +23,7 @@ func TestCheckStop(t *testing.T) {
 	for _, c := range []struct {
 		name, target string
 		edit         func(*State)
-		want         string // the codes and nodes of the reasons
+		want         string // the expected reasons not to stop, each as its code and node
 	}{
 		{"healthy", "n1", func(*State) {}, ""},
 		{"healthy, any member", "", func(*State) {}, ""},

@@ -34,10 +34,10 @@ const (
 	// Unsynced means that the node may have missed changes to the table while it was down. It accepts only
 	// the admin token that is derived from the cluster secret.
 	Unsynced SyncState = iota
-	// Standalone means that the node belongs to no cluster yet. If authentication is off, it serves its own
-	// status and metrics to anyone.
+	// Standalone means that the node belongs to no cluster yet. If authentication is off, the node serves its
+	// own status and metrics to anyone.
 	Standalone
-	// Synced means that the node's table is up to date and decides all requests.
+	// Synced means that the node's token table is up to date, so all requests are checked against it.
 	Synced
 )
 
@@ -50,8 +50,8 @@ func (g *Gate) AuthRequired() bool {
 	return t.AuthRequired()
 }
 
-// AllowsAll reports whether requests that need the given role are allowed without a token. That requires
-// authentication to be off, and the node to be sure of it.
+// AllowsAll reports whether requests that need the given role are allowed without a token. That is so only if
+// authentication is off, and the node is sure that its copy of that setting is current.
 func (g *Gate) AllowsAll(needs Role) bool {
 	t, state := g.cfg.Table()
 	return !t.AuthRequired() && (state == Synced || state == Standalone && (needs == Any || needs == Metrics))
@@ -85,9 +85,11 @@ type Session struct {
 	// modified.
 	presented []byte
 
-	hash    Hash
-	hashed  bool
-	token   Token // cached table entry for hash; valid while the table's digest equals digest
+	hash   Hash
+	hashed bool
+	// token caches the table entry of the presented token. It is valid while the table's digest equals the
+	// field digest.
+	token   Token
 	found   bool
 	digest  uint64
 	limiter *rate.Limiter
@@ -165,8 +167,8 @@ func (v *Session) Authenticate() error {
 	return err
 }
 
-// identify reports whether the client presented the admin token of the cluster secret. Otherwise it looks the
-// token up in the table, and returns an error unless the token is valid.
+// identify reports whether the client presented the admin token that is derived from the cluster secret. Any
+// other token is looked up in the token table, and causes an error unless it is valid.
 func (v *Session) identify() (admin bool, err error) {
 	t, state := v.gate.cfg.Table()
 	switch {
@@ -254,8 +256,8 @@ func (r *RefusedError) Error() string {
 	return "refused"
 }
 
-// IsTransient reports whether a request was refused only because the node has just started. Such a refusal
-// says nothing about the client's token.
+// IsTransient reports whether a request was refused only because the node has just started and has not
+// synchronized its token table. Such a refusal says nothing about the client's token.
 func IsTransient(err error) bool {
 	r, ok := errors.AsType[*RefusedError](err)
 	return ok && r.Reason == NotSynced

@@ -12,7 +12,7 @@ func TestGrantAllows(t *testing.T) {
 	for _, c := range []struct {
 		grant  Grant
 		bucket string
-		may    string // one character per role in all; a space means denied
+		may    string // one character for each role tested: its symbol if allowed, a space if denied
 	}{
 		{Grant{Role: Read}, "carts", "r   *"},
 		{Grant{Role: Write}, "carts", "rw  *"},
@@ -115,8 +115,9 @@ func TestSession(t *testing.T) {
 	wantRefusal(t, v.RequireToken(Admin, ""), UnknownToken)
 }
 
-// A node that has just started does not trust its stored table, whether authentication is on or off, and
-// accepts only the admin token of the secret. A node without a cluster still serves its own status.
+// A node that has just started must not trust its stored token table, whether authentication is on or off. It
+// accepts only the admin token derived from the cluster secret. A node without a cluster still serves its own
+// status.
 func TestUnsyncedNode(t *testing.T) {
 	w := newFixture(t)
 	text := w.createToken(t, 1, Grant{Role: Admin})

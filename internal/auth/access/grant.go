@@ -18,7 +18,7 @@ type Role uint8
 const (
 	Read    Role = 1 // read keys
 	Write   Role = 2 // read and write keys
-	Admin   Role = 3 // administer the cluster or, if limited to buckets, change their properties
+	Admin   Role = 3 // administer the cluster; in a grant for certain buckets, only change their properties
 	Metrics Role = 4 // read the metrics of nodes, and nothing else
 
 	// None and Any are requirements that cannot be granted. None marks a request that needs no token, and Any
@@ -58,12 +58,12 @@ const (
 // Grant describes what a token allows, and for how long.
 type Grant struct {
 	Role Role
-	// Buckets lists bucket names, with or without key groups, and name prefixes that end in *. An empty list
-	// means all buckets.
+	// Buckets lists the buckets that the token may access, by name or by a prefix that ends in *. A plain name
+	// also covers that name with a key grouping suffix, such as ~slot. An empty list means all buckets.
 	Buckets []string
 	// Until is when the grant expires. The zero time means never.
 	Until time.Time
-	// Rate is the number of requests per second that each node accepts. Zero means no limit.
+	// Rate is the number of requests per second that each node accepts with this token. Zero means no limit.
 	Rate uint32
 }
 
@@ -94,7 +94,7 @@ func (g Grant) Normalize(now time.Time) (Grant, error) {
 	case !g.Until.IsZero() && g.Until.Sub(now) > MaxLife:
 		return g, errors.New("the token's lifetime exceeds 100 years: omit it for a token that never expires")
 	}
-	g.Until = g.Until.Truncate(time.Millisecond) // the precision of the encoding
+	g.Until = g.Until.Truncate(time.Millisecond) // the stored form has only millisecond precision
 	return g, nil
 }
 
@@ -108,7 +108,7 @@ func (g Grant) Allows(needs Role, bucket string) bool {
 	case Read, Write, Admin:
 		return g.Role >= needs && g.Role <= Admin && g.coversBucket(bucket)
 	}
-	return false // the request declared no valid requirement
+	return false // deny a request that needs an unknown role
 }
 
 func (g Grant) coversBucket(bucket string) bool {

@@ -23,8 +23,8 @@ import (
 const (
 	// MaxTokens is the number of tokens that can be valid at the same time.
 	MaxTokens = 10_000
-	// MaxBytes is the encoded size at which a table accepts no new token. It is a quarter of the largest
-	// message between nodes.
+	// MaxBytes is the encoded size at which a token table accepts no new token. It is a quarter of the size
+	// limit for messages between nodes.
 	MaxBytes = 8 << 20
 	// maxLifeWhenHalfFull limits the lifetime of new tokens once the table is half full, so that revoked
 	// tokens cannot fill it permanently.
@@ -136,8 +136,8 @@ func (t Table) Merge(o Table) Table {
 	return newTable(mode, merged)
 }
 
-// Tidied returns the table without the tokens that expired more than expiredRetention ago. Every node does
-// this independently, to its own table and to the tables that it receives.
+// Tidied returns the table without the tokens that expired more than expiredRetention ago. Every node applies
+// it independently, both to its own table and to the tables that it receives.
 func (t Table) Tidied(now time.Time) Table {
 	expired := func(_ Hash, k Token) bool { return k.isExpired(now, expiredRetention) }
 	for hash, token := range t.tokens {
@@ -186,12 +186,13 @@ func (t Table) Revoke(name string, now time.Time) (Table, error) {
 	return t.Tidied(now), nil
 }
 
-// Set returns the table with authentication turned on or off. by is the node that received the command.
+// Set returns the table with authentication turned on (if closed is true) or off. The argument by is the node
+// that received the command.
 func (t Table) Set(closed bool, by kv.NodeID, now time.Time) Table {
 	return newTable(Mode{AuthRequired: closed, At: t.mode.At.Next(now), By: by}, t.tokens)
 }
 
-// SetByDefault returns the table with authentication turned on, unless the mode has already been set.
+// SetByDefault returns the table with authentication turned on, unless it has already been turned on or off.
 func (t Table) SetByDefault() Table {
 	if t.mode != (Mode{}) {
 		return t

@@ -89,8 +89,9 @@ func checkLaw(t *rapid.T, law string, got, want Table) {
 // golden pins the encoding of version 1, which nodes of other releases must be able to read.
 const golden = "01" + "01" + "018bcfe5687b0000" + "0000000000000007" + "01" + // authentication turned on by node 7; one token
 	"137cc6dc19c923b8e2f972e6d982f0a50bcd8c0d8ee9075e44813a5a9ac2b093" + "23" +
-	"0b73745f3032303030303030" + "00" + "02" + "80d095ffbc31" + "80adf180bd31" + "64" + // name, revoked, role, creation, expiry, rate
-	"01" + "06" + "63617274732a" // buckets
+	// the token's name, revoked flag, role, creation time, expiry and rate limit
+	"0b73745f3032303030303030" + "00" + "02" + "80d095ffbc31" + "80adf180bd31" + "64" +
+	"01" + "06" + "63617274732a" // the token's bucket list: "carts*"
 
 func exampleTable(t *testing.T) Table {
 	t.Helper()
@@ -144,7 +145,8 @@ func TestUnknownFieldsArePreserved(t *testing.T) {
 	}
 }
 
-// A node's configured mode applies only until a command sets the mode.
+// The authentication setting in a node's configuration applies only until a command turns authentication on
+// or off.
 func TestModePrecedence(t *testing.T) {
 	closed := Table{}.SetByDefault()
 	if !closed.AuthRequired() || !closed.Mode().IsDefault() {

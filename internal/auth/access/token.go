@@ -41,7 +41,7 @@ type Token struct {
 
 	Name    string // public prefix of the token's text
 	Created time.Time
-	Revoked bool // permanent; a revoked token keeps only its name and expiry
+	Revoked bool // cannot be undone; a revoked token keeps only its name and expiry
 
 	unknownFields string // encoded fields added by a later release, preserved unchanged
 }

@@ -16,7 +16,7 @@ import (
 
 const loggerName = "audit"
 
-// Rate limit for logging refusals, which any client can cause.
+// The rate limit for logging refused requests. Without it, any client could flood the log.
 const (
 	refusalsPerSecond = 1
 	refusalBurst      = 20

@@ -19,10 +19,12 @@ const (
 	scheme     = "Bearer "
 )
 
-// Token adds an access token to requests. Over plain HTTP to another machine, it sends the token only after
-// that host has replied with 401. A node itself never does so: with authentication on it accepts no token on
-// such a connection, and with authentication off it needs none. A 401 therefore comes through something that
-// protects the rest of the path, such as a proxy on the node's machine.
+// Token adds an access token to requests.
+//
+// Over plain HTTP to another machine, it sends the token only after that host has replied with 401. A
+// Starling node never replies with 401 on such a connection: with authentication on it accepts no token
+// there, and with authentication off it needs none. A 401 therefore comes through something that protects the
+// rest of the path, such as a proxy on the node's machine.
 //
 // The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {
@@ -47,7 +49,8 @@ func (t *Token) AddHeader(h http.Header) {
 	}
 }
 
-// Do sends r with send. If it withheld the token and the reply is 401, it sends r again with the token.
+// Do sends r by calling send. Over an unencrypted connection, it may first omit the token. If the reply is
+// then 401, it sends r again with the token.
 func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Request) (*http.Response, error) {
 	if t == nil {
 		return send(r)
@@ -78,8 +81,8 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 
 type exposedKey struct{}
 
-// OnExposure returns a context for requests. When such a request is the first to send the token to a host
-// unencrypted, notify is called with that host.
+// OnExposure returns a context that reports unencrypted use of the token. The first time that a request with
+// this context sends the token to a host unencrypted, notify is called with that host.
 func OnExposure(ctx context.Context, notify func(host string)) context.Context {
 	return context.WithValue(ctx, exposedKey{}, notify)
 }

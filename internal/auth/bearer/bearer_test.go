@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// A token travels unencrypted to another machine only after a 401 from there, and the retry carries the whole
-// body.
+// The token may go unencrypted to another machine only after that machine has replied with 401. The retried
+// request must carry the whole body.
 func TestWhenTokenIsSent(t *testing.T) {
 	const token, none = "Bearer st_1", ""
 	for _, c := range []struct {

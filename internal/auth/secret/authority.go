@@ -61,8 +61,8 @@ func NewAuthority(secret []byte) (*Authority, error) {
 	return &Authority{Certificate: certificate, key: key}, err
 }
 
-// authorityKey derives the CA's private key. About one result in four billion is not below the order of the
-// curve, and is skipped.
+// authorityKey derives the CA's private key from a secret. About one derived value in four billion is too
+// large to be a key on the curve, and another is then derived.
 func authorityKey(secret []byte) *ecdsa.PrivateKey {
 	for try := 0; ; try++ {
 		b, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("starling certificate authority v1 %d", try), sha256.Size)
@@ -99,7 +99,7 @@ func (a *Authority) Sign(l Leaf, key crypto.PublicKey) ([]byte, error) {
 	return x509.CreateCertificate(nil, template, a.Certificate, key, a.key)
 }
 
-// Authorities returns the CA of each secret, in the order of the set.
+// Authorities returns the CA that is derived from each secret, in the same order as the secrets.
 func (s Set) Authorities() ([]*Authority, error) {
 	all := make([]*Authority, len(s))
 	for i, one := range s {
@@ -111,7 +111,8 @@ func (s Set) Authorities() ([]*Authority, error) {
 	return all, nil
 }
 
-// Roots returns a certificate pool that trusts the nodes that know any of the secrets.
+// Roots returns a certificate pool with the CA of each secret, so it trusts any node that knows one of the
+// secrets.
 func (s Set) Roots() (*x509.CertPool, error) {
 	all, err := s.Authorities()
 	if err != nil {

@@ -7,14 +7,15 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
-// TestRotation follows one node through the rotation of a secret.
+// TestRotation checks that, during a rotation, a node switches to the new secret only once all nodes know it,
+// or once the old secret is removed.
 func TestRotation(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	var use secret.Use
 	for _, step := range []struct {
 		what  string
 		file  secret.Set
-		known bool // whether all nodes know the first secret of the file
+		known bool // whether all nodes know the first secret in this node's secret file
 		want  secret.Set
 	}{
 		{"the first start", secret.Set{theirs}, false, secret.Set{theirs}},

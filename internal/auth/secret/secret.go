@@ -20,7 +20,8 @@ import (
 	"time"
 )
 
-// MinBytes is the minimum length of a secret. An attacker who records a handshake can guess secrets offline.
+// MinBytes is the minimum length of a secret. It must be long, because an attacker who records a handshake
+// can test guesses offline.
 const MinBytes = 32
 
 // Set holds the secrets of a cluster, of which there are several during a rotation. A node uses the first and
@@ -63,8 +64,8 @@ func parseLines(lines []string) (Set, error) {
 	if len(each) == len(lines) {
 		return each, nil
 	}
-	// The base64 decoders skip newlines and the hex decoder does not, so wrapped hex is read as base64.
-	// Existing clusters depend on that.
+	// The base64 decoders skip newlines and the hex decoder does not, so hex that spans several lines is read
+	// as base64. Existing clusters depend on that.
 	whole, err := decodeSecret(strings.Join(lines, "\n"))
 	if err == nil {
 		return Set{whole}, nil
@@ -118,7 +119,8 @@ func AdminToken(secret []byte) string {
 // Admins holds the admin token of each secret in a set.
 type Admins []string
 
-// Admins derives the admin tokens. That costs about as much as serving a request, so keep the result.
+// Admins derives the admin token of each secret. That costs about as much as serving a request, so callers
+// should cache the result.
 func (s Set) Admins() Admins {
 	tokens := make(Admins, len(s))
 	for i, one := range s {
@@ -131,10 +133,11 @@ func (s Set) Admins() Admins {
 // During a rotation, a node may know only the old or only the new secret.
 func (a Admins) Token() string { return strings.Join(a, ".") }
 
-// maxAdmins limits the number of parts into which a joined bearer token is split.
+// maxAdmins limits how many dot-separated admin tokens are checked in one bearer token.
 const maxAdmins = 8
 
-// Has reports whether a bearer token, or any part of a joined one, is among the admin tokens.
+// Has reports whether a bearer token is one of the admin tokens. If it consists of several tokens joined by
+// [Admins.Token], one match is enough.
 func (a Admins) Has(token string) bool {
 	match := 0
 	for _, part := range strings.SplitN(token, ".", maxAdmins) {
@@ -153,9 +156,9 @@ type Use struct {
 	Ended map[string]time.Time `json:"ended,omitempty"`
 }
 
-// Order returns the secrets of a file with the one to use first. That is the secret already in use, as long
-// as the file contains it. A node that has never used one takes the last, which the other nodes have known
-// longest.
+// Order reorders the secrets from a node's secret file so that the one to use comes first. That is the secret
+// already in use, as long as the file contains it. A node that has never used a secret takes the file's last
+// one, which the other nodes have known longest.
 func (u Use) Order(file Set) Set {
 	used := slices.IndexFunc(file, func(one []byte) bool { return Fingerprint(one) == u.Now })
 	switch {
@@ -167,8 +170,8 @@ func (u Use) Order(file Set) Set {
 	return slices.Concat(file[used:used+1], file[:used], file[used+1:])
 }
 
-// Next returns the state after switching to the file's first secret if all nodes know it (known is true), and
-// otherwise to the secret that Order puts first.
+// Next returns u updated with the secret that the node should use now. That is the first secret in the file
+// if all nodes know it (known is true), and otherwise the secret that Order puts first.
 func (u Use) Next(file Set, known bool, now time.Time) Use {
 	next := Fingerprint(u.Order(file)[0])
 	if known {

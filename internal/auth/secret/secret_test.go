@@ -22,7 +22,7 @@ func TestParse(t *testing.T) {
 		inHex:                                 {a},
 		padded + "\n":                         {a},
 		strings.TrimRight(padded, "="):        {a},
-		wrapped:                               {b},        // wrapped base64 is one secret
+		wrapped:                               {b},        // base64 that spans several lines is one secret
 		inHex[:60] + "\n" + inHex[60:] + "\n": {asBase64}, // wrapped hex, as xxd -p writes it, is read as base64
 		"# next\r\n" + inHex + "\r\n" + inHex: {a, a},
 		padded + "\n" + padded:                {a, a},

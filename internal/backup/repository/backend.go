@@ -105,7 +105,7 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {
-		_ = os.Remove(f.Name()) // if this fails, a later backup removes the file
+		_ = os.Remove(f.Name()) // if this fails, a later backup removes the temporary file
 		return explainDiskFull(err)
 	}
 	return syncDir(filepath.Dir(path))

@@ -17,19 +17,19 @@ import (
 
 // Source is a cluster to back up. Its methods are safe for concurrent use.
 type Source interface {
-	// Summarize makes one replica of each partition from first to last merge the data of the other replicas,
-	// and returns summaries of the result.
+	// Summarize makes one replica of each partition in [first, last] merge the data of the other replicas. It
+	// returns the Merkle tree and other details of each merged partition.
 	Summarize(ctx context.Context, first, last int) ([]backup.Summary, error)
 	// Snapshot is like Summarize, but also makes Read return the records as of that time, until release is
 	// called.
 	Snapshot(ctx context.Context, first, last int) (summaries []backup.Summary, release func(), err error)
-	// Read calls fn sequentially with every record of the wanted leaves. It stops at the first error from fn
-	// and returns it.
+	// Read calls fn sequentially with every record in the Merkle leaves that wants lists. It stops at the
+	// first error from fn and returns it.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
 }
 
-// ErrAgain is wrapped by a [Source] whose earlier summaries are out of date. The caller should request new
-// ones.
+// ErrAgain is wrapped in the error of a [Source] whose earlier partition summaries are out of date. The
+// caller should request new summaries.
 var ErrAgain = errors.New("the partitions must be read again")
 
 // CreateOptions describes a backup to create.
@@ -46,9 +46,9 @@ type CreateOptions struct {
 }
 
 const (
-	packBytes       = 8 << 20 // approximate size of a pack before compression
+	packBytes       = 8 << 20 // approximate size of a file of records before compression
 	spanConcurrency = 2
-	spanTries       = 10 // attempts per span, while its partitions move between nodes
+	spanTries       = 10 // attempts to back up a range of partitions that keep moving between nodes
 	// checkpointInterval is how often the progress of a backup is saved.
 	checkpointInterval = 5 * time.Second
 	// finalCheckpointTimeout limits the time for saving progress after a failure, which may be a failure of
@@ -103,7 +103,8 @@ func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions)
 	return b.commit(ctx)
 }
 
-// prepare chooses the base of the backup and divides the partitions into spans.
+// prepare chooses the earlier backup to build on, and divides the partitions into ranges (spans) that each
+// get one index.
 func (b *creation) prepare(ctx context.Context) error {
 	resumes, err := b.chooseBase(ctx)
 	if err == nil {
@@ -121,9 +122,11 @@ func (b *creation) prepare(ctx context.Context) error {
 	}
 	b.Parts = make([]backup.Part, b.Space)
 	b.Spans, b.New, b.Unreachable = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
-	if resumes || len(b.Spans) == len(before) { // a checkpoint has no record count, so keep its spans
+	// When resuming, keep the partition ranges: a checkpoint has no record count from which to compute new
+	// ones.
+	if resumes || len(b.Spans) == len(before) {
 		b.Spans = slices.Clone(before)
-		copy(b.Parts, b.base.Parts) // the parts describe the contents of these spans' indexes
+		copy(b.Parts, b.base.Parts) // the reused indexes need their partition summaries too
 	}
 	return nil
 }
@@ -187,7 +190,7 @@ func (v *Repository) loadCheckpoint(ctx context.Context) (*backup.Manifest, erro
 	return expandManifest(name, data)
 }
 
-// backUpSpan brings the index of span i up to date, and saves a checkpoint if one is due.
+// backUpSpan backs up the changes in span i, a range of partitions, and saves a checkpoint if one is due.
 func (b *creation) backUpSpan(ctx context.Context, i int) (err error) {
 	s := b.Spans[i]
 	for try := 1; ; try++ {
@@ -212,7 +215,7 @@ func (b *creation) backUpSpan(ctx context.Context, i int) (err error) {
 	return nil
 }
 
-// updateFromSnapshot updates a span from one snapshot of each of its partitions.
+// updateFromSnapshot backs up span i, a range of partitions, from one snapshot of each partition.
 func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
 	summaries, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
 	if err != nil {
@@ -222,8 +225,8 @@ func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
 	return b.updateSpan(ctx, i, summaries)
 }
 
-// updateSpan reads the records of a span that changed since the last backup, and writes them with a new
-// index.
+// updateSpan reads the records in span i (a range of partitions) that changed since the last backup, and
+// stores them with a new index.
 func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Summary) error {
 	s := b.Spans[i]
 	if !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !b.Parts[l.Partition].Matches(l) }) {
@@ -269,8 +272,8 @@ func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Sum
 	return nil
 }
 
-// baseIndex returns the last backup's index for the partitions of a span. It skips damaged index files, so
-// that their records are written again.
+// baseIndex returns the last backup's index for the partitions in s. It skips damaged index files, so that
+// their records are written again.
 func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index, err error) {
 	if b.base == nil {
 		return x, nil
@@ -291,8 +294,8 @@ func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index
 	return x, nil
 }
 
-// finishSpan records a finished span in the manifest. entries holds its index entries by partition, or is nil
-// if nothing changed.
+// finishSpan records in the manifest that a range of partitions has been backed up. The map entries holds its
+// index entries by partition, or is nil if nothing changed.
 func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, entries map[int][]backup.Entry, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -348,13 +351,13 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	if _, _, err := b.storeFile(ctx, manifestDir, b.ID+"_", compress(text)); err != nil {
 		return nil, err
 	}
-	// The backup is complete even if the credentials do not allow deletes. The next backup ignores a
-	// checkpoint that does not postdate this backup.
+	// Ignore the error, because the credentials may not allow deletes. A leftover checkpoint is harmless: the
+	// next backup ignores it unless it is newer than this backup.
 	_ = b.Remove(ctx, b.checkpointName())
 	return &b.Manifest, nil
 }
 
-// packer collects records into packs and stores them.
+// packer collects records into compressed files (packs) and stores them.
 type packer struct {
 	*creation
 
@@ -385,7 +388,7 @@ func (p *packer) addRecord(ctx context.Context, r backup.Record) (err error) {
 	return p.flush(ctx)
 }
 
-// flush stores the current pack, unless it is empty.
+// flush stores the records collected so far as one pack file, unless there are none.
 func (p *packer) flush(ctx context.Context) error {
 	if p.records == 0 {
 		return nil

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// After a cluster has shrunk, a backup divides its partitions into new spans. If that backup is interrupted,
-// the next one is still complete.
+// After a cluster's data has shrunk, a backup divides the partitions into new ranges. If that backup is
+// interrupted, the next one must still be complete.
 func TestInterruptedAfterNewSpans(t *testing.T) {
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
@@ -46,7 +46,7 @@ func TestInterruptedAfterNewSpans(t *testing.T) {
 	}
 }
 
-// More than nine backups within one minute keep their order.
+// Backups made within one minute must be listed in order, even when their numeric suffix reaches two digits.
 func TestBackupIDOrder(t *testing.T) {
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
@@ -105,8 +105,8 @@ func TestKeyOnUnencryptedRepository(t *testing.T) {
 	}
 }
 
-// age cannot encrypt to classic and post-quantum keys together. A key file with both still decrypts backups
-// made with either.
+// The age format cannot encrypt to classic and post-quantum keys together. A key file with both must still
+// decrypt backups made with either.
 func TestMixedKeys(t *testing.T) {
 	classic, err := age.GenerateX25519Identity()
 	if err != nil {

@@ -66,8 +66,8 @@ func newCredentialChain(getenv func(string) string) *credentialChain {
 	return c
 }
 
-// RetrieveWithCredContext implements [credentials.Provider]. If the profile fails, it falls back to other
-// files and variables but not to an IAM role, which could be a different identity.
+// RetrieveWithCredContext implements [credentials.Provider]. If the AWS profile is faulty, it falls back to
+// other files and variables, but not to an IAM role, which could be a different identity.
 func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	c.retrieved = true
 	var failed error
@@ -122,7 +122,7 @@ type profileProvider struct {
 func (p *profileProvider) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {
-		home = "" // the files can then be found only through the variables
+		home = "" // without a home directory, only the AWS_ variables can locate the files
 	}
 	config := cmp.Or(p.getenv(varConfig), filepath.Join(home, ".aws", "config"))
 	keys := cmp.Or(p.getenv(varCredentials), filepath.Join(home, ".aws", "credentials"))

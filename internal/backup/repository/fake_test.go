@@ -33,7 +33,7 @@ type cluster struct {
 	reap    uint64
 	actors  uint64
 	read    int   // number of records read by backups
-	fail    error // returned by Read once read has reached allowed
+	fail    error // the error that Read returns after c.allowed records
 	allowed int
 
 	restoring *backup.Manifest // the backup that is being restored
@@ -151,7 +151,8 @@ func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repos
 	return out, nil
 }
 
-// Undelete only records its batches. It fails the batches that contain the key c.failing.
+// Undelete remembers the batches that it receives, and restores nothing. It fails the batches that contain
+// the key c.failing.
 func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out repository.RestoreResult, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -31,8 +31,8 @@ func newForger(t *testing.T) forger {
 	return forger{t, &repository.Repository{Backend: repository.Dir(t.TempDir())}}
 }
 
-// compress returns a file that expands to first, then mib MiB of repeated, then last. It repeats
-// one zstd frame, so that a large expansion costs the test nothing.
+// compress returns a file that expands to the string first, then mib MiB of the string repeated, then the
+// string last. It repeats one zstd frame, so that a large expansion costs the test nothing.
 func (f forger) compress(first, repeated string, mib int, last string) []byte {
 	w, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
 	if err != nil {
@@ -139,7 +139,8 @@ func TestLargestManifestOpens(t *testing.T) {
 	}
 }
 
-// Long names that differ in a few bytes give the index that expands most.
+// The limits on decompression must not reject a real backup. The worst case is long names that differ in a
+// few bytes, because their index compresses best.
 func TestMostCompressibleBackupOpens(t *testing.T) {
 	v, c := newForger(t).repo, newCluster("one")
 	long := kv.Key{Bucket: strings.Repeat("b", kv.MaxBucketBytes), Name: strings.Repeat("\xff", kv.MaxKeyBytes)}

@@ -20,7 +20,8 @@ type PruneResult struct {
 // backup in progress.
 const orphanAge = 24 * time.Hour
 
-// Prune removes all but the latest keep backups, and the files that only the removed backups needed.
+// Prune removes all backups except the most recent ones, whose number is keep. It also removes the files that
+// only the removed backups needed.
 func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
 	all, err := v.List(ctx)
 	if err != nil {
@@ -29,7 +30,8 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 	remove := max(0, len(all)-keep)
 	needed, old := make(map[string]bool), make(map[string]bool)
 	for _, s := range all[:remove] {
-		// The packs of an unreadable backup stay for now, and are removed later as orphans.
+		// If a backup is unreadable, its record files stay for now. A later prune removes them as
+		// unreferenced files.
 		if err := v.markFiles(ctx, s.Manifest, old); errors.Is(err, errUnavailable) {
 			return out, err
 		}
@@ -37,7 +39,7 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 	if err := v.markNeeded(ctx, all[remove:], needed); err != nil {
 		return out, err
 	}
-	for _, s := range all[:remove] { // manifests go first, so that no remaining backup lacks a file
+	for _, s := range all[:remove] { // remove manifests first, so that no listed backup ever lacks a file
 		if err := v.Remove(ctx, s.File); err != nil {
 			return out, err
 		}
@@ -63,7 +65,8 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 	return out, nil
 }
 
-// markNeeded adds to needed the files of the backups that are kept, and those of an interrupted backup.
+// markNeeded adds the files that must survive pruning to the set needed: those of the kept backups, and those
+// of an interrupted backup.
 func (v *Repository) markNeeded(ctx context.Context, kept []ListEntry, needed map[string]bool) error {
 	for _, s := range kept {
 		if err := errors.Join(s.Err, v.markFiles(ctx, s.Manifest, needed)); err != nil {
@@ -73,7 +76,7 @@ func (v *Repository) markNeeded(ctx context.Context, kept []ListEntry, needed ma
 	interrupted, err := v.loadCheckpoint(ctx)
 	switch {
 	case err == nil && len(kept) > 0 && !interrupted.Time.After(kept[len(kept)-1].Time):
-		return v.Remove(ctx, v.checkpointName()) // that backup finished, but its credentials could not delete the checkpoint
+		return v.Remove(ctx, v.checkpointName()) // the checkpoint is left over from a finished backup that could not delete it
 	case err == nil:
 		err = v.markFiles(ctx, interrupted, needed)
 	}
@@ -83,7 +86,7 @@ func (v *Repository) markNeeded(ctx context.Context, kept []ListEntry, needed ma
 	return nil
 }
 
-// markFiles adds the indexes and packs of a backup to needed.
+// markFiles adds the names of a backup's index and record files to the set needed.
 func (v *Repository) markFiles(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
 	if m == nil {
 		return nil

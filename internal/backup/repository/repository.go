@@ -135,7 +135,7 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 	return backup.DecodeManifest(text)
 }
 
-// loadIndex reads the index of a span.
+// loadIndex reads the index file for the range of partitions s.
 func (v *Repository) loadIndex(ctx context.Context, s backup.Span) (backup.Index, error) {
 	if s.Index == "" {
 		return backup.Index{}, nil
@@ -223,7 +223,7 @@ func (v *Repository) listManifests(ctx context.Context) ([]File, error) {
 	return all, err
 }
 
-// latestIntact returns the latest undamaged manifest, on which the next backup builds.
+// latestIntact returns the latest undamaged manifest. The next incremental backup builds on it.
 func (v *Repository) latestIntact(ctx context.Context) (*backup.Manifest, error) {
 	all, err := v.listManifests(ctx)
 	if err != nil {

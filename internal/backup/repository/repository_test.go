@@ -127,12 +127,12 @@ func TestRestoreKeepsLaterChanges(t *testing.T) {
 	}
 }
 
-// A resumed backup does not write the finished spans again.
+// A resumed backup must not write the partitions that were finished before the interruption again.
 func TestInterrupted(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newCluster("one")
-	for i := range 40_000 { // enough for several spans
+	for i := range 40_000 { // enough records for the backup to have several index files
 		c.put(key(i), "v")
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -197,8 +197,8 @@ func TestFlippedBits(t *testing.T) {
 	}
 }
 
-// With a damaged pack, a restore names the lost keys and restores the rest. A full backup writes the lost
-// records again.
+// If a file of records is damaged, a restore must name the lost keys and restore the rest. A full backup must
+// write the lost records again.
 func TestDamagedPack(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}

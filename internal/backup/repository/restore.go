@@ -18,14 +18,15 @@ import (
 type Target interface {
 	Source
 
-	// Restore sends records to their replicas, which merge them unless they may have been deleted since. The
-	// replicas decide that from the reap numbers (rounds of tombstone garbage collection) in the backup.
+	// Restore sends records to their replicas, which merge them unless they may have been deleted since the
+	// backup. To decide that, a replica compares its round of tombstone garbage collection with the one in
+	// the backup.
 	Restore(ctx context.Context, records []backup.Record) (RestoreResult, error)
 	// Undelete is like Restore, but also writes the records that were deleted since the backup.
 	Undelete(ctx context.Context, batches []backup.KeyBatch) (RestoreResult, error)
 }
 
-// RestoreResult reports the outcome of a restore for its records.
+// RestoreResult reports which records a restore wrote, skipped or failed to write.
 type RestoreResult struct {
 	Restored uint64 `json:"restored"`
 	Present  uint64 `json:"there_already"`
@@ -54,8 +55,8 @@ func (r *RestoreResult) add(o RestoreResult) {
 	r.Failed = append(r.Failed, o.Failed...)
 }
 
-// restoreConcurrency is the number of spans that are restored concurrently. It is high because the replicas
-// mostly wait for their disks.
+// restoreConcurrency is the number of partition ranges that are restored concurrently. It is high because the
+// replicas mostly wait for their disks.
 const restoreConcurrency = 8
 
 // RestoreOptions describes a restore.
@@ -63,7 +64,7 @@ type RestoreOptions struct {
 	*backup.Manifest
 
 	Target Target
-	Into   backup.Space // number of partitions of the target
+	Into   backup.Space // number of partitions of the cluster that is restored into
 	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
 	// Now is the time against which the expiry of collections is checked.
@@ -72,8 +73,8 @@ type RestoreOptions struct {
 	Done func(partitions int)
 }
 
-// Restore sends a cluster the records of a backup that it lacks. It continues past damaged files, and reports
-// their records as failed.
+// Restore sends a cluster those records of a backup that the cluster lacks. It continues past damaged files,
+// and reports their records as failed.
 func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResult, error) {
 	parts := make([]RestoreResult, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
@@ -123,8 +124,8 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 	return out, err
 }
 
-// findMissing returns the records of a span that the cluster may lack, grouped by pack, and the number of
-// records that it certainly has.
+// findMissing compares the backup of a partition range with the cluster. It returns the records that the
+// cluster may lack, grouped by pack file, and the number of records that it certainly has.
 func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
@@ -136,7 +137,9 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 		return nil, 0, err
 	}
 	if first, last := m.Into.MapRange(from, to, m.Space()); m.Hashes != backup.HashVersion || first < s.First || last > s.Last {
-		summaries = nil // the trees are not comparable: they use another hash, or cover more than the span
+		// The Merkle trees cannot be compared: the cluster's use another hash, or cover keys outside this
+		// range of partitions.
+		summaries = nil
 	}
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
 	entries := x.ByPartition(m.Into, from, to)
@@ -156,8 +159,8 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 	return wanted, present, nil
 }
 
-// differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the entries.
-// Without a summary of the partition, it returns all leaves.
+// differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the backup's
+// index entries. If the cluster sent no tree for the partition, it returns all leaves.
 func differingLeaves(entries []backup.Entry, summaries []backup.Summary, partition int) (out [256]bool) {
 	for _, l := range summaries {
 		if l.Partition == partition {
@@ -177,7 +180,7 @@ func differingLeaves(entries []backup.Entry, summaries []backup.Summary, partiti
 // IsLost reports whether err means that part of a backup is missing or damaged.
 func IsLost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
-// restorePack restores the wanted records of a pack.
+// restorePack restores the selected records from one pack file of the backup.
 func (v *Repository) restorePack(
 	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target,
 ) (out RestoreResult, err error) {
@@ -206,8 +209,9 @@ func (v *Repository) restorePack(
 	return out, err
 }
 
-// readWanted calls fn with the wanted records of a pack, which fn may keep, and removes them from
-// wanted. It reads a damaged pack as far as possible, and returns the records that are lost.
+// readWanted calls fn with each record of a pack file that is listed in the map wanted, and removes it from
+// that map. fn may keep the records. A damaged pack is read as far as possible, and the lost records are
+// returned as failures.
 func (v *Repository) readWanted(
 	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, fn func(backup.Record) error,
 ) (lost []Failure, err error) {
@@ -228,8 +232,9 @@ func (v *Repository) readWanted(
 	return lostRecordFailures(p, wanted, damage), nil
 }
 
-// recountExpired counts items as expired instead of deleted if their key has expired by now. The
-// target cannot tell, because the expiry is in another record of the backup.
+// recountExpired corrects out by counting collection items as expired instead of deleted if their key has
+// expired by now. The cluster cannot tell the difference, because the key's expiry is in another record of
+// the backup.
 func (v *Repository) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *RestoreResult) error {
 	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
 	for _, key := range out.Deleted {
@@ -285,11 +290,12 @@ func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.R
 	}
 }
 
-// errFound stops reading a pack early.
+// errFound is returned by a callback of readPack to stop reading early.
 var errFound = errors.New("found")
 
-// Find returns the records of a key in a backup, with its pending writes applied: first the key's own record,
-// then its items. The result is empty if the backup does not contain the key.
+// Find returns the records of a key in a backup: first the key's own record, then its collection items.
+// Writes that the backup holds only as pending entries of a log record are applied to them. The result is
+// empty if the backup does not contain the key.
 func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
@@ -316,7 +322,8 @@ func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) (
 	return out, nil
 }
 
-// extractRecords returns the wanted records of a pack, and removes them from wanted.
+// extractRecords returns the records of a pack file that are listed in the map wanted, and removes them from
+// that map.
 func (v *Repository) extractRecords(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
 	if len(wanted) == 0 {
 		return nil, nil
@@ -339,8 +346,8 @@ func (v *Repository) extractRecords(ctx context.Context, p backup.Pack, wanted m
 	return out, err
 }
 
-// Verify reads all files of a backup, and returns the records that are lost. A Failure with an empty key
-// stands for several records whose keys are lost too.
+// Verify reads all files of a backup, and returns the records that are lost. If an index is lost, the keys of
+// its records are unknown, and a Failure with an empty key stands for several records.
 func (v *Repository) Verify(ctx context.Context, m *backup.Manifest, done func(partitions int)) ([]Failure, error) {
 	parts := make([][]Failure, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
@@ -392,7 +399,8 @@ func (v *Repository) verifySpan(ctx context.Context, m *backup.Manifest, s backu
 	return failed, nil
 }
 
-// lostIndexFailures returns one failure for each non-empty partition of a span whose index is lost.
+// lostIndexFailures reports the loss of the index file of s. It returns one failure for each non-empty
+// partition in s.
 func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Failure) {
 	for p := s.First; p <= s.Last; p++ {
 		if n := m.Parts[p].Records; n > 0 {
@@ -402,7 +410,8 @@ func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Fa
 	return out
 }
 
-// lostRecordFailures returns a failure for each wanted record that was not found in a pack.
+// lostRecordFailures returns a failure for each record in the map wanted, which were not found in the pack
+// file p.
 func lostRecordFailures(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
 	if damage == nil && len(wanted) > 0 {
 		damage = fmt.Errorf("%w: %s lacks records that its index lists", backup.ErrDamaged, p.Name)

@@ -28,7 +28,7 @@ const (
 	maxPause    = 30 * time.Second
 	// maxTimeouts is the number of timed-out attempts after which a request is given up.
 	maxTimeouts = 2
-	// slowRequest is how long a request may take before it is reported as waiting.
+	// slowRequest is how long a request to the object store may take before a progress message is shown.
 	slowRequest = 10 * time.Second
 )
 
@@ -155,8 +155,8 @@ func newTransport(secure bool, caFile string, dial dialer) (*http.Transport, err
 		}
 		return &timeoutConn{Conn: c}, nil
 	}
-	t.TLSHandshakeTimeout, t.ResponseHeaderTimeout = 0, 0 // timeoutConn enforces its own deadline
-	t.IdleConnTimeout = silenceTimeout / 2                // close idle connections before timeoutConn fails them
+	t.TLSHandshakeTimeout, t.ResponseHeaderTimeout = 0, 0 // disabled, because timeoutConn enforces its own deadline
+	t.IdleConnTimeout = silenceTimeout / 2                // close idle connections before timeoutConn times them out
 	return t, nil
 }
 

@@ -71,7 +71,7 @@ func openBucket(location string, o Options) (*Bucket, error) {
 	keys := credentials.New(newCredentialChain(o.Getenv))
 	client, err := minio.NewCore(u.Host, &minio.Options{
 		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: addressingStyles[o.Addressing],
-		Transport: transport, MaxRetries: 1, // withRetries does the retrying
+		Transport: transport, MaxRetries: 1, // disable the client's retries: withRetries handles them
 	})
 	if err != nil {
 		return nil, err

@@ -10,16 +10,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// undeleter sends the records of one span to the target key by key, as undoing a delete requires.
-// Incremental backups spread a key over several packs, so it keeps the records of a key in memory
-// until it has read the last one.
+// undeleter restores the records of one partition range key by key, because undoing a delete needs all
+// records of a key together. Incremental backups spread a key over several pack files, so it keeps the
+// records of a key in memory until it has read the last one.
 type undeleter struct {
 	target Target
 	now    kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
 	partial map[kv.Key][]backup.Record // by key, the records read so far of keys that are still incomplete
-	logs    map[kv.Key]backup.Record   // by key, the log record that lists the key's pending writes
+	logs    map[kv.Key]backup.Record   // by key, the log record with writes that are not yet in the key's own records
 
 	queue          []backup.KeyBatch
 	records, bytes int // number and size of the records in the queue
@@ -27,7 +27,8 @@ type undeleter struct {
 	out RestoreResult
 }
 
-// undeletePacks restores the wanted records of each pack, including those that were deleted since.
+// undeletePacks restores the selected records of each pack file, including those that were deleted after the
+// backup.
 func (v *Repository) undeletePacks(
 	ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry,
 ) (RestoreResult, error) {
@@ -52,14 +53,15 @@ func (v *Repository) undeletePacks(
 	return u.out, err
 }
 
-// findPendingWrites reads the log records of groups ahead of their keys, because an acknowledged write may be in the
-// backup only as a pending write. It restores the keys of which the backup has nothing else.
+// findPendingWrites reads the log records first, before the keys that they refer to. A log record commits an
+// atomic change to several keys, so an acknowledged write may be in the backup only as a pending entry there.
+// The function also restores the keys that exist only as such entries.
 func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
 	u.logs = make(map[kv.Key]backup.Record)
 	for i, p := range x.Packs {
 		logs := maps.Clone(wanted[i])
 		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
-		// The caller reads these records again, and reports those that are lost.
+		// Ignore the lost records here: the caller reads the same records again and reports them.
 		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
 			return err
 		}
@@ -76,7 +78,7 @@ func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x back
 	return nil
 }
 
-// noteLog remembers r as the log record of every key for which it lists a pending write.
+// noteLog remembers the log record r for every key that it holds a pending (not yet applied) write for.
 func (u *undeleter) noteLog(r backup.Record) error {
 	for _, pending := range r.Record.Pending() {
 		u.logs[pending.Of(r.Key).Own()] = r
@@ -84,7 +86,8 @@ func (u *undeleter) noteLog(r backup.Record) error {
 	return nil
 }
 
-// restoreWithPending restores a key as it is once its pending writes are applied.
+// restoreWithPending applies the pending writes from a key's log record to its records, and restores the
+// result.
 func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records []backup.Record) error {
 	if log, pending := u.logs[key]; pending {
 		delete(u.logs, key)
@@ -101,7 +104,7 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 // addRecord buffers a record, and restores its key if this was the key's last record.
 func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
-	if !kv.Grouped(key.Bucket) { // the key's own record is its log record
+	if !kv.Grouped(key.Bucket) { // an ungrouped key keeps its pending writes in its own record
 		_ = u.noteLog(r)
 	}
 	u.partial[key] = append(u.partial[key], r)
@@ -116,7 +119,8 @@ func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 
 var errIncompleteList = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
 
-// restoreRemaining restores what is left of the keys that lost records to damage, and empties the queue.
+// restoreRemaining restores the incomplete keys, whose other records were in damaged files, and sends all
+// queued batches.
 func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
 		var usable []backup.Record
@@ -134,8 +138,8 @@ func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	return u.flush(ctx)
 }
 
-// restoreKey queues the batches of a key. It sends each batch only after the previous one has
-// succeeded: the last batch of a list would otherwise declare an incomplete list finished.
+// restoreKey queues the batches of a key. It sends each batch only after the previous one has succeeded,
+// because the last batch of a Redis list marks the list as complete.
 func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) error {
 	batches, expired := backup.SplitKey(records, u.now)
 	u.out.Expired += uint64(expired)

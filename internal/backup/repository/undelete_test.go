@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// A list is usable only if its head is restored first and the last batch follows all the others.
+// A Redis list is stored as a head record and chunk records. The head must be restored first, and the last
+// batch after all others, or the list is unusable.
 func TestUndeleteSendsAListInOrder(t *testing.T) {
 	const chunks = 2*backup.BatchRecords + 10
 	dir, c := t.TempDir(), newCluster("one")
@@ -25,7 +26,7 @@ func TestUndeleteSendsAListInOrder(t *testing.T) {
 	c.create(t, v)
 	firstPacks, _ := filepath.Glob(filepath.Join(dir, "packs", "*"))
 	head := key(1).Of(kv.ItemList, chunklist.HeadName)
-	c.put(head, "head") // it ends up in a later pack than the chunks
+	c.put(head, "head") // the list's head record ends up in a later backup file than its chunks
 	m := c.create(t, v)
 	undelete := func(failing kv.Key) ([]backup.KeyBatch, repository.RestoreResult) {
 		t.Helper()

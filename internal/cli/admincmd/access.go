@@ -71,7 +71,7 @@ func (c *accessFlags) setAuthentication(ctx context.Context, env *base.Env, enab
 func escapedTokenName(token string) string { return url.PathEscape(access.NameOf(token)) }
 
 // sendAccessRequest sends an admin request about tokens or authentication to the first seed node that
-// responds, and decodes the JSON response into into. A nil body sends no content.
+// responds, and decodes the JSON response into the last argument. A nil body sends no content.
 func sendAccessRequest(ctx context.Context, r base.ClusterFlags, method, path string, body, into any) (err error) {
 	var text []byte
 	if body != nil {
@@ -193,7 +193,8 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-// printUnreached lists the nodes that have not yet received an access change.
+// printUnreached lists the nodes that have not yet received a change to the tokens or to the authentication
+// setting.
 func printUnreached(p *base.Page, h schema.Propagation) {
 	if len(h.Unheard) > 0 {
 		p.Linef("not yet applied on %s: a node that is down gets the change when it starts", strings.Join(h.Unheard, " "))

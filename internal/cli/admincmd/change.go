@@ -44,7 +44,7 @@ func (c confirmFlag) confirmer() confirmFunc {
 	return func(w *base.Env, _ rebalance.Plan) bool { return base.Confirm(w, "Continue?") }
 }
 
-// confirmFunc asks the user whether to carry out a plan that has just been printed.
+// confirmFunc asks the user whether to carry out the topology change whose plan has just been printed.
 type confirmFunc func(*base.Env, rebalance.Plan) bool
 
 // confirmByTypingNames confirms a removal by making the user type the names of the nodes.
@@ -55,7 +55,8 @@ func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
 	return strings.Join(strings.Fields(answer), " ") == names
 }
 
-// ChangeTimeout exceeds the time that a node allows itself to plan or start a topology change.
+// ChangeTimeout limits a request to plan or start a topology change. It is longer than the node's own time
+// limit for that.
 const ChangeTimeout = 35 * time.Second
 
 // submitChange asks the cluster to carry out a topology change. If confirm is not nil, the user must first
@@ -98,8 +99,9 @@ func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalan
 	return awaitChange(ctx, env, remainingMemberURLs(ctx, cluster, plan), plan.Layout)
 }
 
-// confirmPlan fetches and prints the plan, and fails unless the user confirms it. It returns the plan's
-// basis, with which the node can detect that the cluster has changed in the meantime.
+// confirmPlan fetches and prints the plan for a topology change, and fails unless the user confirms it. It
+// returns a fingerprint of the plan's inputs, with which the node can detect that the cluster has changed in
+// the meantime.
 func confirmPlan(ctx context.Context, env *base.Env, target string, confirm confirmFunc) (basis string, err error) {
 	plan, err := requestPlan(ctx, http.MethodGet, target)
 	if err == nil {
@@ -111,8 +113,8 @@ func confirmPlan(ctx context.Context, env *base.Env, target string, confirm conf
 	return plan.Basis, err
 }
 
-// printAccepted prints a plan that the cluster has accepted. If the user has already seen the plan, the table
-// output omits it.
+// printAccepted prints the plan of a topology change that the cluster has accepted. If the user has already
+// seen the plan, it is repeated only in JSON output.
 func (c *changeFlags) printAccepted(env *base.Env, plan rebalance.Plan, seen bool) error {
 	return c.Print(env.Stdout, plan, func(p *base.Page) {
 		if !seen {
@@ -250,8 +252,8 @@ func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan
 	return urls
 }
 
-// awaitChange waits until the given layout version is the only one in effect. It prints the nodes that the
-// change waits for whenever that list changes.
+// awaitChange waits until rebalancing to the given version of the ring layout is complete. It prints the
+// nodes that the change is waiting for, and prints them again whenever they change.
 func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint64) error {
 	var reported string
 	lastResponse := time.Now()

@@ -124,8 +124,9 @@ type removalConfirmation struct {
 // IsBool tells the parser that the flag needs no value.
 func (*removalConfirmation) IsBool() bool { return true }
 
-// Decode takes the next word as a list of node names unless it is a flag. If "remove n5 --yes n6" treated n6
-// as a second node to remove, a mistyped confirmation would remove both.
+// Decode takes the word after --yes as the node names being confirmed, unless that word is a flag. Otherwise
+// "remove n5 --yes n6" would treat n6 as a second node to remove, and a mistyped confirmation would remove
+// both.
 func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error {
 	c.given = true
 	if !ctx.Scan.Peek().IsValue() {
@@ -148,7 +149,7 @@ Examples:
   starling cluster remove n5 --yes=n5 --wait`
 }
 
-// Run removes lost members from the cluster.
+// Run removes permanently failed members from the cluster.
 func (c *clusterRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	if len(c.Yes.nodes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes.nodes)), slices.Sorted(slices.Values(c.Nodes))) {
 		return base.Usagef("--yes names other nodes than the arguments do: the two lists must match")
@@ -241,7 +242,7 @@ Examples:
 
 // ClusterSummary is the JSON output of cluster show.
 type ClusterSummary struct {
-	Layout  uint64      `json:"layout"` // version of the layout in effect
+	Layout  uint64      `json:"layout"` // version of the ring layout in effect
 	Members []memberRow `json:"members"`
 	// Others are the names of live nodes that are not members.
 	Others []string       `json:"others"`
@@ -272,7 +273,8 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 	return s.checkOnlyNeeded(c.Only)
 }
 
-// checkOnlyNeeded returns an error if the cluster still needs a node other than the named ones.
+// checkOnlyNeeded returns an error if any node other than the named ones is still a member, or is needed by a
+// topology change in progress.
 func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 	var members, leaving []string
 	for _, m := range s.Members {

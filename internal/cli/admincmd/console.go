@@ -72,8 +72,9 @@ func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 // page knows, because every local user and every web page in a local browser can reach the port.
 type consoleHandler struct {
 	key string
-	// oneTimePath redirects to the page with its key, but only once. The browser is started with this path
-	// instead of the key, because other users can read a process's arguments.
+	// oneTimePath redirects to the console page's URL, which contains the access key, but only once. The
+	// browser is started with this path instead of that URL, because other users can read a process's
+	// arguments.
 	oneTimePath string
 	opened      atomic.Bool
 	proxy       httputil.ReverseProxy
@@ -88,8 +89,8 @@ func newConsoleHandler(p *adminTransport) *consoleHandler {
 	}}
 }
 
-// pageURL returns the path of the console page. The key is in the URL fragment, which browsers never send to
-// a server.
+// pageURL returns the path of the console page. The console's access key is in the URL fragment, which
+// browsers never send to a server.
 func (d *consoleHandler) pageURL() string { return "/#token=" + d.key }
 
 // ServeHTTP implements [http.Handler].
@@ -115,8 +116,8 @@ func writeError(w http.ResponseWriter, status int, e kv.Error) {
 	}
 }
 
-// stripBrowserHeaders removes cookies, the origin and other browser headers from a proxied request. The key
-// has already proved that the console page sent the request.
+// stripBrowserHeaders removes cookies, the origin and other browser headers from a proxied request. They are
+// not needed, because the access key has already proved that the console page sent the request.
 func stripBrowserHeaders(r *httputil.ProxyRequest) {
 	fields := make(http.Header)
 	for name, values := range r.In.Header {
@@ -182,8 +183,8 @@ func (p *adminTransport) sendTo(r *http.Request, at *url.URL) (*http.Response, e
 	return p.caller.Bearer.Do(p.transport.RoundTrip, r)
 }
 
-// failOver switches to the admin port of any reachable member after a request to failed has gone wrong. It
-// returns the new URL, or nil if no member is reachable.
+// failOver switches to the admin port of any reachable member. The argument failed is the URL at which a
+// request just failed. It returns the new URL, or nil if no member is reachable.
 func (p *adminTransport) failOver(ctx context.Context, failed *url.URL) *url.URL {
 	if now := p.target.Load(); now != failed {
 		return now // another request has already failed over

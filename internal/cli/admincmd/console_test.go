@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// The console proxies requests with the command's credentials, but only requests that carry the console's
-// key.
+// The console must proxy a request with the command's credentials only if the request carries the console's
+// random access key.
 func TestConsoleRequiresItsKey(t *testing.T) {
 	var last atomic.Pointer[http.Header]
 	nodes := startAdminPorts(t, &last)
@@ -77,8 +77,8 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 	}
 }
 
-// startAdminPorts starts two servers that answer every request with the description of their cluster, as the nodes n1 and n2.
-// They store the headers of the latest request in last.
+// startAdminPorts starts two fake admin ports, for the nodes n1 and n2, that respond to every request with
+// the cluster state. They store the headers of the latest request in the argument last.
 func startAdminPorts(t *testing.T, last *atomic.Pointer[http.Header]) []*httptest.Server {
 	t.Helper()
 	nodes := []schema.Node{{Name: "n1"}, {Name: "n2"}}

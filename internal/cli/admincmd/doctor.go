@@ -34,7 +34,7 @@ Examples:
   starling doctor --before-start --config /etc/starling/node.toml`
 }
 
-// Run examines the cluster, or this machine.
+// Run diagnoses the running cluster, or checks whether a node could start on this machine.
 func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
 	if c.BeforeStart {
 		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))

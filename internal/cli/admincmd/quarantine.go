@@ -56,8 +56,8 @@ func (c *quarantineFilter) validate(cluster schema.Cluster) error {
 	return nil
 }
 
-// matchesNode reports whether n should be queried. A live node that is not a member counts, because it may
-// still have quarantined records.
+// matchesNode reports whether the quarantine of n should be queried. This includes a live node that is not a
+// member, because it may still have quarantined records.
 func (c *quarantineFilter) matchesNode(n schema.Node) bool {
 	return (n.Member || n.Alive) && (c.Node == "" || c.Node == n.Name)
 }
@@ -116,7 +116,7 @@ func (c *quarantineListCmd) Run(ctx context.Context, env *base.Env) error {
 	return failed
 }
 
-// MaxQuarantinePage is the most records that one request fetches.
+// MaxQuarantinePage is the maximum number of quarantined records that one request fetches.
 const MaxQuarantinePage = 500
 
 // QuarantineState is the JSON output for one node: its quarantined records that match the filter.
@@ -127,10 +127,11 @@ type QuarantineState struct {
 	Error   string                     `json:"error,omitempty"`
 
 	endpoint base.AdminEndpoint
-	more     bool // whether more records match than the limit allowed
+	more     bool // whether the list was cut off at the requested number of records
 }
 
-// formatRecordName returns the name of a quarantined record for display. It omits the name of a receipt, which is a binary ID.
+// formatRecordName returns the name of a quarantined record for display. For the receipt of a counter
+// increment, it omits the item name, which is a binary ID.
 func formatRecordName(bucket, key, itemKind, item string) string {
 	switch itemKind {
 	case "":
@@ -202,13 +203,14 @@ func (c *quarantineFilter) fetchState(ctx context.Context, o base.AdminEndpoint,
 	}
 }
 
-// fetchQuarantinePage fetches up to size records that follow the position after.
+// fetchQuarantinePage fetches up to size quarantined records from a node. The argument after is the cursor
+// from the previous page.
 func fetchQuarantinePage(ctx context.Context, o base.AdminEndpoint, after string, size int) (page schema.QuarantinePage, err error) {
 	q := url.Values{"limit": {strconv.Itoa(size)}}
 	if after != "" {
 		q.Set("after", after)
 	}
-	// The server does not decode a plus sign as a space.
+	// Encode spaces as %20, because the server does not decode a plus sign as a space.
 	err = base.GetJSON(ctx, o.URL+"/quarantine?"+strings.ReplaceAll(q.Encode(), "+", "%20"), &page)
 	return page, err
 }
@@ -276,7 +278,8 @@ type Resolution struct {
 	Error string `json:"error,omitempty"`
 }
 
-// resolveTimeout exceeds the time that a node allows itself to restore or discard one record.
+// resolveTimeout limits a request to restore or discard one quarantined record. It is longer than the node's
+// own time limit for that.
 const resolveTimeout = 35 * time.Second
 
 // resolveRecords restores or discards the records one by one, and shows progress. A failure does not stop it:

@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// stopPoll is the pause between two checks of ok-to-stop --wait.
+// stopPoll is the interval at which starling cluster ok-to-stop --wait repeats its check.
 const stopPoll = time.Second
 
 type clusterOKToStopCmd struct {
@@ -72,8 +72,8 @@ func (c *clusterOKToStopCmd) Run(ctx context.Context, env *base.Env) error {
 	return fmt.Errorf("it is not safe to stop %s now", cmp.Or(verdict.Node, "a member"))
 }
 
-// awaitVerdict repeats the check until waiting cannot improve the result or --wait has passed. It
-// returns the last result.
+// awaitVerdict repeatedly checks whether the node may be stopped, until waiting cannot improve the result or
+// the --wait duration has passed. It returns the last result.
 func (c *clusterOKToStopCmd) awaitVerdict(ctx context.Context, env *base.Env) (schema.StopVerdict, error) {
 	end := time.Now().Add(c.Wait)
 	var reported schema.StopReason
@@ -103,8 +103,8 @@ func isTransient(err error) bool {
 	return base.ExitCode(err) == base.ExitNoResponse || ok && refused.Code == kv.CodeNotReady
 }
 
-// fetchVerdict collects the state of the nodes and decides here, rather than calling /ok-to-stop,
-// so that the command also works when the nodes run a release without that route.
+// fetchVerdict collects the state of the nodes and decides locally whether the node may be stopped. It does
+// not call /ok-to-stop, so that the command also works when the nodes run a release without that route.
 func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (schema.StopVerdict, error) {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -153,7 +153,7 @@ Examples:
   starling cluster acknowledge-loss`
 }
 
-// Run clears the report of lost partitions on every node that has one.
+// Run acknowledges that partitions have lost their data, so that the nodes stop reporting the loss.
 func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -193,7 +193,8 @@ func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, env *base.Env) erro
 	return base.PartialFailure(errors.Join(failed...))
 }
 
-// confirmTimeout bounds the wait for a confirmed node, which first tries to reach every member.
+// confirmTimeout limits how long confirm-start waits for the node to serve its data. The node first tries to
+// reach every member, which takes time.
 const confirmTimeout = 30 * time.Second
 
 type clusterConfirmStartCmd struct {
@@ -217,7 +218,7 @@ Examples:
   starling cluster confirm-start n2`
 }
 
-// Run confirms the node's start, and waits until the node serves its data.
+// Run confirms that a restarted node's disk was not rolled back, and waits until the node serves its data.
 func (c *clusterConfirmStartCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {

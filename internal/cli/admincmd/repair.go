@@ -51,8 +51,8 @@ type repairResult struct {
 // repairPoll is the interval between two progress checks of a repair.
 const repairPoll = 200 * time.Millisecond
 
-// Run repairs one node at a time, because the nodes share the replicas that they compare. It reports the
-// nodes that do not respond, and continues with the others.
+// Run starts anti-entropy on one node at a time, because concurrent runs would compare the same replicas. It
+// reports the nodes that do not respond, and continues with the others.
 func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {

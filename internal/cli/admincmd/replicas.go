@@ -24,12 +24,12 @@ import (
 // streamed response from every node, however large it is.
 const ConcurrentRanges = 4
 
-// maxExamples is the most inconsistent keys that a report names.
+// maxExamples is the maximum number of inconsistent keys that a report lists.
 const maxExamples = 20
 
 // ReplicaReport is the result of comparing the replicas of all keys. A key counts once as divergent if two
-// replicas differ in the key or in any of its items. It counts once as missing if a replica lacks the key or
-// any of its items.
+// replicas hold different versions of its value or of any of its collection items. It counts once as missing
+// if a replica lacks its value or any item.
 type ReplicaReport struct {
 	Keys      int                 `json:"keys"`
 	Divergent int                 `json:"divergent"`
@@ -40,7 +40,7 @@ type ReplicaReport struct {
 	Examples  []replicaDifference `json:"examples,omitempty"`
 }
 
-// replicaDifference describes a key, or an item of a key, whose replicas differ.
+// replicaDifference describes a key, or a collection item, of which the replicas hold different versions.
 type replicaDifference struct {
 	Key    string            `json:"key"`
 	Kind   string            `json:"item_kind,omitempty"`
@@ -113,7 +113,8 @@ func CompareReplicas(ctx context.Context, env *base.Env, l *schema.Layout, membe
 	return total, nil
 }
 
-// compareRange compares the partitions from first to last. It keeps only one partition in memory at a time.
+// compareRange compares the replicas of the partitions in [first, last]. It keeps only one partition in
+// memory at a time.
 func compareRange(
 	ctx context.Context, l *schema.Layout, members []base.AdminEndpoint, first, last int, compared func(),
 ) (ReplicaReport, error) {
@@ -189,8 +190,8 @@ func (p partitionKeys) addLine(node string, h schema.RecordDigest) {
 	r.hashes[node] = h.Hash
 }
 
-// compareOwners compares the replicas of every key in the partition. Owners is the partition's preference
-// list.
+// compareOwners compares the replicas of every key in the partition. The argument owners is the partition's
+// preference list.
 func (p partitionKeys) compareOwners(owners []string) ReplicaReport {
 	total := newReplicaReport()
 	for _, name := range slices.Sorted(maps.Keys(p)) {
@@ -245,7 +246,8 @@ func (r *ReplicaReport) merge(part ReplicaReport) {
 	r.Examples = append(r.Examples, part.Examples[:min(len(part.Examples), maxExamples-len(r.Examples))]...)
 }
 
-// compareOwners reports whether the owners' copies of the record differ, and whether any owner lacks it.
+// compareOwners reports whether the given replicas hold different versions of the record, and whether any of
+// them lacks it.
 func (r *recordCopies) compareOwners(owners []string) (divergent, missing bool) {
 	var first string
 	for _, o := range owners {
@@ -260,7 +262,7 @@ func (r *recordCopies) compareOwners(owners []string) (divergent, missing bool) 
 	return divergent, missing
 }
 
-// hashesByOwner returns each owner's hash of the record, which is empty if the owner lacks it.
+// hashesByOwner returns each replica's hash of the record. The hash is empty if the replica lacks the record.
 func (r *recordCopies) hashesByOwner(owners []string) map[string]string {
 	hashes := make(map[string]string, len(owners))
 	for _, o := range owners {
@@ -296,7 +298,7 @@ type replicaDump struct {
 	body   io.ReadCloser
 	lines  *json.Decoder
 	next   schema.RecordDigest // the next line, which has not been consumed yet
-	err    error               // set instead of next; io.EOF at the end of the dump
+	err    error               // why there is no next line; io.EOF at the end of the response
 }
 
 // openDump starts reading the digests of the records that a query of /replica selects.
@@ -358,4 +360,4 @@ func (d *replicaDump) wrapError(err error) error {
 	return fmt.Errorf("read the records of %s: %w", d.member.Name, err)
 }
 
-func (d *replicaDump) close() { _ = d.body.Close() } // nothing can be lost: the body is only read
+func (d *replicaDump) close() { _ = d.body.Close() } // the error is irrelevant, because the body is only read

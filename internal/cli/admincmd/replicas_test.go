@@ -15,7 +15,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Only the first n_max owners of a record are compared. Copies on other nodes count as leftovers.
+// A record is compared only on its replicas: the first n_max nodes of its preference list. Copies on other
+// nodes count as leftovers.
 func TestCompareOwners(t *testing.T) {
 	owners := []string{"n1", "n2", "n3", "n4"}
 	line := func(hash string, nMax uint8) schema.RecordDigest {
@@ -48,8 +49,8 @@ func TestCompareOwners(t *testing.T) {
 	}
 }
 
-// An item that one owner lacks is reported, even if the key's other items match. The key is counted only
-// once.
+// A collection item that one replica lacks must be reported, even if the key's other items match. The key
+// must be counted only once.
 func TestCompareOwnersOfItems(t *testing.T) {
 	d := partitionKeys{}
 	for _, held := range []struct{ node, item, hash string }{
@@ -78,7 +79,8 @@ func TestReplicaReportsAddUp(t *testing.T) {
 	}
 }
 
-// A dump that is truncated, out of order or outside the requested range is an error.
+// A /replica response that is truncated, out of order or outside the requested partitions must cause an
+// error.
 func TestDumpsAreChecked(t *testing.T) {
 	for _, c := range []struct{ name, lines, want string }{
 		{"cut off", dumpLineJSON(0) + `{"bucket":`, "see its log"},
@@ -128,7 +130,7 @@ func (b *stallingBody) Read(p []byte) (int, error) {
 
 func (*stallingBody) Close() error { return nil }
 
-// A node that stalls before or during its response times out, with the exit code for no response.
+// If a node stalls before or during its response, the request must time out with ExitNoResponse.
 func TestStalledNodeTimesOut(t *testing.T) {
 	for _, began := range []string{"", dumpLineJSON(0)} {
 		for name, call := range map[string]func(context.Context) error{

@@ -41,7 +41,7 @@ type secretState struct {
 	ID      string     `json:"id"`
 	UsedBy  []string   `json:"used_by"`
 	KnownTo []string   `json:"known_to"`
-	Until   *time.Time `json:"contexts_until,omitempty"` // when the last context token signed with this secret expires
+	Until   *time.Time `json:"contexts_until,omitempty"` // when the last causal context token signed with this secret expires
 	CanGo   bool       `json:"can_go"`
 	Next    string     `json:"next"` // the operator's next step for this secret
 }
@@ -75,8 +75,8 @@ func (c *secretStatusCmd) Run(ctx context.Context, env *base.Env) error {
 	return errors.Join(c.Print(env.Stdout, states, func(p *base.Page) { printSecrets(p, states, reported) }), base.PartialFailure(failed))
 }
 
-// mergeSecretStates combines the nodes' reports, in the order of the first node's secret file. It assumes
-// nothing about the secrets of the unresponsive nodes.
+// mergeSecretStates combines the nodes' reports into one state for each secret, in the order of the first
+// node's secret file. It makes no assumption about which secrets the unresponsive nodes have.
 func mergeSecretStates(reported []schema.Secrets, unresponsive []string, now time.Time) []secretState {
 	var all []secretState
 	for _, node := range reported {
@@ -103,7 +103,7 @@ func mergeSecretStates(reported []schema.Secrets, unresponsive []string, now tim
 // chooseNextStep sets the operator's next step for the secret, and whether the secret can be removed.
 func (s *secretState) chooseNextStep(reported []schema.Secrets, unresponsive []string, now time.Time) {
 	var lacking []string
-	first := false // whether any node lists the secret first, and so intends to use it
+	first := false // whether any node's secret file lists this secret first, meaning that the node intends to use it
 	for _, node := range reported {
 		if !node.Knows(s.ID) {
 			lacking = append(lacking, node.Node)

@@ -85,8 +85,8 @@ func (c *StatusCmd) Run(ctx context.Context, env *base.Env) error {
 	return base.PartialFailure(err)
 }
 
-// fetchClusterState collects the repair state of the nodes for which want is true. It fails if none of them
-// is reachable.
+// fetchClusterState collects the anti-entropy and hinted handoff state of the nodes for which want returns
+// true. It fails if none of them is reachable.
 func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
 	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Unresponsive: make(map[string]string)}
 	members := base.FindAdminEndpoints(ctx, c, want)
@@ -135,7 +135,7 @@ func printNodes(p *base.Page, c doctor.State) {
 	case "closed":
 		p.Linef("access: closed (an access token is required)")
 	}
-	if len(c.Repairs) > 0 { // if no node responded, the command's error gives the reason
+	if len(c.Repairs) > 0 { // if no node responded, print nothing here: the command's error says why
 		for _, name := range slices.SortedFunc(maps.Keys(c.Unresponsive), base.CompareNames) {
 			p.Linef("%s did not report its state: %s", name, c.Unresponsive[name])
 		}
@@ -175,8 +175,8 @@ func formatStore(n schema.Node, r schema.RepairState) string {
 	return cmp.Or(n.Store, "?")
 }
 
-// formatSyncState describes whether a node is in sync, and so counts for reads, and how many records it has
-// in quarantine.
+// formatSyncState describes whether a node is in sync (has no lost data to catch up on) and so counts toward
+// read quorums. It also gives the number of its quarantined records.
 func formatSyncState(r schema.RepairState) string {
 	s, text := r.Sync, "in sync"
 	switch {
@@ -205,7 +205,8 @@ func formatPendingHints(hints []schema.HintState) string {
 	return fmt.Sprintf("%d, oldest %s", count, formatSeconds(oldest))
 }
 
-// formatCleanSince formats the age of a node's oldest anti-entropy comparison that found no difference.
+// formatCleanSince formats the time since anti-entropy last found a node's replicas identical, for the
+// partition where that is longest ago. A nil age means never.
 func formatCleanSince(age *float64) string {
 	if age == nil {
 		return "never"

@@ -43,7 +43,8 @@ Examples:
   starling whatif -o json`
 }
 
-// Run prints the estimate of the whole cluster.
+// Run prints the estimated stale reads, latency and failures for each choice of r and w, from samples of the
+// whole cluster.
 func (c *WhatIfCmd) Run(ctx context.Context, env *base.Env) error {
 	if strings.Contains(c.Bucket, "/") {
 		return base.Usagef("invalid bucket %s: give only its name, such as carts", c.Bucket)
@@ -66,7 +67,8 @@ func (c *WhatIfCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, got, func(p *base.Page) { printWhatIf(p, &got) })
 }
 
-// fetchEstimate asks one node to collect the samples of the whole cluster and return the estimate.
+// fetchEstimate asks one node to collect the sampled requests of all nodes, and to estimate the effects of
+// each r and w from them.
 func (c *WhatIfCmd) fetchEstimate(ctx context.Context, cluster schema.Cluster) (got schema.WhatIf, err error) {
 	target := "/whatif"
 	if c.Bucket != "" {
@@ -112,8 +114,8 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 	}
 }
 
-// optionsForCurrentN returns the options with the n that most requests used. If no option is marked as
-// current, it returns all of them.
+// optionsForCurrentN returns the quorum settings whose n is the one that most sampled requests used. If no
+// setting is marked as current, it returns all of them.
 func optionsForCurrentN(all []whatif.Option) []whatif.Option {
 	i := slices.IndexFunc(all, func(o whatif.Option) bool { return o.Now })
 	return slices.DeleteFunc(slices.Clone(all), func(o whatif.Option) bool { return i >= 0 && o.N != all[i].N })
@@ -131,8 +133,8 @@ func printOptions(p *base.Page, what, letter string, options []whatif.Option) {
 	}
 }
 
-// printLowerRAdvice prints how much latency a read quorum smaller by one would save, and how many stale reads
-// it would cause.
+// printLowerRAdvice prints how much latency lowering r by one would save, and how many stale reads it would
+// cause.
 func printLowerRAdvice(p *base.Page, reads []whatif.Option) {
 	i := slices.IndexFunc(reads, func(o whatif.Option) bool { return o.Now })
 	if i < 1 || reads[i-1].Missed == nil || reads[i].P99 <= reads[i-1].P99 {
@@ -149,7 +151,7 @@ func printLowerRAdvice(p *base.Page, reads []whatif.Option) {
 	p.Linef("r=%d would save %s at p99, and miss a write in %s reads.", lower.Count, formatLatency(reads[i].P99-lower.P99), often)
 }
 
-// minShare is the smallest ratio that is printed as a number instead of "none".
+// minShare is the smallest fraction of requests that is printed as a number instead of "none".
 const minShare = 1e-6
 
 func formatShare(s *whatif.Share) string {

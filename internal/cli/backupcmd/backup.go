@@ -107,8 +107,8 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	// Record the buckets' delete counts before reading any data, so that a bucket deleted during the backup
-	// counts as deleted after it.
+	// Fetch how often each bucket has been deleted before reading any data. A restore then treats a bucket
+	// that is deleted during the backup as deleted after it.
 	if _, err := source.Summarize(ctx, 0, 0); err != nil {
 		return err
 	}
@@ -141,7 +141,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 }
 
 // warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
-// stays 0, because the backup gets any write with several replicas from the other members.
+// stays 0, because the backup still has every write that also reached another member.
 func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
 	if len(m.Unreachable) > 0 {
 		base.Printf(to, "warning: the backup lacks any data that only %s had: see starling status, and run the same command again "+
@@ -224,7 +224,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	target.SetRestoreSource(m, c.Deleted)
-	if _, err := target.Summarize(ctx, 0, 0); err != nil { // this query returns how often each bucket was deleted
+	if _, err := target.Summarize(ctx, 0, 0); err != nil { // called only to fetch how often each bucket was deleted
 		return err
 	}
 	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
@@ -242,7 +242,9 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	if len(got.Failed) == 0 { // after a failure, the operator may run another restore
+	// After a failure, leave tombstone garbage collection suspended, because the operator may run another
+	// restore.
+	if len(got.Failed) == 0 {
 		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
 	if target.oldNodeCounted.Load() {
@@ -273,8 +275,8 @@ func recordNames(keys []kv.Key) (names []string) {
 	return names
 }
 
-// printRestoreResult prints the outcome of a restore. It lists the changed keys only after --deleted, when
-// the operator is looking for particular keys to come back.
+// printRestoreResult prints the result of a restore. It lists the keys that were skipped for having newer
+// data only if --deleted was given, because the operator then expects particular keys to come back.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	counts := []string{"restored " + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
 	for _, skipped := range []struct {

@@ -24,8 +24,8 @@ func TestWarnAboutUnreachable(t *testing.T) {
 	}
 }
 
-// A node of release 0.3 ignores the request to undo deletes, and reports the keys as present. The
-// command must not pass that on as a success.
+// A node of release 0.3 ignores the request to restore deleted keys, and reports the keys as present. The
+// command must not report that as a success.
 func TestUndeleteAtAnOldNode(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `{"restored":0,"there":1,"deleted":null,"failed":null}`)

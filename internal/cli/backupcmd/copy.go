@@ -42,13 +42,14 @@ type copyResult struct {
 	From     string         `json:"from"`
 	To       string         `json:"to"`
 	Copied   int            `json:"copied"`
-	Same     int            `json:"same"` // identical keys; with --missing, keys that exist in the target
+	Same     int            `json:"same"` // keys skipped as identical or, with --missing, as already in the target
 	Deleted  int            `json:"deleted"`
 	Failed   int            `json:"failed"`
 	Failures []base.Failure `json:"failures,omitempty"`
 }
 
-// copyPageTimeout exceeds the time that a node allows itself to copy one page of keys.
+// copyPageTimeout limits a request to copy one page of keys. It is longer than the node's own time limit for
+// that.
 const copyPageTimeout = schema.CopyTimeout + 15*time.Second
 
 // Run copies a bucket page by page. Any member can copy a page, so the copy continues at another member if
@@ -88,7 +89,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// pagePath returns the request path that copies the page of keys following the key after.
+// pagePath returns the request path that copies the next page of keys. The page starts after the given key.
 func (c *BucketCopyCmd) pagePath(after string) string {
 	return fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
 		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)

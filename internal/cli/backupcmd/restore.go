@@ -21,12 +21,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// UndeletesPerRequest limits the keys in one request of a restore with --deleted. Each key takes several
-// quorum operations, and a node gives a request one minute.
+// UndeletesPerRequest limits the number of keys in one request of a restore with --deleted. It is small
+// because each key takes several quorum operations, and a node times a request out after one minute.
 const UndeletesPerRequest = 128
 
 // announceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
-// collection in between. A member that misses the end resumes it after a day.
+// collection in between. A member that misses the second notice resumes collection after a day.
 func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader) {
 	s.broadcastJSON(ctx, "/backup/records", head)
 }
@@ -53,7 +53,7 @@ func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int 
 	return int(received.Load())
 }
 
-// Restore sends records from the backup to their owners, and returns what happened to them.
+// Restore sends records from the backup to their replicas, and returns what happened to each record.
 func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.RestoreResult, error) {
 	batches := make([]backup.KeyBatch, len(records))
 	for i := range records {
@@ -121,8 +121,8 @@ func parseRestoreKey(k schema.RestoreKey) (kv.Key, error) {
 	return j.ParseKey()
 }
 
-// restoreAt sends batches of records to one owner. It resends, with backoff, the records that the owner was
-// too busy or not ready to take.
+// restoreAt sends batches of records to one replica. It resends, with backoff, the records that the replica
+// was too busy or not ready to take.
 func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
 		got, err := s.sendBatches(ctx, o, batches)
@@ -163,7 +163,7 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
 	"upgrade all nodes, then run the same command again")
 
-// sendBatches sends one restore request to an owner, and repeats it for as long as the owner reports
+// sendBatches sends one restore request to a replica, and repeats it for as long as the replica reports
 // overload.
 func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	body, err := s.encodeRestore(batches)
@@ -219,7 +219,7 @@ func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 	return body, nil
 }
 
-// putJSON sends content to a node with PUT, and decodes the JSON response into into.
+// putJSON sends content to a node with PUT, and decodes the JSON response into the last argument.
 func putJSON(ctx context.Context, target string, content []byte, into any) error {
 	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))
 	if err != nil {
@@ -253,7 +253,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) e
 		var b struct {
 			Bucket string `json:"bucket"`
 		}
-		_ = json.Unmarshal(properties, &b) // a document without a name is skipped below
+		_ = json.Unmarshal(properties, &b) // on failure the name stays empty, and the bucket is skipped below
 		return b.Bucket
 	}
 	for _, b := range saved {

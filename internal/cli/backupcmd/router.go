@@ -20,8 +20,8 @@ import (
 )
 
 // router chooses the node that gets the requests for a partition. When a node fails, the router fetches the
-// current layout and picks another owner. This matters because a cluster can change during a long backup or
-// restore.
+// current ring layout and picks another replica. This matters because a cluster can change during a long
+// backup or restore.
 type router struct {
 	// rediscover fetches the current state of the cluster, given the last known state.
 	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error)
@@ -32,7 +32,7 @@ type router struct {
 	members     map[string]base.AdminEndpoint
 	unreachable map[string]bool // names of the members that do not respond
 	generation  int             // number of times that the cluster state was fetched
-	sawFailure  bool            // whether a member has failed since the last fetch
+	sawFailure  bool            // whether a member has failed since the cluster state was last fetched
 }
 
 const (
@@ -43,7 +43,7 @@ const (
 	maxBackoff  = 5 * time.Second
 )
 
-// errLayoutChanged means that the cluster's layout differs from the one that the router has.
+// errLayoutChanged means that the cluster's ring layout has changed since the router fetched it.
 var errLayoutChanged = errors.New("the layout has changed")
 
 func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
@@ -88,8 +88,8 @@ func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
 	}
 }
 
-// refreshCluster fetches the cluster state again, unless another goroutine has done so since the caller read
-// the generation seen.
+// refreshCluster fetches the cluster state again, unless another goroutine has already done so. The argument
+// seen is the value of s.generation that the caller last read.
 func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	select {
 	case s.refreshing <- struct{}{}:
@@ -105,7 +105,7 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	}
 	c, err := s.rediscover(ctx, known)
 	if err != nil || c.Layout == nil {
-		return ctx.Err() // keep the old state, and try again on the next retry
+		return ctx.Err() // keep the old cluster state; the next retry fetches it again
 	}
 	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
 		return errors.New("the endpoints now belong to a different cluster")
@@ -127,7 +127,8 @@ func (s *router) PartitionOf(key kv.Key) int {
 	return backup.Space(len(s.cluster.Layout.Partitions)).Partition(key)
 }
 
-// firstReachableOwner returns the admin endpoint of the first owner of a partition that responds.
+// firstReachableOwner returns the admin endpoint of the first node in a partition's preference list that
+// responds.
 func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -168,8 +169,8 @@ func (s *router) recordFailure(name string, err error) {
 	}
 }
 
-// failureState returns the generation of the cluster state, and whether a member has failed since that state
-// was fetched.
+// failureState returns how many times the cluster state has been fetched, and whether a member has failed
+// since the last fetch.
 func (s *router) failureState() (seen int, failed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -190,12 +191,12 @@ func isRetryable(err error) bool {
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 
-// ownerCall sends one request for a batch of elements to one owner.
+// ownerCall sends one request for a batch of elements to a replica of their partitions.
 type ownerCall[T any] func(ctx context.Context, o base.AdminEndpoint, batch []T) error
 
-// callOwners groups the list by the owner of each element's partition, and calls ask for each owner
-// concurrently, with at most limit elements in a call. After a retryable failure, it returns the unprocessed
-// elements in left and the reason in err. After any other error, left is empty.
+// callOwners groups the elements of list by the replica that serves their partition. It calls ask for each
+// replica concurrently, with at most limit elements in a call. After a retryable failure, it returns the
+// unprocessed elements and the error. After any other error, it returns no elements.
 func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) (left []T, err error) {
 	by, names := make(map[string][]T), make(map[string]base.AdminEndpoint)
 	for _, x := range list {

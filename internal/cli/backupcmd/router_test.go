@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// callRecorder is a cluster of one partition that records which owners were called.
+// callRecorder is a fake cluster with one partition. It records which replicas were called.
 type callRecorder struct {
 	*Cluster
 
@@ -51,8 +51,8 @@ func TestFailoverToNextOwner(t *testing.T) {
 	}
 }
 
-// When a node reports that it cannot serve a partition, the router fetches the current layout and uses the
-// new owner.
+// When a node reports that it cannot serve a partition, the router must fetch the current ring layout and use
+// the new replica.
 func TestRetryUsesNewLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := callRecorder{Cluster: newTestCluster([]string{"n1"}, "", "n1")}

@@ -28,8 +28,8 @@ import (
 )
 
 // Cluster is a running cluster as the source of a backup or the target of a restore. It sends the requests
-// for each partition to the partition's first reachable owner, because only the first owner has the writes
-// made with n=1. It implements the Source and Target interfaces of package repository.
+// for each partition to the first reachable node in its preference list, because only the first node has the
+// writes made with n=1. It implements the Source and Target interfaces of package repository.
 type Cluster struct {
 	*router
 
@@ -46,20 +46,20 @@ type Cluster struct {
 	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
 	unsettled map[int]bool
 
-	queryCounts map[int]int // number of queries for each range of partitions, by its first partition
+	queryCounts map[int]int // how often each partition range was queried, keyed by its first partition
 }
 
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
 	backupRequestTimeout = 3 * time.Minute
 	releaseTimeout       = 5 * time.Second
-	// maxRechecks is how many times a range of partitions is queried again at an owner that failed and then
-	// recovered. After that the next owner is used, which may lack some records.
+	// maxRechecks is how many times a range of partitions is queried again at a replica that failed and then
+	// recovered. After that the next replica is used, which may lack some records.
 	maxRechecks = 4
 )
 
-// Connect finds the cluster and the admin ports of its members. It also returns the initial description of a
-// new backup of that cluster.
+// Connect finds the cluster and the admin ports of its members. It also returns the initial options for
+// creating a backup of that cluster.
 func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.CreateOptions, error) {
 	found, err := newRouter(ctx, r)
 	if err != nil {
@@ -81,13 +81,13 @@ func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
 
 func partitionOf(w backup.Want) int { return w.Partition }
 
-// Summarize returns the Merkle trees of the partitions from first to last, after an owner of each has merged the
-// other replicas' data.
+// Summarize makes one replica of each partition in [first, last] merge the other replicas' data, and returns
+// the resulting Merkle trees.
 func (s *Cluster) Summarize(ctx context.Context, first, last int) ([]backup.Summary, error) {
 	return s.queryPartitions(ctx, first, last, fetchTrees)
 }
 
-// Snapshot is like Look, but the owners also keep a snapshot of each partition for Read. The returned
+// Snapshot is like Summarize, but the replicas also keep a snapshot of each partition for Read. The returned
 // function releases the snapshots.
 func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summary, func(), error) {
 	var taken sync.Map // set of URLs that release the snapshots taken so far
@@ -140,8 +140,8 @@ func releaseSnapshots(ctx context.Context, target string) {
 var errUnsettled = errors.New("no consistent snapshot")
 
 // checkSettled rejects snapshots that may hold only part of an atomic change. It accepts such a snapshot if
-// the partition's quorum is down, because an operator must be able to save the remains of a cluster. The
-// backup then ends with a warning.
+// too few of the partition's replicas are up for a quorum, because an operator must be able to back up a
+// failing cluster. The backup then ends with a warning.
 func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
@@ -193,8 +193,8 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	}
 }
 
-// queryPartitions fetches the Merkle trees of the partitions from first to last, each from its first
-// reachable owner.
+// queryPartitions fetches the Merkle trees of the partitions in [first, last], each from its first reachable
+// replica.
 func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Summary, error) {
 	if err := s.recheckFailedMembers(ctx, first); err != nil {
 		return nil, err
@@ -215,8 +215,8 @@ func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch tr
 	return out, err
 }
 
-// recheckFailedMembers refreshes the member list if a member has failed, at most maxRechecks times for each
-// range of partitions. A connection can break while the node itself is healthy.
+// recheckFailedMembers checks again which members are reachable after one has failed, because a connection
+// can break while the node is healthy. It does so at most maxRechecks times for each range of partitions.
 func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
 	s.mu.Lock()
 	s.queryCounts[first]++
@@ -228,8 +228,8 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
 	return nil
 }
 
-// queryOwner asks one owner to merge a batch of partitions from the other replicas, and returns their Merkle
-// trees.
+// queryOwner asks one replica to merge a batch of partitions from the other replicas, and returns their
+// Merkle trees.
 func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
 	got, err := fetch(ctx, o, batch)
 	if err != nil {
@@ -250,8 +250,9 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		if p.Partition != batch[i].Partition {
 			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
 		}
-		// Owners that precede this one in the layout count as missed too, because this node lacks any write
-		// that only they stored. If one of them is reachable, the layout must have changed.
+		// Replicas that precede this one in the preference list also count as missed by the backup, because
+		// this node lacks any write that only they stored. If one of them is reachable, the ring layout must
+		// have changed.
 		before := p.EarlierOwners
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
@@ -269,8 +270,8 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 	return out, nil
 }
 
-// checkMergedBy returns an error unless o is the node that merged the wanted partitions for this backup. Any
-// other node may lack some of their records.
+// checkMergedBy returns an error unless o is the node that merged the other replicas' copies of these
+// partitions for this backup. Any other node may lack some of their records.
 func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -289,8 +290,8 @@ func (s *Cluster) Deletes() map[string]uint64 {
 	return maps.Clone(s.bucketDeletes)
 }
 
-// callAnyOwner calls fn with a reachable owner of partition 0, and fails over to other owners. It serves
-// requests that any member can handle.
+// callAnyOwner calls fn with a reachable node, and fails over to others. It is for requests that any member
+// can handle, and uses the replicas of partition 0.
 func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
 	call := func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
 		return fn(ctx, o)
@@ -314,10 +315,11 @@ func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 // response open for that long.
 const ReadChunkBytes = 8 << 20
 
-// Read calls fn with each record in the wanted Merkle leaves. If an owner fails, the error tells the caller
-// to query the partitions again, because another owner may lack records that the failed one had merged.
+// Read calls fn with each record in the Merkle leaves that wants lists. If a replica fails, the error tells
+// the caller to query the partitions again, because another replica may lack records that the failed one had
+// merged.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
-	var deliverMu sync.Mutex // serializes fn, because several owners are read concurrently
+	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
 	var failed error         // the first error that fn returned
 	deliver := func(records []backup.Record) error {
 		deliverMu.Lock()
@@ -354,7 +356,7 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 	return err
 }
 
-// recordCursor tracks which records remain to be read from one owner.
+// recordCursor tracks which records the backup has yet to read from one replica.
 type recordCursor struct {
 	*Cluster
 
@@ -398,8 +400,8 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 	return out, nil
 }
 
-// advanceTo drops the wanted Merkle leaves that precede the key's leaf, which is safe because owners send
-// leaves in order. It reports whether the key's record has already been read.
+// advanceTo drops the Merkle leaves before the key's leaf from the list of leaves to read. That is safe
+// because replicas send leaves in order. It reports whether the key's record has already been read.
 func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
 	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
 		w := &r.wants[0]

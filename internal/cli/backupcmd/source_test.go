@@ -26,8 +26,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// newTestCluster returns a cluster with one partition and the given owners. The nodes named in members all
-// respond at the URL at.
+// newTestCluster returns a cluster with one partition, whose replicas are owners. The nodes named in members
+// all share one URL, the argument at.
 func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	found := &router{refreshing: make(chan struct{}, 1)}
 	list := make([]base.AdminEndpoint, len(members))
@@ -38,8 +38,9 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
 }
 
-// Records must be read from the owner that merged the partition, because another owner may lack some. A
-// skipped owner is reported as missed, because only it has the writes made with n=1.
+// Records must be read from the replica that merged the other replicas' data, because another one may lack
+// some. If the first replica is skipped, the backup must report that, because only that replica has the
+// writes made with n=1.
 func TestReadUsesOwnerThatMerged(t *testing.T) {
 	var before atomic.Value
 	before.Store([]string{})
@@ -75,8 +76,8 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	}
 }
 
-// newRecordServer starts a fake owner of one partition, which has one record of 1 MiB in each Merkle leaf.
-// The first broken responses are cut short.
+// newRecordServer starts a fake replica of one partition, which has one record of 1 MiB in each Merkle leaf.
+// The argument broken is the number of initial responses that are cut short.
 func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 	t.Helper()
 	space, value := backup.Space(1), bytes.Repeat([]byte("x"), 1<<20)
@@ -135,8 +136,8 @@ func wantLeaves(n int) []backup.Want {
 	return []backup.Want{w}
 }
 
-// The callback may be slow, so no response may stay open while it runs. Each record must be delivered exactly
-// once.
+// Read's callback may be slow, so no HTTP response may stay open while it runs. Each record must be delivered
+// exactly once.
 func TestReadClosesResponseBeforeCallback(t *testing.T) {
 	const records = 40
 	server := newRecordServer(t, records, 0)
@@ -206,7 +207,7 @@ func TestReadReturnsFirstCallbackError(t *testing.T) {
 	}
 }
 
-// An owner whose response was cut short is used again if it still responds.
+// A replica whose response was cut short must be used again if it still responds.
 func TestBrokenConnection(t *testing.T) {
 	server := newRecordServer(t, 4, 1)
 	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
@@ -256,8 +257,8 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 	})
 }
 
-// The node's first snapshot may hold part of an atomic change, and its second is consistent. The backup must
-// retry unless the partition's quorum is down.
+// The node's first snapshot may hold only part of an atomic change, and its second is consistent. The backup
+// must request the second, unless too few replicas are up for a quorum.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
 		first   schema.PartitionTree

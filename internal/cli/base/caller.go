@@ -103,7 +103,7 @@ const TokenVariable = EnvPrefix + "TOKEN"
 const secretFileVariable = EnvPrefix + "SECRET_FILE"
 
 // loadCredentials returns the access token to send and the cluster secrets, if any were given. Flags take
-// precedence over environment variables, and a token variable over a secret variable.
+// precedence over environment variables. Among the variables, a token takes precedence over a secret.
 func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set, err error) {
 	switch {
 	case r.SecretFile != "" && r.TokenFile != "":
@@ -145,8 +145,8 @@ func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Se
 	return known.Admins().Token(), known, nil
 }
 
-// loadRootCAs returns the CAs to trust: the CAs derived from the known secrets, plus those in --ca or,
-// without that flag, the system's. It returns nil if only the system's CAs apply.
+// loadRootCAs returns the CAs to trust: those derived from the cluster secrets, plus those in the --ca file.
+// Without --ca, the system's CAs are added instead. It returns nil if only the system's CAs apply.
 func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 	if r.CA == "" && known == nil {
 		return nil, nil //nolint:nilnil // nil selects the system's CAs in crypto/tls
@@ -221,8 +221,8 @@ func ToHTTPS(n NodeURL) NodeURL {
 	return NodeURL(SchemeHTTPS + address)
 }
 
-// ReadSecrets parses the cluster secrets from the file at path or from the variable's value. It is an error
-// to give both. Errors never contain a secret.
+// ReadSecrets parses the cluster secrets from the file at path, or from variable, which is the value of an
+// environment variable. It is an error to give both. Errors never contain a secret.
 func ReadSecrets(path, variable string) (secret.Set, error) {
 	source, text := SecretVariable, variable
 	if path != "" {

@@ -64,7 +64,7 @@ func (r ClusterFlags) FetchCluster(ctx context.Context) (schema.Cluster, error) 
 		if err == nil {
 			return c, nil
 		}
-		if failed == nil || errors.Is(failed, syscall.ECONNREFUSED) { // prefer any other error, which is more informative
+		if failed == nil || errors.Is(failed, syscall.ECONNREFUSED) { // any other error is more informative than "connection refused"
 			failed = err
 		}
 	}
@@ -110,8 +110,8 @@ func (r ClusterFlags) FindEndpoints(ctx context.Context) ([]string, error) {
 	return all, nil
 }
 
-// NewClient returns a client for the cluster. If retried is not nil, it is called with the error of each
-// attempt that will be retried.
+// NewClient returns a client for the cluster. If the callback retried is not nil, it receives the error of
+// each attempt that will be retried.
 func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*client.Client, error) {
 	endpoints, err := r.FindEndpoints(ctx)
 	if err != nil {
@@ -125,8 +125,8 @@ func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*clie
 	return cl, nil
 }
 
-// FindNode returns the node with the given name. If a lost member and its replacement share the name, it
-// prefers the node that sent the list, which is the only one with an admin address.
+// FindNode returns the node with the given name. A failed member and its replacement may share a name.
+// FindNode then prefers the node that reported the list, which is the only entry with an admin address.
 func FindNode(nodes []schema.Node, name string) (schema.Node, bool) {
 	i := slices.IndexFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.AdminAddr != "" })
 	if i < 0 {
@@ -164,7 +164,7 @@ const maxConcurrentLookups = 8
 func FindAdminEndpoints(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) []AdminEndpoint {
 	nodes := slices.DeleteFunc(slices.Clone(c.Nodes), func(n schema.Node) bool { return !want(n) })
 	slices.SortFunc(nodes, func(a, b schema.Node) int { return CompareNames(a.Name, b.Name) })
-	// A lost member and the new node that replaces it have the same name.
+	// Keep one node per name: a failed member and the new node that replaces it have the same name.
 	nodes = slices.CompactFunc(nodes, func(a, b schema.Node) bool { return a.Name == b.Name })
 	first := FindAnyAdminEndpoint(ctx, c)
 	out := make([]AdminEndpoint, len(nodes))
@@ -202,8 +202,8 @@ func (o AdminEndpoint) resolveThrough(ctx context.Context, n schema.Node) AdminE
 	return ResolveAdminEndpoint(ctx, n)
 }
 
-// PartialFailure gives err the exit code ExitFailure. Use it when some nodes failed and others responded,
-// because ExitNoResponse means that no node did. It returns nil for a nil error.
+// PartialFailure gives an error the exit code ExitFailure. Use it when some nodes failed and others
+// responded, because ExitNoResponse means that no node did. It returns nil for a nil error.
 func PartialFailure(failed error) error {
 	if failed == nil {
 		return nil
@@ -245,8 +245,8 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 	return o
 }
 
-// FindAnyAdminEndpoint returns the endpoint at the admin address of the node that reported own. Another node
-// of the same cluster may respond there: the address is loopback by default, so it leads to whichever node
+// FindAnyAdminEndpoint connects to the admin address of the node that reported the given cluster state, and
+// accepts any node of that cluster there. The address is loopback by default, so it leads to whichever node
 // runs on this machine.
 func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint {
 	self, _ := FindNode(own.Nodes, own.Node)
@@ -271,8 +271,8 @@ func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint
 	return o
 }
 
-// adminUnreachableError explains that the admin port of the node that reported own cannot be reached from
-// this machine, and what to do about it.
+// adminUnreachableError explains that this machine cannot reach the admin port of the node that reported the
+// given cluster state, and what to do about it.
 func adminUnreachableError(own schema.Cluster, why error) error {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if _, misfit := errors.AsType[*tls.CertificateVerificationError](why); misfit {

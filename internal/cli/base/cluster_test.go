@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Admin addresses are on loopback, so on another node's machine that other node responds. It must then be
-// used as a proxy.
+// Admin addresses are on loopback, so dialing a remote node's admin address reaches the local node instead.
+// The local node must then be used as a proxy.
 func TestAdminEndpointsThroughProxy(t *testing.T) {
 	members := []schema.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
 	here := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

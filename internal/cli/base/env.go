@@ -29,14 +29,14 @@ type Env struct {
 
 // RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {
-	// Pending returns the conditions that the node still waits for before it can serve requests and has its
-	// own data.
+	// Pending returns what the node is still waiting for before it can serve requests and holds its share of
+	// the data.
 	Pending() []string
 	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error
 	Close() error
-	// Rejoin returns nil if a node that stopped with the given error can be started again to replace the
-	// member whose disk was lost.
+	// Rejoin is called with the error that stopped the node. It returns nil if the node may be started again,
+	// to replace the member whose disk was lost.
 	Rejoin(failed error) error
 }
 

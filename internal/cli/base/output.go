@@ -28,8 +28,8 @@ type OutputFlags struct {
 // IsJSON reports whether the user chose JSON output.
 func (p OutputFlags) IsJSON() bool { return p.Output == "json" }
 
-// Print writes v as one line of JSON if JSON output was chosen. Otherwise it writes the page that fill
-// builds.
+// Print writes v as one line of JSON if JSON output was chosen. Otherwise it calls fill to build
+// human-readable output, and writes that.
 func (p OutputFlags) Print(w io.Writer, v any, fill func(*Page)) error {
 	if p.IsJSON() {
 		return json.NewEncoder(w).Encode(v)
@@ -56,7 +56,7 @@ func (p *Page) Linef(format string, args ...any) {
 	fmt.Fprintf(&p.Text, format+"\n", args...)
 }
 
-// PrintPage writes the page that fill builds, with aligned table columns.
+// PrintPage calls fill to build a [Page], and writes it to w with aligned table columns.
 func PrintPage(w io.Writer, fill func(*Page)) error {
 	var p Page
 	fill(&p)
@@ -76,7 +76,8 @@ type Failure struct {
 	Error string `json:"error"`
 }
 
-// MaxListed is the most keys or failures that table output lists. JSON output lists all of them.
+// MaxListed is the maximum number of keys or failures in human-readable output. JSON output lists all of
+// them.
 const MaxListed = 20
 
 // PrintFailures adds a line for each failure to the page, up to MaxListed of them.

@@ -24,13 +24,13 @@ const (
 
 var defaultHTTPClient = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 
-// GetJSON fetches a JSON document from a node within RequestTimeout, and decodes it into into.
+// GetJSON fetches a JSON document from a node within RequestTimeout, and decodes it into the last argument.
 func GetJSON(ctx context.Context, target string, into any) error {
 	return CallJSON(ctx, http.MethodGet, target, into)
 }
 
 // CallJSON sends a request without a body to a node within RequestTimeout, and decodes the JSON response into
-// into.
+// the last argument.
 func CallJSON(ctx context.Context, method, target string, into any) error {
 	return CallJSONWithin(ctx, RequestTimeout, method, target, into)
 }

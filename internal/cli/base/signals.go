@@ -13,9 +13,9 @@ import (
 	"golang.org/x/term"
 )
 
-// duplicateSignalWindow is how long a second stop signal is treated as a copy of the first. Programs such as
-// timeout(1) and npm forward a signal that the process group has already received, which would otherwise kill
-// a node before it has shut down cleanly.
+// duplicateSignalWindow is how long a second stop signal is ignored as a duplicate of the first. Programs
+// such as timeout(1) and npm forward a signal that the process group has already received. The duplicate
+// would otherwise kill a node before it has shut down cleanly.
 const duplicateSignalWindow = time.Second
 
 // SignalContext returns a context that is canceled by the first SIGINT or SIGTERM. Another such signal after
@@ -27,8 +27,9 @@ func SignalContext() context.Context {
 }
 
 // IgnoreServerSignals lets a server survive two signals that end other commands. It ignores SIGPIPE, which
-// arrives when nothing reads the output, and calls again on SIGHUP. If the SIGHUP means that the server's
-// terminal was closed, it cancels the returned context instead. The caller must call release when it is done.
+// arrives when nothing reads the output. On SIGHUP it calls the given function, unless the signal means that
+// the server's terminal was closed, in which case it cancels the returned context. The caller must call
+// release when it is done.
 func IgnoreServerSignals(ctx context.Context, again func()) (_ context.Context, release func()) {
 	signal.Ignore(syscall.SIGPIPE)
 	if signal.Ignored(syscall.SIGHUP) { // the process runs under nohup
@@ -70,8 +71,8 @@ func terminalStates() []bool {
 	return open
 }
 
-// UntilEOF returns a context that is canceled when ctx is done or in reaches EOF. Its goroutine runs until in
-// ends or the process exits.
+// UntilEOF returns a context that is canceled when ctx is done or the reader reaches EOF. Its goroutine runs
+// until the reader ends or the process exits.
 func UntilEOF(ctx context.Context, in io.Reader) context.Context {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {

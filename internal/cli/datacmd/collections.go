@@ -35,7 +35,7 @@ type queryCmd struct {
 
 func (c *queryCmd) readOptions() client.Read { return client.Read{N: c.N, R: c.R, Timeout: c.Timeout} }
 
-// printCount prints the number of items that the function of returns.
+// printCount prints the number of items in a collection, which it gets by calling the given function.
 func (c *queryCmd) printCount(ctx context.Context, env *base.Env, of func(*client.Client) (int, error)) error {
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		n, err := of(cl)
@@ -75,7 +75,7 @@ type mutationCmd struct {
 	Key     base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
-// runMutation calls change with a client, the key, and the write options from the flags.
+// runMutation calls the function change with a client, the key, and the write options from the flags.
 func (c *mutationCmd) runMutation(ctx context.Context, change func(*client.Client, kv.Key, client.Write) error) error {
 	w, err := writeFlags{requestFlags: requestFlags{N: c.N, Timeout: c.Timeout}, W: c.W, Sync: c.Sync, WriteID: c.WriteID}.writeOptions()
 	if err != nil {
@@ -98,7 +98,7 @@ func (c *mutationCmd) printChanged(env *base.Env, done client.Changed, err error
 		out.Values[jsontext.Name(name).JSON()] = n
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		for _, n := range done.Values { // a command increments at most one item
+		for _, n := range done.Values { // at most one iteration: a command increments at most one item
 			p.Linef("%v", n)
 			return
 		}
@@ -143,10 +143,10 @@ func printItems[T any](env *base.Env, p base.OutputFlags, items iter.Seq2[T, err
 	out := bufio.NewWriter(env.Stdout)
 	for item, err := range items {
 		if err != nil {
-			_ = out.Flush() // the listing error takes precedence
+			_ = out.Flush() // ignore a write error, because the error from listing is returned
 			return err
 		}
-		_, _ = fmt.Fprintln(out, line(item)) // Flush reports write errors
+		_, _ = fmt.Fprintln(out, line(item)) // a write error is reported later by Flush
 	}
 	return out.Flush()
 }
@@ -222,7 +222,7 @@ type counterAddCmd struct {
 	Amount string `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
-// Run adds to the counter.
+// Run increments the counter.
 func (c *counterAddCmd) Run(ctx context.Context, env *base.Env) error {
 	by, err := parseNumber(c.Amount)
 	if err != nil {
@@ -298,7 +298,7 @@ type setAddCmd struct {
 	Item []base.RawText `arg:"" help:"The items."`
 }
 
-// Run adds items.
+// Run adds members to the set.
 func (c *setAddCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		done, err := cl.Set(key).Change(ctx, toStrings(c.Item), nil, write)
@@ -312,7 +312,7 @@ type setRemoveCmd struct {
 	Item []base.RawText `arg:"" help:"The items."`
 }
 
-// Run removes items.
+// Run removes members from the set.
 func (c *setRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		done, err := cl.Set(key).Change(ctx, nil, toStrings(c.Item), write)
@@ -325,7 +325,7 @@ type setListCmd struct {
 	spanFlags
 }
 
-// Run lists the items.
+// Run lists the members of the set.
 func (c *setListCmd) Run(ctx context.Context, env *base.Env) error {
 	span, err := c.toSpan()
 	if err != nil {
@@ -339,7 +339,7 @@ func (c *setListCmd) Run(ctx context.Context, env *base.Env) error {
 
 type setCountCmd struct{ queryCmd }
 
-// Run prints the number of items.
+// Run prints the number of members of the set.
 func (c *setCountCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.printCount(ctx, env, func(cl *client.Client) (int, error) { return cl.Set(kv.Key(c.Key)).Count(ctx, c.readOptions()) })
 }
@@ -381,7 +381,7 @@ type hashSetCmd struct {
 	Field []base.RawText `arg:"" help:"The fields, each as NAME=VALUE."`
 }
 
-// Run sets fields.
+// Run sets fields of the hash.
 func (c *hashSetCmd) Run(ctx context.Context, env *base.Env) error {
 	fields, err := parsePairs(c.Field, "name=Ann", func(v string) (string, error) { return v, nil })
 	if err != nil {
@@ -400,7 +400,7 @@ type hashAddCmd struct {
 	Amount string       `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
-// Run adds to a field.
+// Run increments a numeric field of the hash.
 func (c *hashAddCmd) Run(ctx context.Context, env *base.Env) error {
 	by, err := parseNumber(c.Amount)
 	if err != nil {
@@ -419,7 +419,7 @@ type hashRemoveCmd struct {
 	Field []base.RawText `arg:"" help:"The fields."`
 }
 
-// Run removes fields.
+// Run removes fields from the hash.
 func (c *hashRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		done, err := cl.Hash(key).Change(ctx, client.HashChange{Remove: toStrings(c.Field)}, write)
@@ -458,7 +458,7 @@ type fieldJSON struct {
 	Value jsontext.Text `json:"value"`
 }
 
-// Run lists the fields.
+// Run lists the fields of the hash.
 func (c *hashListCmd) Run(ctx context.Context, env *base.Env) error {
 	span, err := c.toSpan()
 	if err != nil {
@@ -523,7 +523,7 @@ type zsetSetCmd struct {
 	Item []base.RawText `arg:"" help:"The items, each as ITEM=SCORE."`
 }
 
-// Run sets scores.
+// Run sets the scores of members of the sorted set.
 func (c *zsetSetCmd) Run(ctx context.Context, env *base.Env) error {
 	scores, err := parsePairs(c.Item, "ann=12.5", parseScore)
 	if err != nil {
@@ -542,7 +542,7 @@ type zsetAddCmd struct {
 	Amount float64      `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
-// Run adds to a score.
+// Run increments the score of a member of the sorted set.
 func (c *zsetAddCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		done, err := cl.ZSet(key).Change(ctx, client.ZSetChange{Add: map[string]float64{string(c.Item): c.Amount}}, write)
@@ -556,7 +556,7 @@ type zsetRemoveCmd struct {
 	Item []base.RawText `arg:"" help:"The items."`
 }
 
-// Run removes items.
+// Run removes members from the sorted set.
 func (c *zsetRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		done, err := cl.ZSet(key).Change(ctx, client.ZSetChange{Remove: toStrings(c.Item)}, write)
@@ -579,7 +579,7 @@ type scoreJSON struct {
 	Score float64       `json:"score"`
 }
 
-// Run lists the items.
+// Run lists the members of the sorted set.
 func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
 	span, err := c.toSpan()
 	if err != nil {
@@ -608,14 +608,14 @@ func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
 
 type zsetCountCmd struct{ queryCmd }
 
-// Run prints the number of items.
+// Run prints the number of members of the sorted set.
 func (c *zsetCountCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.printCount(ctx, env, func(cl *client.Client) (int, error) { return cl.ZSet(kv.Key(c.Key)).Count(ctx, c.readOptions()) })
 }
 
 type zsetDeleteCmd struct{ mutationCmd }
 
-// Run removes the set.
+// Run deletes the sorted set.
 func (c *zsetDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		removed, err := cl.ZSet(key).Delete(ctx, write)

@@ -40,8 +40,8 @@ type regularFile struct {
 }
 
 // scanDirectory lists the regular files below dir. If bucket is empty, the bucket is named after the
-// directory. Dir itself may be a symbolic link, but links below it are not followed. Unreadable paths are
-// recorded and do not stop the scan.
+// directory. The directory itself may be a symbolic link, but links below it are not followed. Unreadable
+// paths are recorded and do not stop the scan.
 func scanDirectory(ctx context.Context, dir, bucket string) (*fileTree, error) {
 	named, err := filepath.Abs(dir)
 	if err != nil {
@@ -148,8 +148,8 @@ func (t *fileTree) readFile(f regularFile) ([]byte, error) {
 	return os.ReadFile(filepath.Join(t.root, filepath.FromSlash(f.path)))
 }
 
-// forEachFile calls do for every file, with at most parallel calls running concurrently. It stops early when
-// ctx is done.
+// forEachFile calls the given function for every file. The argument parallel limits the number of concurrent
+// calls. It stops early when ctx is done.
 func (t *fileTree) forEachFile(ctx context.Context, parallel int, do func(regularFile)) {
 	var workers errgroup.Group
 	workers.SetLimit(parallel)

@@ -49,8 +49,8 @@ Examples:
   starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all`
 }
 
-// importAttempts is high enough that the retries outlast the few seconds that a cluster needs to detect a
-// dead node.
+// importAttempts is how often storing a file is attempted. The retries must outlast the few seconds that a
+// cluster needs to detect a dead node.
 const importAttempts = 12
 
 // ImportResult is the JSON output of import.
@@ -62,9 +62,9 @@ type ImportResult struct {
 	Already        int              `json:"already_stored"`
 	Failed         int              `json:"failed"`
 	Retried        int              `json:"retried_attempts"`
-	Replaced       int              `json:"replaced"`        // stored files that replaced a different value
-	ReplacedOthers int              `json:"replaced_others"` // replaced values that were not imported from this directory
-	Kept           int              `json:"kept"`            // different values that --keep left in place
+	Replaced       int              `json:"replaced"`        // number of files that overwrote a different value
+	ReplacedOthers int              `json:"replaced_others"` // number of overwritten values that had not come from this directory
+	Kept           int              `json:"kept"`            // number of differing values that --keep left in place
 	LeftOut        []unreadablePath `json:"left_out,omitempty"`
 	Symlinks       int              `json:"skipped_symlinks"`
 	Special        int              `json:"skipped_special_files"`
@@ -213,7 +213,8 @@ func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte
 	return done, err
 }
 
-// classifyExisting returns the outcome for a file whose key already holds a value.
+// classifyExisting decides whether a file whose key already holds a value counts as already stored, kept or
+// replaced.
 func (im *importer) classifyExisting(old client.Summary, data []byte) fileOutcome {
 	switch {
 	case old.Siblings == 1 && old.Length == int64(len(data)) && old.Checksum == formatChecksum(data):

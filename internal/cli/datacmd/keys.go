@@ -449,7 +449,8 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 		return c.Print(env.Stdout, all, nil)
 	}
 	out := bufio.NewWriter(env.Stdout)
-	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) }) // Flush reports write errors
+	// a write error is reported later by Flush
+	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) })
 	if flushed := out.Flush(); err == nil {
 		err = flushed
 	}

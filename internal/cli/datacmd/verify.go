@@ -54,7 +54,7 @@ type verifyResult struct {
 	Failures  []base.Failure `json:"failures,omitempty"`
 }
 
-// Run verifies the directory through each member in turn.
+// Run checks that the bucket matches the directory, by reading all files through each member in turn.
 func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Parallel < 1 {
 		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)

@@ -32,7 +32,8 @@ type benchSkeletonCmd struct {
 	Others []string `required:"true" placeholder:"HOST:PORT" help:"Peer addresses of the other two nodes."`
 }
 
-// Run runs one node of the three-node quorum baseline until ctx is done or the node fails.
+// Run runs one node of a minimal three-node quorum store, a baseline for benchmarks, until ctx is done or the
+// node fails.
 func (c *benchSkeletonCmd) Run(ctx context.Context, env *base.Env) error {
 	client, err := listenTCP(ctx, c.Listen)
 	if err != nil {

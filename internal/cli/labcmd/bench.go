@@ -81,7 +81,7 @@ func (c *labCmd[M, P]) Run(ctx context.Context, env *base.Env) error {
 	}))
 }
 
-// toUsageError gives the usage exit code to an error that package lab reports about its flags.
+// toUsageError attaches the exit code ExitUsage to err if it is an error of package lab about invalid flags.
 func toUsageError(err error) error {
 	if wrong, ok := errors.AsType[lab.UsageError](err); ok {
 		return base.Usagef("%w", wrong)
@@ -260,7 +260,8 @@ func printLatencyRow(p *base.Page, what string, done int64, seconds float64, l b
 		ms(l.Mean), ms(l.P50), ms(l.P90), ms(l.P99), ms(l.P999), ms(l.Max))
 }
 
-// printCounts prints the counts of unusual outcomes and errors that are not zero.
+// printCounts prints how often each error or unusual result occurred during the benchmark. It omits zero
+// counts.
 func printCounts(p *base.Page, r bench.Result) {
 	for _, c := range []struct {
 		what string
@@ -284,7 +285,7 @@ func printCounts(p *base.Page, r bench.Result) {
 type loadProgress struct {
 	bar           *progressbar.ProgressBar // nil if standard error is not a terminal
 	out           io.Writer
-	sinceLastLine time.Duration // load time since the last progress line
+	sinceLastLine time.Duration // how long the load has run since the last progress line
 }
 
 func newLoadProgress(env *base.Env, length time.Duration) *loadProgress {

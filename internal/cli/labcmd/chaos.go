@@ -22,7 +22,7 @@ type ChaosCmd struct {
 	base.OutputFlags
 	chaos.Options `embed:""`
 
-	// The --cluster flag has no environment variable, because STARLING_ENDPOINT may name a production
+	// The --cluster flag deliberately ignores STARLING_ENDPOINT, because that variable may name a production
 	// cluster.
 	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."`
 	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Fault script: FILE inject|heal KIND NODE."`
@@ -76,7 +76,8 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 
 // Run runs the chaos harness. As root, it runs the harness in a child process that has its own namespaces.
 func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err error) {
-	// A closed terminal or pipe must not end the run before it has healed its fault.
+	// Catch these signals, so that a closed terminal or pipe cannot end the run before it has undone the
+	// fault that it injected.
 	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE)
 	defer release()
 	s := chaos.Setup{Args: k.Args, Progress: env.Stderr, Request: base.Open, Env: devEnvironment(os.Environ())}
@@ -90,7 +91,8 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 	}
 	dir, isolated := rig.Isolated()
 	if isolated {
-		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM) // the kernel sends SIGTERM repeatedly if the parent is killed
+		// Keep SIGTERM from killing the process: the kernel sends it repeatedly if the parent is killed.
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM)
 	} else if dir, err = os.MkdirTemp("", "starling-chaos-"); err != nil {
 		return err
 	}

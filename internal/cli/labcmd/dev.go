@@ -71,7 +71,8 @@ Examples:
   starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
 }
 
-// exitWithStdinFlag makes a child process exit when its parent does, which closes the child's standard input.
+// exitWithStdinFlag makes a child process exit when its standard input closes, which happens when its parent
+// exits.
 const exitWithStdinFlag = "--exit-with-stdin"
 
 const devStopTimeout = 10 * time.Second
@@ -162,7 +163,7 @@ type devPrinter struct {
 	nodes, portBase int
 	keepsData       bool   // whether the data is kept after the cluster stops
 	command         string // the command that runs this program in another terminal
-	ready           int    // number of ready events so far
+	ready           int    // number of times that a node has become ready so far
 }
 
 // commandFor returns the command that a user should type to run this program in another terminal. It avoids
@@ -297,7 +298,7 @@ func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 }
 
 // controlConcurrently applies op to the named nodes concurrently. For each success it prints the node's name
-// followed by done.
+// followed by the text in done.
 func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcluster.Op, names []string, done string) error {
 	errs := make([]error, len(names))
 	var asked sync.WaitGroup
@@ -375,8 +376,8 @@ type devRemoveCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Run takes nodes out of the cluster and stops them. A running node leaves gracefully, and a node that is
-// down is removed as lost.
+// Run takes nodes out of the cluster and stops them. A running node hands over its data first. A node that is
+// down is removed without a handover.
 func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
 	if err != nil {

@@ -24,8 +24,9 @@ const CommandName = "serve"
 // configFlag is the flag that names a node's configuration file.
 const configFlag = "config"
 
-// listenDefaultVariable replaces the default of --listen. The container image sets it: the image needs a default
-// other than loopback, and STARLING_LISTEN would override the configuration file.
+// listenDefaultVariable is the environment variable that replaces the default of --listen. The container
+// image sets it, because it needs a default other than loopback. It cannot use STARLING_LISTEN, which would
+// override the configuration file.
 const listenDefaultVariable = base.EnvPrefix + "LISTEN_DEFAULT"
 
 // FlagDefaults returns the defaults of serve flags that depend on the environment.
@@ -109,7 +110,8 @@ func describeInvisibleCharacter(text []byte) string {
 // readKeys parses a configuration file. It rejects any key that is not a flag, so that a misspelled key does
 // not silently leave the default in effect.
 func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
-	// TOML allows neither, but editors add a byte order mark, or save comments in a legacy encoding.
+	// Strip a byte order mark and replace invalid UTF-8. TOML allows neither, but editors add the mark or
+	// save comments in a legacy encoding.
 	text = bytes.ToValidUTF8(bytes.TrimPrefix(text, []byte("\uFEFF")), []byte("\uFFFD"))
 	var values map[string]any
 	if err := toml.Unmarshal(text, &values); err != nil {

@@ -30,8 +30,8 @@ const (
 )
 
 // AfterApply is a kong hook that records whether the node was given a name, a directory, seeds or a secret.
-// Even an empty value or a misspelled variable counts, because such a node is meant to join a cluster and
-// must not create its own.
+// Such a node is meant to join a cluster and must not create its own. To be safe, even an empty value or a
+// misspelled variable counts as given.
 func (c *ServeCmd) AfterApply(k *kong.Context) error {
 	_, c.hasIdentity = os.LookupEnv(base.SecretVariable)
 	c.unknownVariables = findUnknownVariables(k.Model, os.Environ())
@@ -132,8 +132,8 @@ func createSecret(dir, name, path string) error {
 	return d.Close()
 }
 
-// loadSecret returns the cluster secrets from the file at path or from the variable's value, whichever is
-// given. It warns if the file is world-readable.
+// loadSecret returns the cluster secrets from the file at path, or from variable, which is the value of an
+// environment variable. It warns if the file is world-readable.
 func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 	if path == "" && variable == "" {
 		return nil, base.Usagef("the node needs the cluster secret: give its file with --secret-file; " +

@@ -40,8 +40,8 @@ type memoryBudget struct {
 	cache byteSize
 }
 
-// splitMemory divides a memory limit between the heap and the record cache. Asked is the cache size that the
-// user chose, or nil for the default.
+// splitMemory divides a memory limit between the heap and the record cache. The argument asked is the cache
+// size that the user chose, or nil for the default.
 func splitMemory(limit byteSize, asked *byteSize) memoryBudget {
 	m := memoryBudget{limit, unlimitedCache}
 	if limit > 0 {
@@ -177,8 +177,8 @@ func setThreads(compacting bool) {
 
 // threadCounts returns GOMAXPROCS for normal operation and for compactions, given Go's default and the number
 // of processors. Under a CPU quota it keeps Go's default, because more threads would exhaust the quota early
-// in each period and stall the process. Otherwise it returns at least two, because a flush occupies one
-// thread.
+// in each period and stall the process. Otherwise it returns at least two, because flushing to disk occupies
+// one thread.
 func threadCounts(proposed, processors int) (usual, compacting int) {
 	if proposed < processors {
 		return proposed, proposed

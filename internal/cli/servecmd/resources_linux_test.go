@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The huge page mark must stay on the heap after the Go runtime has freed the memory.
+// Heap memory must stay marked for huge pages after the Go runtime has freed it.
 func TestHeapUsesHugePages(t *testing.T) {
 	enableHugePages(64 << 20)
 	smaps, err := os.ReadFile("/proc/self/smaps")
@@ -23,8 +23,9 @@ func TestHeapUsesHugePages(t *testing.T) {
 	}
 }
 
-// The Go runtime follows changes of the CPU quota and of the affinity mask, unless the program has set GOMAXPROCS.
-// The test changes the mask, which needs no privileges.
+// GOMAXPROCS must keep following the process's CPU limit, which the Go runtime does only while the program
+// has not set it. The test changes the affinity mask instead of the CPU quota, because that needs no
+// privileges.
 func TestThreadsFollowTheCPULimit(t *testing.T) {
 	var all, one unix.CPUSet
 	if err := unix.SchedGetaffinity(0, &all); err != nil || all.Count() < 2 {

@@ -191,7 +191,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		if errors.Is(err, node.ErrHolderAlive) {
 			log.Info("waiting until the name of this node is free", zap.Error(err))
 			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
-				return nil // stopped while no node was running
+				return nil // the command was stopped during the pause, so there is no node to close
 			}
 		}
 		if err != nil {
@@ -200,15 +200,16 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 }
 
-// rejoinPause is how long a node on an empty disk waits before it tries again to replace the member with its
-// name. The other nodes must first notice that this member is down.
+// rejoinPause is the delay between attempts of a node with an empty disk to replace the member that has the
+// same name. An attempt fails until the other nodes notice that this member is down.
 const rejoinPause = 2 * time.Second
 
 // startupPoll is the interval at which serve checks whether a starting node is ready.
 const startupPoll = 100 * time.Millisecond
 
 // serveUntil waits until ctx is done or the node fails, and closes the node. It sends READY=1 to systemd only
-// once the node has its own data, because scripts move to the next machine when systemctl returns.
+// once the node holds its share of the data, because rolling restart scripts move to the next machine when
+// systemctl returns.
 func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error {
 	ended := make(chan error, 1)
 	go func() { ended <- n.Wait() }()
@@ -388,7 +389,8 @@ func newLogger(out io.Writer, level, format string) (*zap.Logger, error) {
 	return zap.New(zapcore.NewCore(encoder, zapcore.Lock(zapcore.AddSync(out)), at)), nil
 }
 
-// delayShutdown returns a context that is canceled a delay after ctx. The caller must call stop when it is done.
+// delayShutdown returns a context that is canceled the given delay after ctx is. The caller must call stop
+// when it is done.
 func delayShutdown(ctx context.Context, delay time.Duration, log *zap.Logger) (_ context.Context, stop func()) {
 	if delay <= 0 {
 		return ctx, func() {}

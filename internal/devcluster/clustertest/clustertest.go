@@ -22,7 +22,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// BinaryVariable is the environment variable that names an existing binary, which [Main] then does not build.
+// BinaryVariable is the environment variable that names an existing starling binary. If it is set, [Main]
+// does not build one.
 const BinaryVariable = "CHAOS_BINARY"
 
 var (
@@ -57,19 +58,20 @@ type Cluster struct {
 	T       *testing.T
 	Program string // binary that the nodes run; initially Binary
 	Dir     string // parent of the nodes' data directories
-	Slots   int    // number of slots
-	Seeds   int    // the first Seeds slots are the gossip seeds; initially all slots
+	Slots   int    // number of slots, each a set of addresses for one node
+	Seeds   int    // number of nodes, from the first, that are gossip seeds; initially all
 	Redis   bool   // whether the nodes serve Redis clients
 
-	Host   func(slot int) string   // returns the IP address of a slot; nil means 127.0.0.1
-	Prefix func(slot int) []string // returns a command, such as nsenter, that wraps the slot's node; may be nil
+	Host   func(slot int) string   // returns the IP address of the node with that index; nil means 127.0.0.1
+	Prefix func(slot int) []string // returns a command, such as nsenter, to run the node under; may be nil
 
 	founders int // number of initial members
 	portBase int
 	logDir   string
 }
 
-// New returns a cluster without running nodes. It becomes ready once the given number of founders have started.
+// New returns a cluster with addresses for the given number of nodes (slots), none of which is running yet.
+// The cluster becomes ready once its initial members, whose number is founders, have started.
 func New(t *testing.T, founders, slots int) *Cluster {
 	t.Helper()
 	c := &Cluster{
@@ -87,7 +89,8 @@ func (c *Cluster) secretFile() string { return filepath.Join(c.Dir, "secret") }
 // DataDir returns the data directory of the node with the given name.
 func (c *Cluster) DataDir(name string) string { return filepath.Join(c.Dir, name) }
 
-// Slot returns the addresses of a slot, and the default name of its node: n1 for slot 0.
+// Slot returns the addresses and the default name of the node with the given zero-based index: n1 for index
+// 0.
 func (c *Cluster) Slot(slot int) devcluster.Node {
 	n := devcluster.Plan{Nodes: c.Slots, PortBase: c.portBase}.Node(slot + 1)
 	if c.Host != nil {
@@ -96,7 +99,8 @@ func (c *Cluster) Slot(slot int) devcluster.Node {
 	return n
 }
 
-// Endpoints returns the client URLs of all slots, including the empty ones.
+// Endpoints returns the client URLs of all nodes that the cluster has addresses for, including those that are
+// not running.
 func (c *Cluster) Endpoints() []string {
 	urls := make([]string, c.Slots)
 	for i := range urls {
@@ -146,12 +150,12 @@ type Node struct {
 	T     *testing.T
 	Slot  int
 	URL   string   // base URL of the client port
-	Flags []string // flags for every start; they override the cluster's
+	Flags []string // flags for every start of the node; they override the cluster's flags
 
 	cluster *Cluster
 }
 
-// NewNode returns the node for a slot, without starting it.
+// NewNode returns the node with the given zero-based index, without starting it.
 func (c *Cluster) NewNode(slot int, flags ...string) *Node {
 	addresses := c.Slot(slot)
 	n := &Node{Node: addresses, T: c.T, Slot: slot, URL: "http://" + addresses.Listen, Flags: flags, cluster: c}
@@ -294,12 +298,12 @@ func Send(method, address, target, body string) (status int, text string) {
 	return resp.StatusCode, string(data)
 }
 
-// portAttempts counts the port bases tried so far, so that parallel tests never choose the same one.
+// portAttempts counts the port ranges tried so far, so that parallel tests never choose the same range.
 var portAttempts atomic.Int32
 
-// FreePortBase returns a port base at which all ports of the given number of nodes are free. The variable
-// CHAOS_PORTS sets the first base to try. The default range lies below the kernel's ephemeral ports, because an
-// outgoing connection could otherwise take the port of a stopped node.
+// FreePortBase returns the start of a port range in which all ports for the given number of nodes are free.
+// The variable CHAOS_PORTS sets the first start to try. The default range lies below the kernel's ephemeral
+// ports, because an outgoing connection could otherwise take the port of a stopped node.
 func FreePortBase(t *testing.T, nodes int) int {
 	t.Helper()
 	first, step, bases, offset := 20000, 400, 30, os.Getpid()
