@@ -25,7 +25,8 @@ const (
 	costRecord     = 200
 )
 
-// healthyNode stubs out sync tracking and scrubbing for a node that is in sync and undamaged.
+// healthyNode is a stub for a node that has lost no data and has no damage, so it never catches up or repairs
+// its disk.
 type healthyNode struct{}
 
 func (healthyNode) Registered() bool { return true }
@@ -49,15 +50,15 @@ type benchNode struct {
 
 	id        kv.NodeID
 	view      ring.View
-	keys      [][]kv.Key // indexed by partition*merkle.Leaves + leaf
+	keys      [][]kv.Key // the keys of each Merkle leaf, indexed by partition*merkle.Leaves + leaf
 	others    map[kv.NodeID]*benchNode
 	responder *Responder
 	x         *Exchanger
 
 	mu      sync.Mutex
-	digests map[kv.Key]uint64 // digests that override defaultDigest
+	digests map[kv.Key]uint64 // digests of the records that differ from defaultDigest
 	trees   []merkle.Tree
-	moved   int // bytes of records pulled
+	moved   int // total size of the records pulled from other nodes, in bytes
 }
 
 func defaultDigest(k kv.Key) uint64 { return k.Hash() * 0x9e3779b97f4a7c15 }
@@ -202,8 +203,8 @@ func newBenchNodes(b *testing.B) []*benchNode {
 	return list
 }
 
-// runCycle runs one exchange from every node to every other node. It returns the bytes of comparison messages
-// and of transferred records.
+// runCycle makes every node run one anti-entropy exchange with every other node. It returns the total size of
+// the comparison messages and that of the transferred records, in bytes.
 func runCycle(b *testing.B, nodes []*benchNode) (compared, moved int) {
 	b.Helper()
 	for _, n := range nodes {

@@ -16,16 +16,16 @@ const messageVersion = 1
 
 // Limits that the decoders enforce. Senders stay far below them.
 const (
-	maxPartitions  = 1 << 12 // partitions in one request
-	maxSummaries   = 1 << 13 // tree summaries in one request; the reply then takes 1 MiB
-	maxParts       = 1 << 12 // leaves or leaf slices in one request
-	maxDigests     = 1 << 16 // digests listed for one leaf or leaf slice
-	maxBits        = 24      // a leaf is split into at most 2^24 slices
-	maxClockActors = 16      // actors in a vector clock that is sent with a key
+	maxPartitions  = 1 << 12 // maximum partitions in one request
+	maxSummaries   = 1 << 13 // maximum inner tree nodes in one request; the reply with their leaf hashes then takes 1 MiB
+	maxParts       = 1 << 12 // maximum Merkle leaves, or slices of leaves, in one request
+	maxDigests     = 1 << 16 // maximum record digests listed for one Merkle leaf, or one slice of a leaf
+	maxBits        = 24      // the keys of a large Merkle leaf are split into at most 2^24 slices
+	maxClockActors = 16      // maximum entries (actors) in a vector clock that is sent with a key
 )
 
-// Append appends the encoding of r to dst. Each partition is encoded as its distance from the previous one,
-// so an empty partition usually takes one byte.
+// Append appends the encoding of r to dst. Each partition number is encoded as its difference from the
+// previous one, so a partition without records usually takes one byte.
 func (r CompareRequest) Append(dst []byte) []byte {
 	dst = append(appendFence(dst, r.Fence), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Roots)))
@@ -58,8 +58,8 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	return r, closeMessage(rd, "compare request")
 }
 
-// appendPartitionGap appends one varint that holds a flag and the distance of partition from *next, the
-// lowest partition that may follow. It advances *next past partition.
+// appendPartitionGap appends one varint that packs a flag and a delta-encoded partition number. The delta
+// counts from *next, which the function then sets to partition+1.
 func appendPartitionGap(dst []byte, next *uint64, partition uint16, flag bool) []byte {
 	step := (uint64(partition) - *next) << 1
 	if flag {
@@ -267,8 +267,8 @@ func readPartDiff(rd *wire.Reader) PartDiff {
 	return c
 }
 
-// entryOverhead is the minimum encoded size of an [Entry], not counting its key: the digest and three
-// lengths.
+// entryOverhead is the minimum encoded size of an [Entry], not counting its key: an 8-byte digest and three
+// length prefixes.
 const entryOverhead = 8 + 3
 
 // Append appends the encoding of r to dst.
@@ -307,8 +307,8 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	return r, closeMessage(rd, "slices reply")
 }
 
-// fallbackOverhead is the minimum encoded size of a [FallbackRecord], not counting its key: target,
-// partition, n_max and digest.
+// fallbackOverhead is the minimum encoded size of a [FallbackRecord], not counting its key. It covers the ID
+// of the intended replica, the partition, the replication factor and the digest.
 const fallbackOverhead = 8 + 2 + 1 + 8
 
 // Append appends the encoding of r to dst.
@@ -436,8 +436,8 @@ func readWindow(rd *wire.Reader) Window {
 	return w
 }
 
-// appendSummary appends a bitmap of the non-zero hashes in s, followed by the bits of those hashes that w
-// selects.
+// appendSummary encodes the Merkle hashes in s. It appends a bitmap that marks the non-zero hashes, and then
+// the bits that w selects from each of those hashes.
 func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
 	dst = binary.BigEndian.AppendUint16(dst, indexesToMask(s.Diff(merkle.Summary{})))
 	for _, n := range s {

@@ -182,7 +182,8 @@ func (longClock) Append(dst []byte) []byte {
 		c[i] = vclock.Dot{Actor: vclock.Actor(i + 1), Counter: 1}
 	}
 	reply := KeysReply{Parts: []PartDiff{{Extra: []Entry{{Key: keyAt(1), Clock: c}}}}}.Append(dst)
-	return vclock.AppendClock(reply[:len(reply)-1], c) // replaces the clock that Append omitted
+	// Append wrote an empty clock in place of the oversized one, so substitute the real one
+	return vclock.AppendClock(reply[:len(reply)-1], c)
 }
 
 // FuzzDecode checks that the encoding is canonical: every accepted message encodes to the bytes that it was

@@ -17,7 +17,8 @@ var (
 	runs     = flag.Int("runs", defaultRuns(), "how many random runs to make")
 )
 
-// defaultRuns returns the number of random histories to run. Each is expensive, so the default is small.
+// defaultRuns returns the number of random scenarios of writes and faults to run. Each is expensive, so the
+// default is small.
 func defaultRuns() int {
 	if trials.All() {
 		return int(trials.Of(150))
@@ -25,10 +26,12 @@ func defaultRuns() int {
 	return int(trials.Of(50))
 }
 
-// TestReplicasConverge runs random histories on random clusters, and checks that the replicas end up equal.
-// Writes use any n and reach each replica immediately, late or never. The faults include lost, refused and
-// slow calls, busy nodes, network partitions, wiped disks and two active layouts. At every step, the fakes
-// check that no record moves to a node that does not own it, and that every recorded merge was complete.
+// TestReplicasConverge applies random writes and faults to random clusters, and checks that the replicas end
+// up equal. Writes use any replication factor, and reach each replica immediately, late or never. The faults
+// include lost, refused and slow calls, busy nodes, network partitions, wiped disks and rebalancing.
+//
+// At every step, the fake nodes check that no record moves to a node that does not own it, and that a node
+// which claims to have merged a partition has all of its source's records.
 func TestReplicasConverge(t *testing.T) {
 	first, last := uint64(1), uint64(*runs)
 	if *seedFlag != 0 {
@@ -60,7 +63,8 @@ func firstDifference(a, b string) string {
 	return "one trace is a prefix of the other"
 }
 
-// randomRun runs the random history for seed, and returns the trace of all messages sent.
+// randomRun runs the scenario of writes and faults that seed determines, and returns the trace of all
+// messages sent.
 func randomRun(t *testing.T, seed uint64) (trace string) {
 	t.Helper()
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -76,10 +80,10 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 		})
 		for range 100 + r.IntN(200) {
 			h.step()
-			c.wait(time.Duration(r.IntN(1e9))) // rarely coincides with a node's timers
+			c.wait(time.Duration(r.IntN(1e9))) // a random delay, so that steps rarely coincide with a node's timers
 		}
 		h.clearFaults()
-		c.wait(2*(30+8)*time.Second + 10*time.Second) // two cycles, plus time for postponed exchanges
+		c.wait(2*(30+8)*time.Second + 10*time.Second) // two anti-entropy intervals with jitter, plus time to retry postponed exchanges
 		c.mustAgree("two cycles after the faults ended")
 		for _, n := range c.nodes {
 			if n.pendingPartitions() > 0 || n.suspectCount() > 0 {
@@ -151,7 +155,8 @@ func (h *history) wipeRandomNode() {
 	h.randomNode().wipeDisk()
 }
 
-// corruptRandomRecord damages or deletes a random record without updating the node's trees.
+// corruptRandomRecord damages or deletes a random record without updating the node's Merkle trees, as a
+// failing disk would.
 func (h *history) corruptRandomRecord() {
 	n, k := h.randomNode(), keyAt(h.IntN(100))
 	if !n.get(k).Absent() && n.pendingPartitions() == 0 {

@@ -17,15 +17,16 @@ type leafDiff struct {
 	sharedPartition
 
 	leaf        uint8
-	localCount  int // number of local records in the leaf when the trees were compared
+	localCount  int // number of local records in the leaf when the Merkle trees were compared
 	remoteCount int // estimated number of the peer's records in the leaf
 }
 
-// partRecords is the intended maximum of records in one listing. A message can hold four times as many, which
-// leaves room for a leaf that grows after the trees were compared.
+// partRecords is the intended maximum number of record digests that are sent for one key range. A message can
+// hold four times as many, which leaves room for a Merkle leaf that grows after the trees were compared.
 const partRecords = maxDigests / 4
 
-// splitIntoRanges splits the leaf into key ranges that each fit into one listing.
+// splitIntoRanges splits the Merkle leaf into key ranges of about partRecords records at most, so that the
+// digests of each range fit into one message.
 func (s leafDiff) splitIntoRanges() []keyRange {
 	records := max(s.localCount, s.remoteCount)
 	slicing := uint8(0)
@@ -46,9 +47,9 @@ type treeDiff struct {
 
 	window Window
 	count  uint64         // number of the peer's records in the partition
-	local  merkle.Tree    // the local tree at the time when the roots were compared
+	local  merkle.Tree    // snapshot of the local Merkle tree, taken when the roots were compared
 	remote merkle.Summary // the peer's hashes of the inner nodes below the root
-	inner  []uint8        // indexes of the inner nodes that differ
+	inner  []uint8        // indexes of the inner tree nodes whose local and remote hashes differ
 }
 
 // newTreeDiff compares the inner nodes of the local tree with those that the peer sent in d.
@@ -69,7 +70,7 @@ func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	return diffs
 }
 
-// recordsPerLeaf returns the average number of records in one of the peer's leaves, rounded up.
+// recordsPerLeaf returns the average number of records per leaf in the peer's Merkle tree, rounded up.
 func (c *treeDiff) recordsPerLeaf() int { return int((c.count + merkle.Leaves - 1) / merkle.Leaves) }
 
 // differingLeaves returns the leaves that differ, in ascending order. children holds the peer's leaf hashes
@@ -85,7 +86,7 @@ func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 	return out
 }
 
-// batchOfTrees returns how many of the leading partitions in list fit into one [ChildrenRequest]. The result
+// batchOfTrees returns how many partitions from the start of list fit into one [ChildrenRequest]. The result
 // is at least 1.
 func batchOfTrees(list []*treeDiff) int {
 	asked := 0
@@ -97,8 +98,8 @@ func batchOfTrees(list []*treeDiff) int {
 	return len(list)
 }
 
-// batchOfLeaves returns how many of the leading leaves can be streamed by one call without exceeding most
-// records. The result is at least 1.
+// batchOfLeaves returns how many Merkle leaves from the start of diffs one call can fetch. The argument most
+// limits their total number of records. The result is at least 1.
 func batchOfLeaves(diffs []leafDiff, most int) int {
 	records := 0
 	for i, s := range diffs {
@@ -109,7 +110,7 @@ func batchOfLeaves(diffs []leafDiff, most int) int {
 	return len(diffs)
 }
 
-// countSamePartition returns how many of the leading leaves belong to the same partition as the first.
+// countSamePartition returns how many consecutive leaves at the start of diffs belong to the same partition.
 func countSamePartition(diffs []leafDiff) int {
 	for i, s := range diffs {
 		if s.partition != diffs[0].partition {
@@ -119,8 +120,9 @@ func countSamePartition(diffs []leafDiff) int {
 	return len(diffs)
 }
 
-// newListing returns the digests of own, which must be sorted by digest. It truncates a listing that is too
-// long for a message. That is safe: the omitted records appear to differ, and pulling them changes nothing.
+// newListing returns the digests of the local records in own, which must be sorted by digest. It truncates a
+// list that is too long for a message. That is safe: the omitted records only appear to differ from the
+// peer's, and pulling them changes nothing.
 func newListing(p Part, own []Entry) Listing {
 	own = own[:min(len(own), maxDigests)]
 	l := Listing{Part: p, Digests: make([]uint64, len(own))}
@@ -143,19 +145,21 @@ type keyDiff struct {
 
 	localClock, remoteClock vclock.Clock // vector clocks of the two records; empty if unknown
 
-	pulled bool // the local record includes the peer's record
-	pushed bool // the peer's record includes the local record
+	pulled bool // the peer's record has been merged into the local one, or adds nothing to it
+	pushed bool // the local record has been merged into the peer's, or does not need to be sent
 }
 
-// keyRange is a leaf, or a slice of a leaf, that is compared key by key.
+// keyRange is a set of keys that is compared with a peer key by key: a Merkle leaf, or one slice of a large
+// leaf.
 type keyRange struct {
 	part    Part
-	minN    uint8 // records with a smaller n_max (replication factor) are not compared
-	records int   // estimated number of records on the node that has more
+	minN    uint8 // only records with at least this replication factor are on both nodes, and so are compared
+	records int   // estimated number of records in the range, on whichever of the two nodes has more
 }
 
-// newKeyDiffs returns the keys that differ in one key range, sorted by key. own holds the local entries,
-// sorted by digest, and c is the peer's reply to their listing.
+// newKeyDiffs returns the keys whose records differ between this node and the peer in one key range, sorted
+// by key. The argument own holds the local entries, sorted by digest, and c is the peer's reply to their
+// digests.
 func newKeyDiffs(at keyRange, own []Entry, c PartDiff) []keyDiff {
 	out := make([]keyDiff, 0, len(c.Unknown)+len(c.Extra))
 	for _, i := range c.Unknown {
@@ -183,8 +187,8 @@ func combineSameKeys(list []keyDiff) []keyDiff {
 	return out
 }
 
-// combineWith merges two differences for the same key, of which one describes the local record and the other
-// the peer's.
+// combineWith merges two entries for the same differing key. One of them describes the local record, and the
+// other the peer's record.
 func (d keyDiff) combineWith(e keyDiff) keyDiff {
 	if e.localDigest != 0 {
 		d.localDigest, d.localClock = e.localDigest, e.localClock
@@ -196,14 +200,14 @@ func (d keyDiff) combineWith(e keyDiff) keyDiff {
 }
 
 // peerIsBehind reports whether the local vector clock strictly dominates the peer's, so that there is nothing
-// to pull. If the peer's record has something extra anyway, such as a larger n_max, the records still differ
-// after the push and a later exchange finds that.
+// to pull. The peer's record may still have something that the clock does not show, such as a larger
+// replication factor. A later exchange finds that, because the records then still differ.
 func (d keyDiff) peerIsBehind() bool {
 	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
 
-// batchOfRanges returns how many of the leading key ranges fit into a message that lists up to most records.
-// The result is at least 1.
+// batchOfRanges returns how many key ranges from the start of list fit into one message. The argument most
+// limits their total number of records. The result is at least 1.
 func batchOfRanges(list []keyRange, most int) int {
 	records := 0
 	for i, p := range list {
@@ -224,11 +228,11 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 	return d
 }
 
-// lookupCost is the cost of one point lookup, measured in scanned records.
+// lookupCost is how many records a scan can read in the time of one lookup by key.
 const lookupCost = 16
 
-// batchForLookup returns how many of the leading keys are in the same leaf as the first, if looking them up
-// is cheaper than scanning that leaf. Otherwise it returns 0.
+// batchForLookup returns how many keys from the start of list to reread with individual lookups. These are
+// the keys in the same Merkle leaf as the first. It returns 0 if scanning that leaf is cheaper.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
@@ -240,7 +244,8 @@ func batchForLookup(list []keyDiff) int {
 	return n
 }
 
-// batchForScan returns how many of the leading keys to reread with one scan. It never splits a key range.
+// batchForScan returns how many keys from the start of list to reread with one scan of the local store. Keys
+// of the same key range stay in one batch.
 func batchForScan(list []keyDiff) int {
 	places := rangesOf(list[:batchOfKeyDiffs(list)])
 	last := places[batchOfRanges(places, listRecords)-1]
@@ -251,9 +256,9 @@ func batchForScan(list []keyDiff) int {
 	return n
 }
 
-// stillDiffers reports whether the difference has persisted: the peer still has its earlier record and does
-// not have the local one. d.localDigest must be up to date, and held reports whether the peer now has a given
-// digest.
+// stillDiffers reports whether a key still differs when it is checked again: the peer still has its earlier
+// record and does not have the local one. The function held reports whether the peer now has a given digest.
+// d.localDigest must be up to date.
 func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
 	if d.localDigest == 0 && d.remoteDigest == 0 || d.localDigest == d.remoteDigest {
 		return false
@@ -272,7 +277,8 @@ func rangesOf(list []keyDiff) []keyRange {
 	return out
 }
 
-// probeListings returns one listing per key range, with the local and remote digests of its differing keys.
+// probeListings groups the differing keys by key range, and lists the digests of their local and remote
+// records. The peer is then asked which of these digests it has.
 func probeListings(list []keyDiff) []Listing {
 	var out []Listing
 	for i, d := range list {
@@ -292,8 +298,8 @@ func probeListings(list []keyDiff) []Listing {
 	return out
 }
 
-// batchOfKeyDiffs returns how many of the leading keys to recheck in one message. It never splits a key
-// range, and includes at least one.
+// batchOfKeyDiffs returns how many differing keys from the start of list to check again with one message.
+// Keys of the same key range stay in one batch. The result is at least 1.
 func batchOfKeyDiffs(list []keyDiff) int {
 	places := 1
 	for i := 1; i < len(list); i++ {

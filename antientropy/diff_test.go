@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// leafOfKeys is a fake [Local] that maps keys to digests. It treats all keys as part of the same leaf.
+// leafOfKeys is a fake [Local] store that maps keys to record digests. It treats all keys as part of the same
+// Merkle leaf.
 type leafOfKeys map[kv.Key]uint64
 
 func (l leafOfKeys) Tree(uint16, uint8) (t merkle.Tree) { return t }
@@ -46,8 +47,8 @@ func drawLeaf(t *rapid.T, name string) leafOfKeys {
 	).Draw(t, name)
 }
 
-// TestKeyDiffsMatchLeaves compares two random leaves as an exchange does, with a random number of slices. It
-// checks that exactly the differing keys are found.
+// TestKeyDiffsMatchLeaves compares two random Merkle leaves, split into a random number of key ranges, as
+// anti-entropy does. It checks that exactly the differing keys are found.
 func TestKeyDiffsMatchLeaves(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		mine, theirs := drawLeaf(t, "mine"), drawLeaf(t, "theirs")
@@ -109,7 +110,7 @@ func TestStillDiffers(t *testing.T) {
 	for _, c := range []struct {
 		what        string
 		here, there uint64
-		held        []uint64 // digests that the peer has at the recheck
+		held        []uint64 // digests that the peer has when the difference is checked again
 		lasts       bool
 	}{
 		{"nothing changed", 1, 2, []uint64{2}, true},

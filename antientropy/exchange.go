@@ -15,30 +15,30 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Batch sizes. They limit a message to a few hundred kilobytes, and the differences that wait for a recheck
-// to a few megabytes.
+// Batch sizes. They limit a message to a few hundred kilobytes, and the list of differing keys in memory to a
+// few megabytes.
 const (
-	compareBatch     = 1 << 10 // partitions compared in one message
-	childrenBatch    = 1 << 11 // inner tree nodes requested in one message
-	listRecords      = 1 << 14 // records listed in one message
-	listParts        = 1 << 10 // leaves or leaf slices listed in one message
-	maxKeyDiffs      = 1 << 15 // differing keys collected before they are rechecked and repaired
-	pullKeys         = 256     // keys in one pull or one repair request
-	streamRecords    = 1 << 14 // approximate number of records streamed by one call
-	throttledRecords = 1 << 9  // records listed or streamed by one call while the throttle inserts pauses
+	compareBatch     = 1 << 10 // maximum partitions compared in one message
+	childrenBatch    = 1 << 11 // maximum inner Merkle tree nodes whose children one message requests
+	listRecords      = 1 << 14 // maximum record digests sent in one message
+	listParts        = 1 << 10 // maximum Merkle leaves, or slices of leaves, compared in one message
+	maxKeyDiffs      = 1 << 15 // number of differing keys to collect before they are checked again and repaired
+	pullKeys         = 256     // maximum keys whose records one call transfers, in either direction
+	streamRecords    = 1 << 14 // approximate number of records in one call that fetches whole Merkle leaves
+	throttledRecords = 1 << 9  // maximum records compared or fetched by one call while catch-up is slowed down for clients
 )
 
-// syncResult is the result of an exchange for one partition.
+// syncResult says whether an anti-entropy exchange left both replicas of one partition equal.
 type syncResult uint8
 
-// The results are ordered from best to worst. A partition gets the worst result of any of its leaves.
+// The results are ordered from best to worst. A partition gets the worst result of any of its Merkle leaves.
 const (
 	resultEqual    syncResult = iota // the replicas were equal, except for writes in flight
-	resultRepaired                   // every difference was merged on both sides
-	// The replicas differ, but this exchange leaves them alone, for example because the peer is about to pull
-	// the partition.
+	resultRepaired                   // the replicas differed, and each has merged the records that it lacked
+	// The replicas hold different records, but this exchange does not repair them, for example because the
+	// peer is about to pull the whole partition anyway.
 	resultSkipped
-	resultUnfinished // the replicas may still differ
+	resultUnfinished // the repair did not complete, so the replicas may still hold different records
 )
 
 // errHintsInFlight interrupts an exchange while hinted handoff is running. The hints may repair the
@@ -56,18 +56,19 @@ type exchange struct {
 	peer      kv.NodeID
 	ownership *ownershipMap
 	shares    []sharedPartition // the partitions to compare, in ascending order
-	// catchUp is set if this node must merge the partitions from the peer, for example after data loss. It
-	// then pulls every difference without a recheck, and pushes nothing.
+	// catchUp is set if this node must fetch everything that the peer has in the partitions, for example
+	// after data loss. It then pulls every differing record without waiting for writes in flight, and sends
+	// none to the peer.
 	catchUp   bool
-	rootsOnly bool   // compare only the tree roots, and repair nothing
+	rootsOnly bool   // compare only the Merkle roots, and repair nothing
 	bucket    string // repair only keys of this bucket; empty means all buckets
 	window    Window
 
-	hintDeadline   time.Time    // when the exchange stops waiting for hinted handoff
-	differed       []uint16     // partitions whose tree roots differed, in ascending order
-	results        []syncResult // one result per element of shares; final when run returns
-	partialResults []syncResult // the worst result so far for each element of shares that differed
-	peerStarts     uint64       // the peer's start number in its first reply
+	hintDeadline   time.Time    // after this time, the exchange no longer waits for hinted handoff to finish
+	differed       []uint16     // partitions whose Merkle roots differed from the peer's, in ascending order
+	results        []syncResult // the result for each partition in shares; final once run has returned
+	partialResults []syncResult // for each partition in shares that is being repaired, the worst result of its leaves so far
+	peerStarts     uint64       // the peer's restart counter in its first reply, to detect a restart during the exchange
 	hasPeerStarts  bool
 	stats          exchangeStats
 	scratch        []byte
@@ -76,7 +77,7 @@ type exchange struct {
 // exchangeStats holds the counters of one exchange.
 type exchangeStats struct {
 	differ, repaired uint64 // numbers of keys that differed and that were repaired
-	records, bytes   uint64 // data streamed as whole leaves
+	records, bytes   uint64 // amount of data fetched as whole Merkle leaves, without comparing keys
 	comparedBytes    uint64 // size of the comparison requests and replies
 }
 
@@ -92,7 +93,7 @@ func (e *exchange) run(ctx context.Context) error {
 		return err
 	}
 	list, err := e.compareAndRepair(ctx)
-	// Request the roots once more, only to detect whether the peer has restarted.
+	// Request the Merkle roots once more, only to learn from the reply whether the peer has restarted.
 	if err == nil && e.catchUp && len(list) > 0 {
 		_, err = e.requestRoots(ctx)
 	}
@@ -106,8 +107,8 @@ func (e *exchange) run(ctx context.Context) error {
 	return nil
 }
 
-// compareAndRepair repairs the partitions that differ and returns them. If hinted handoff is running, it
-// waits for the hints and compares again, for at most [Config.Interval] in total.
+// compareAndRepair repairs the partitions that differ from the peer's, and returns them. If hinted handoff is
+// running, it waits for the hints and compares again, for at most [Config.Interval] in total.
 func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	for e.hintDeadline = time.Now().Add(e.Interval); ; {
 		e.partialResults, e.differed = make([]syncResult, len(e.shares)), nil
@@ -129,8 +130,8 @@ func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	}
 }
 
-// checkHints returns errHintsInFlight if the exchange should wait for hinted handoff. A catch-up exchange
-// never waits.
+// checkHints returns errHintsInFlight if the exchange should wait for hinted handoff. An exchange never waits
+// while this node is catching up on missing data.
 func (e *exchange) checkHints() error {
 	if !e.catchUp && e.Replaying() && time.Now().Before(e.hintDeadline) {
 		return errHintsInFlight
@@ -138,8 +139,8 @@ func (e *exchange) checkHints() error {
 	return nil
 }
 
-// compareRoots compares the tree roots with the peer and returns the partitions to repair. It sets the final
-// result of all other partitions.
+// compareRoots compares the Merkle roots with the peer's and returns the partitions to repair. For all other
+// partitions it stores the final result in e.results.
 func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	reply, err := e.requestRoots(ctx)
 	if err != nil {
@@ -170,9 +171,9 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	return list, nil
 }
 
-// peerGoesFirst reports whether this node should skip a partition that the peer is about to merge from it. If
-// both nodes are catching up, the record counts and the order in which they became replicas decide, so that
-// one of the two always proceeds.
+// peerGoesFirst reports whether this node should skip a partition for now, because the peer is about to pull
+// it from this node. If both nodes need to pull it, the one with less than half as many records goes first,
+// or else the newer replica.
 func (e *exchange) peerGoesFirst(partition uint16, localCount, remoteCount uint64) bool {
 	switch {
 	case !e.catchUp || remoteCount < localCount/2:
@@ -202,8 +203,8 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 	return reply, err
 }
 
-// repairPartitions repairs the given partitions. It starts with the locally empty partitions, which it
-// streams.
+// repairPartitions repairs the given partitions. It starts with those that are empty on this node, which it
+// fetches in bulk without comparing keys.
 func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error {
 	var partly []*treeDiff
 	var listed []keyRange
@@ -271,7 +272,8 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 	return diffs, nil
 }
 
-// repairLeaves streams the leaves that are locally empty, and compares the other leaves key by key.
+// repairLeaves repairs the Merkle leaves that differ. It fetches those that are empty on this node in bulk,
+// and compares the others key by key.
 func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	var listed []keyRange
 	for len(diffs) > 0 {
@@ -297,9 +299,9 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	return e.repairRanges(ctx, listed)
 }
 
-// streamLeaves pulls all records of the given leaves, which belong to one partition. It returns the key
-// ranges that must be compared key by key instead, because streaming them failed or because only one bucket
-// is being repaired. Streaming fails if the peer cannot read one of the records.
+// streamLeaves pulls all records of the given Merkle leaves in bulk. The leaves belong to one partition. It
+// returns the key ranges that must be compared key by key instead. That is necessary if only one bucket is
+// being repaired, or if the bulk transfer fails because the peer cannot read a record.
 func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) (listed []keyRange, err error) {
 	for len(diffs) > 0 {
 		n := batchOfLeaves(diffs, e.batchLimit(streamRecords))
@@ -329,7 +331,8 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) error {
 	})
 }
 
-// noteResult sets the partial result of a partition to v, unless it is already worse.
+// noteResult records v as a partition's result in this exchange so far, unless a worse result is already
+// recorded.
 func (e *exchange) noteResult(partition uint16, v syncResult) {
 	if i := e.shareIndex(partition); i >= 0 {
 		e.partialResults[i] = max(e.partialResults[i], v)
@@ -366,20 +369,22 @@ func (e *exchange) newFence() Fence {
 // that differ.
 
 const (
-	largeLeafRecords = 1 << 10 // leaves with at least this many records are compared by slices first
-	sliceRecords     = 1 << 7  // approximate number of records per slice
+	// a Merkle leaf with at least this many records is split into slices, whose checksums are compared first
+	largeLeafRecords = 1 << 10
+	sliceRecords     = 1 << 7 // approximate number of records in each slice of a large Merkle leaf
 )
 
-// sliceBits returns the base-2 logarithm of the number of slices to split the leaf into.
+// sliceBits returns n such that the keys of this Merkle leaf should be split into 2^n slices for comparison.
 func (s leafDiff) sliceBits() uint8 {
 	return min(maxSummedBits, uint8(bits.Len(uint(max(s.localCount, s.remoteCount)/sliceRecords))))
 }
 
-// maxSummedBits limits the number of slices, so that a [SlicesReply] takes at most 512 KiB.
+// maxSummedBits limits a Merkle leaf to 2^16 slices, so that a [SlicesReply], with one checksum per slice,
+// takes at most 512 KiB.
 const maxSummedBits = 16
 
-// differingRanges returns the key ranges of a leaf that must be compared key by key. For a large leaf, it
-// first compares slice sums with the peer and returns only the slices that differ.
+// differingRanges returns the key ranges of a Merkle leaf that must be compared key by key. It splits a large
+// leaf into slices, and returns only those whose checksums differ from the peer's.
 func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange, error) {
 	if max(s.localCount, s.remoteCount) < largeLeafRecords {
 		return s.splitIntoRanges(), nil
@@ -436,8 +441,8 @@ func (e *exchange) repairRanges(ctx context.Context, list []keyRange) error {
 	return nil
 }
 
-// recheckAndRepair waits for [Config.RecheckDelay] and then repairs the keys that still differ. The other
-// differences were writes in flight.
+// recheckAndRepair waits for [Config.RecheckDelay] and then repairs the keys whose records still differ from
+// the peer's. Keys that no longer differ only had a write in flight.
 func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	if len(list) == 0 {
 		return nil
@@ -484,7 +489,8 @@ func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uin
 	return func(digest uint64) bool { return !unknown[digest] }, nil
 }
 
-// requestKeys sends a [KeysRequest] to the peer and returns one [PartDiff] per listing.
+// requestKeys sends the peer lists of record digests in a [KeysRequest], and returns how the peer's records
+// differ from each list.
 func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []Listing) ([]PartDiff, error) {
 	reply, err := callPeer(ctx, e, e.Peers.Keys, KeysRequest{Fence: e.newFence(), ProbeOnly: probeOnly, Parts: parts})
 	if err == nil {
@@ -508,8 +514,8 @@ func (e *exchange) filterBucket(list []keyDiff) []keyDiff {
 	})
 }
 
-// diffKeys compares key ranges with the peer until it has found at least enough differing keys. It returns
-// those keys and the ranges that it has not compared yet.
+// diffKeys compares key ranges with the peer, and stops once the number of differing keys reaches the
+// argument enough. It returns those keys and the ranges that it has not compared yet.
 func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (found []keyDiff, rest []keyRange, err error) {
 	for len(list) > 0 && len(found) < enough {
 		if err := e.checkHints(); err != nil {
@@ -552,8 +558,8 @@ func (e *exchange) diffKeysBatch(ctx context.Context, list []keyRange) ([]keyDif
 	return found, nil
 }
 
-// localEntries returns the local entries of each key range, sorted by digest. It schedules a check of any
-// damaged leaf.
+// localEntries returns the keys and digests of the local records in each key range, sorted by digest. If it
+// finds damage, it queues the Merkle leaf for scrubbing.
 func (e *exchange) localEntries(list []keyRange) (own [][]Entry, failed error) {
 	own = make([][]Entry, len(list))
 	scanRanges(e.Node, list, func(i int, held []Entry, err error) {

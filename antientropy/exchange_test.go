@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestLargeLeavesAreNotListed checks that finding one differing item of a large collection does not list all
-// the other items.
+// TestLargeLeavesAreNotListed checks that finding one differing element of a large set does not send the
+// digests of all its other elements.
 func TestLargeLeavesAreNotListed(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
-		items := int64(10_000) // listing all their digests would exceed the limit below
+		items := int64(10_000) // so many that sending all their digests would exceed the 64 KiB limit checked below
 		if trials.All() {
 			items = 20_000
 		}
@@ -42,8 +42,8 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 	})
 }
 
-// TestLargeLeavesAreReadOnce checks that a leaf is not scanned once per slice when many items of a large
-// collection differ.
+// TestLargeLeavesAreReadOnce checks that when many elements of a large collection differ, their Merkle leaf
+// is not scanned again for each key range that is compared.
 func TestLargeLeavesAreReadOnce(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}

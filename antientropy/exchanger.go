@@ -17,11 +17,11 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// These constants limit the partitions in one catch-up exchange. Several such exchanges with the same peer
-// run concurrently.
+// These constants limit the number of partitions in one exchange while a node catches up on missing data.
+// Several such exchanges with the same peer run concurrently.
 const (
-	emptyBatch    = 2   // for partitions that are locally empty
-	nonEmptyBatch = 256 // for partitions that have local records, and so probably differ little
+	emptyBatch    = 2   // limit for partitions that are empty on this node, and so must be fetched in full
+	nonEmptyBatch = 256 // limit for partitions that have local records, and so probably differ little from the peer's
 )
 
 // Config configures an [Exchanger]. The interfaces, Self, View, Now, Random and Log are required. For all
@@ -37,11 +37,11 @@ type Config struct {
 	// StoreBusy reports whether client requests keep the local store so busy that repairs should pause. It
 	// must not block. If it is nil, repairs never pause.
 	StoreBusy func() bool
-	// Replaying reports whether hinted handoff from or to this node is running. Exchanges need not search for
-	// the writes that the hints will deliver. It must not block, and may be nil.
+	// Replaying reports whether hinted handoff from or to this node is running. Anti-entropy then waits,
+	// instead of searching for writes that the hints will deliver anyway. It must not block, and may be nil.
 	Replaying func() bool
-	// SchedulerLag returns how late timers fire on this node, or 0 if the node has no clients. It must not
-	// block. If it is nil, the lag is always 0.
+	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
+	// if the node has no clients, and must not block. A nil function counts as returning 0.
 	SchedulerLag func() time.Duration
 	Now          func() time.Time
 	// Random returns 64 random bits. [New] calls it once.
@@ -53,18 +53,19 @@ type Config struct {
 	// ShortInterval is the delay of the next exchange after a peer reconnects or a difference was repaired.
 	// The default is 1 s.
 	ShortInterval time.Duration
-	// RecheckDelay is how long a difference must persist before it is repaired. A shorter difference is
-	// assumed to be a write in flight. The default is 1 s.
+	// RecheckDelay is how long a key must differ between two replicas before it is repaired. A difference
+	// that disappears sooner was a write in flight. The default is 1 s.
 	RecheckDelay time.Duration
-	// ScrubPeriod is the duration of one scrub of all local Merkle leaves. The default is 24 h.
+	// ScrubPeriod is how long the background scrub takes to verify all local records against the Merkle trees
+	// once. The default is 24 h.
 	ScrubPeriod time.Duration
 	// Timeout limits one call to a peer. Calls that transfer records get six times as long. The default is 5
 	// s.
 	Timeout time.Duration
 	// MaxPeers limits the number of peers with which exchanges run concurrently. The default is 4.
 	MaxPeers int
-	// Streams limits the concurrent catch-up exchanges with one peer. While one of them waits for the disk to
-	// sync, the others keep working. The default is 8.
+	// Streams limits the concurrent exchanges with one peer while this node catches up on missing data. While
+	// one of them waits for the disk to sync, the others keep working. The default is 8.
 	Streams int
 }
 
@@ -110,7 +111,7 @@ type Exchanger struct {
 
 // inbox holds the events that the scheduling goroutine has not processed yet.
 type inbox struct {
-	marks    map[kv.NodeID][]uint16 // partitions known to differ, per peer, in ascending order
+	marks    map[kv.NodeID][]uint16 // for each peer, the partitions in which it has missed a write, in ascending order
 	outcomes []outcome
 	suspects []leafID
 }
@@ -124,8 +125,9 @@ func New(c Config) *Exchanger {
 	return x
 }
 
-// MarkDivergent records that target has missed a write to partition. The partition is exchanged as soon as
-// target is reachable. The call has no effect if the two nodes do not share the partition.
+// MarkDivergent records that the node target has missed a write to the partition. Anti-entropy repairs the
+// partition as soon as that node is reachable. The call has no effect unless both nodes are replicas of the
+// partition.
 func (x *Exchanger) MarkDivergent(target kv.NodeID, partition uint16) {
 	x.postToInbox(func(in *inbox) {
 		if in.marks == nil {
@@ -169,8 +171,8 @@ func (x *Exchanger) Run(ctx context.Context) {
 	}
 }
 
-// coalesceDelay is how long Run waits after a wake-up. Exchanges that the same commit completes have then all
-// finished before Run plans the next tasks.
+// coalesceDelay is how long Run waits after it is woken. One disk commit can complete several exchanges, and
+// the delay lets all of them finish before Run plans the next tasks.
 const coalesceDelay = time.Millisecond
 
 // waitFor blocks until wake is signaled, d has passed, or ctx is canceled. It does not report which happened,
@@ -185,7 +187,8 @@ func waitFor(ctx context.Context, wake <-chan struct{}, d time.Duration) {
 	}
 }
 
-// planTasks applies the current view and the inbox to the schedule, and returns the tasks to start.
+// planTasks updates the schedule with the current ring layouts and the queued events, and returns the tasks
+// to start.
 func (x *Exchanger) planTasks(s *schedule) []task {
 	now, view := x.Now(), x.View()
 	ownership := x.ownerships.forView(view)
@@ -229,8 +232,8 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 	return tasks
 }
 
-// runTask runs one task and returns its outcome. A catch-up task first compares all tree roots, and then
-// pulls the partitions that differ in concurrent streams.
+// runTask runs the exchanges of one task with a peer and returns their results. A task that catches up on
+// missing data first compares all Merkle roots, and then pulls the differing partitions concurrently.
 func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	o := newOutcome(t)
 	o.err = x.runStripe(ctx, o, compareBatch, 0, 1)
@@ -251,9 +254,9 @@ func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	return o
 }
 
-// runStreams splits the partitions of a catch-up task into exchanges of size partitions, and distributes them
-// over concurrent streams. A stream stops only at its own first error. No stream depends on the progress of
-// another, which keeps simulations deterministic.
+// runStreams splits the partitions of a catch-up task into batches of the given size, one exchange each, and
+// distributes them over several goroutines (streams). A stream stops only at its own first error. No stream
+// depends on the progress of another, which keeps simulations deterministic.
 func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint16, size int) error {
 	t := o.task
 	t.shares, t.knownToDiffer = pickShares(o.shares, partitions), true
@@ -270,8 +273,9 @@ func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint
 	return errors.Join(errs...)
 }
 
-// runStripe splits the partitions of a task into exchanges of size partitions. It runs the exchanges numbered
-// first, first+stride and so on, and stops at the first error.
+// runStripe runs one goroutine's share of a task. It splits the task's partitions into batches of the given
+// size, and runs an exchange for the batches with the indexes first, first+stride and so on. It stops at the
+// first error.
 func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, stride int) error {
 	for i := first * size; i < len(o.shares); i += stride * size {
 		end := min(i+size, len(o.shares))
@@ -279,8 +283,8 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end],
 			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
 		}
-		// Only the first stream samples the lag. Identical requests at the same instant would make
-		// simulations nondeterministic.
+		// Only the first goroutine asks the peer for its scheduler lag. Identical requests from all of them
+		// at the same instant would make simulations nondeterministic.
 		if o.knownToDiffer && first == 0 {
 			x.sampleLag(ctx, o.peer)
 		}
@@ -293,8 +297,9 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 	return nil
 }
 
-// sampleLag passes the scheduler lag of this node or of source, whichever is greater, to the throttle. It
-// does nothing if source does not report its lag, for example because it runs an older release.
+// sampleLag tells the throttle how busy this node and source are, by passing it the greater of their
+// scheduler lags (timer delays). It does nothing if source does not report its lag, for example because it
+// runs an older release.
 func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	_ = withTimeout(ctx, x.Timeout, func(ctx context.Context) error {
 		lag, err := x.Peers.SchedulerLag(ctx, source)
@@ -316,7 +321,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			// Each merge needs its own metadata write. Leave those to the streams, which write concurrently.
+			// Recording a partition as merged takes one disk write. Leave that to the exchanges that follow
+			// this root comparison, which run concurrently.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
@@ -332,8 +338,9 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	return err
 }
 
-// copyHomeEpochs copies the peer's home epochs for all partitions that the catch-up exchange e has merged
-// completely. See [SyncTracker.CopyHomeEpochs].
+// copyHomeEpochs copies from the peer the epochs that identify each key's current home, the replica that
+// orders its writes. It does so for all partitions that e has merged completely. See
+// [SyncTracker.CopyHomeEpochs].
 func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	var merged []uint16
 	for i, s := range e.shares {
@@ -347,8 +354,8 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
 }
 
-// pendingMerge is a partition that must be merged from a peer, with the number of the data loss that made it
-// necessary.
+// pendingMerge is a partition that this node must merge from a peer because it has lost data. The epoch
+// identifies which data loss the merge repairs.
 type pendingMerge struct {
 	partition uint16
 	epoch     uint64

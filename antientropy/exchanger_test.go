@@ -79,7 +79,8 @@ func TestEmptiedNodeIsStreamed(t *testing.T) {
 	})
 }
 
-// TestCopyingEndsUnderLoad checks that a node finishes catching up even at the slowest throttle level.
+// TestCopyingEndsUnderLoad checks that a node finishes copying its missing data even when client load
+// throttles the copying to its slowest speed.
 func TestCopyingEndsUnderLoad(t *testing.T) {
 	withCluster(t, 1, 3, 64, func(c *cluster) {
 		c.load(2000, 3)
@@ -102,7 +103,7 @@ func TestPeerThatCatchesUpIsLeftAlone(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(100, 2)
 		time.Sleep(5 * time.Second)
-		c.nodes[0].wipeDisk() // the node has not started to catch up yet
+		c.nodes[0].wipeDisk() // the node has lost its data, and has not started to fetch it again yet
 		e := &exchange{Exchanger: c.nodes[1].x, peer: 1}
 		e.ownership = e.ownerships.forView(c.nodes[1].View())
 		e.shares = e.ownership.sharedWith(1)
@@ -242,7 +243,7 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 				c.nodes[0].write(keyAt(i), 2, nil)
 			}
 		}
-		for i := range 500 { // ensures that no leaf is empty on only one node, so nothing is streamed
+		for i := range 500 { // ensures that no Merkle leaf is empty on only one node, so none is fetched in bulk
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}
 		busyReplies := 0
@@ -294,8 +295,8 @@ func TestRepairsYieldToClients(t *testing.T) {
 	})
 }
 
-// TestHintsAreWaitedFor checks that an exchange does not list keys to find writes that hinted handoff is
-// delivering, and that it waits for hints only for a limited time.
+// TestHintsAreWaitedFor checks that anti-entropy waits for hinted handoff instead of searching for the same
+// writes key by key, and that this wait is limited.
 func TestHintsAreWaitedFor(t *testing.T) {
 	for name, lasting := range map[string]time.Duration{"for a while": 3 * time.Second, "forever": time.Hour} {
 		t.Run(name, func(t *testing.T) {
@@ -383,8 +384,8 @@ func TestEmptyLeavesAreStreamed(t *testing.T) {
 	})
 }
 
-// TestMergeIsNotCutShort checks that a merge completes when the source has more extra keys than fit into one
-// reply.
+// TestMergeIsNotCutShort checks that a node catches up completely even if the keys that it lacks do not fit
+// into one reply from its peer.
 func TestMergeIsNotCutShort(t *testing.T) {
 	withCluster(t, 1, 2, 1, func(c *cluster) {
 		c.load(1500, 2)
@@ -393,11 +394,11 @@ func TestMergeIsNotCutShort(t *testing.T) {
 		for i := range 2500 {
 			c.nodes[1].write(kv.Key{Bucket: "b", Name: fmt.Sprint(i, long)}, 2, nil)
 		}
-		c.nodes[0].wipeDisk() // the loop below gives the node its earlier records back
+		c.nodes[0].wipeDisk() // forces a catch-up; the loop below restores the records that the node had before
 		for i := range 1500 {
 			c.nodes[0].merge(keyAt(i), kept[keyAt(i)])
 		}
-		time.Sleep(20 * time.Second) // the fake node verifies every merge that is recorded
+		time.Sleep(20 * time.Second) // lets the catch-up finish; the fake node fails the test if it ends with records missing
 		if c.nodes[0].pendingPartitions() > 0 {
 			t.Error("the merge did not finish")
 		}
@@ -440,7 +441,7 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 				if n.get(keys[5]).Absent() {
 					t.Error("a damaged record that a read reported was not repaired immediately")
 				}
-				time.Sleep(2 * time.Hour) // two scrub periods
+				time.Sleep(2 * time.Hour) // long enough for two complete scrubs of the disk
 				c.mustAgree("after the scrub")
 				s := n.x.Stats().Scrub
 				if n.suspectCount() > 0 || n.rebuilt < 2 || s.Damaged < 2 || s.Leaves < 2*4*256 {
@@ -451,8 +452,9 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 	}
 }
 
-// TestLostValuesAreFetched checks that lost external values are fetched from any replica that has them,
-// immediately if a read noticed the loss. A value that no replica can supply is retried later.
+// TestLostValuesAreFetched checks that a lost large value, which is stored outside its record, is fetched
+// from any replica that has it. That must happen immediately if a read noticed the loss. A value that no
+// replica can supply is retried later.
 func TestLostValuesAreFetched(t *testing.T) {
 	withCluster(t, 1, 3, 4, func(c *cluster) {
 		keys := c.load(100, 3)
@@ -469,7 +471,7 @@ func TestLostValuesAreFetched(t *testing.T) {
 		if n.lacksValue(keys[5]) {
 			t.Error("a lost value that a read reported was not fetched immediately")
 		}
-		time.Sleep(time.Hour + time.Minute) // one scrub period
+		time.Sleep(time.Hour + time.Minute) // long enough for one complete scrub of the disk
 		s := n.x.Stats().Scrub
 		if n.lacksValue(keys[6]) || !n.lacksValue(keys[7]) || s.Values < 100 || s.ValuesRepaired != 2 || s.ValuesLost < 3 || s.Damaged > 0 {
 			t.Errorf("%+v", s)
@@ -604,7 +606,7 @@ func TestRepairOfASelection(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		n := c.nodes[0]
 		in := func(bucket string, i int) kv.Key { return kv.Key{Bucket: bucket, Name: keyAt(i).Name} }
-		for i := range 50 { // some writes update existing keys, and others land in leaves that are empty on the peers
+		for i := range 50 { // some writes update existing keys, and others land in Merkle leaves that are empty on the peers
 			n.write(in("b", i), 3, nil)
 			n.write(in("other", i), 3, nil)
 			c.nodes[1].write(in("other", 100+i), 3, nil)

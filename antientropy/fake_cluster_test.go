@@ -50,7 +50,7 @@ type cluster struct {
 // the fault.
 type faultRates struct {
 	refused, lostRequest, lostReply, busy uint64
-	partial                               uint64 // a pull fails for every second key
+	partial                               uint64 // how often a pull fails in part, for every second key
 }
 
 var (
@@ -89,7 +89,7 @@ func newCluster(t *testing.T, seed uint64, size, partitions int) *cluster {
 	return c
 }
 
-// layoutOf returns a layout whose members are the nodes 1 to size.
+// layoutOf returns a ring layout whose members have the IDs 1 to size.
 func layoutOf(tb testing.TB, version uint64, prev *ring.Layout, partitions, size int) *ring.Layout {
 	tb.Helper()
 	members := make([]ring.Member, size)
@@ -165,8 +165,8 @@ type messagePlan struct {
 	delay, back time.Duration
 }
 
-// planMessage traces a message and chooses its faults and delays. They depend only on the seed, the message,
-// and how often it has been sent.
+// planMessage adds a message to the trace and chooses its faults and delays. They depend only on the seed,
+// the message, and how often it has been sent.
 func (c *cluster) planMessage(from, to kv.NodeID, kind string, body []byte) messagePlan {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -378,8 +378,8 @@ func (c *cluster) sortedTrace() string {
 	return strings.Join(c.trace, "\n")
 }
 
-// divergentKeys describes every replica whose record differs from the merge of all replicas, and every record
-// that is stored on a node that does not own it.
+// divergentKeys returns a description of each inconsistency: a replica whose record differs from the merge of
+// all replicas, or a record on a node that does not own it.
 func (c *cluster) divergentKeys() []string {
 	whole := make(map[kv.Key]kv.Record)
 	for _, n := range c.nodes {
@@ -388,7 +388,7 @@ func (c *cluster) divergentKeys() []string {
 		}
 	}
 	var out []string
-	for k, r := range whole { // the output is sorted below
+	for k, r := range whole { // map order does not matter, because the output is sorted below
 		for _, n := range c.nodes {
 			got := n.get(k)
 			switch {
@@ -435,7 +435,7 @@ func (c *cluster) writeReplicated(k kv.Key, n uint8) {
 	}
 }
 
-// ownersOf returns the n replicas of a key in each active layout, starting with the newest layout.
+// ownersOf returns the n replicas of a key in each active ring layout, starting with the newest layout.
 func (c *cluster) ownersOf(k kv.Key, n uint8) []*node {
 	var out []*node
 	v := c.nodes[0].View()

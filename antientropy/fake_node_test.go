@@ -29,23 +29,24 @@ type node struct {
 	mu           sync.Mutex
 	view         ring.View
 	isolated     bool // the node is partitioned from all other nodes
-	unregistered bool // the node's start has not been registered with its peers
+	unregistered bool // the node has restarted and its peers have not acknowledged that yet
 	starts       uint64
 	session      uint64
 	records      map[kv.Key]kv.Record
-	leaves       map[leafID][]kv.Key // the sorted keys of each leaf
+	leaves       map[leafID][]kv.Key // the sorted keys of each Merkle leaf
 	trees        map[merkle.ID]*merkle.Tree
 	damaged      map[kv.Key]bool
-	valueless    map[kv.Key]bool // keys whose external values are lost
+	valueless    map[kv.Key]bool // keys whose large values, stored outside their records, are lost
 	suspects     map[leafID]bool
-	sources      map[uint16][]kv.NodeID             // replicas still to be merged, per partition
-	expected     map[kv.NodeID]map[kv.Key]kv.Record // the records of every node when this node was wiped
+	sources      map[uint16][]kv.NodeID             // for each partition, the replicas from which this node must still pull it
+	expected     map[kv.NodeID]map[kv.Key]kv.Record // what each node held when this node was wiped; catching up must restore it
 	rebuilt      int
-	capacity     func() (room int, pause time.Duration) // the capacity to report in reply to a repair request
-	pulledKeys   int
-	streamed     int
-	lag          time.Duration // the scheduler lag that peers report to this node
-	fallback     map[kv.Slot]kv.Record
+	// returns the batch size and the pause that this node asks for when told to pull keys
+	capacity   func() (room int, pause time.Duration)
+	pulledKeys int
+	streamed   int
+	lag        time.Duration // the scheduler lag (timer delay) that peers report to this node
+	fallback   map[kv.Slot]kv.Record
 }
 
 func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
@@ -64,7 +65,7 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	return n
 }
 
-// View returns the node's current view of the layouts.
+// View returns the ring layouts that the node currently knows.
 func (n *node) View() ring.View {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -79,7 +80,8 @@ func (n *node) setView(v ring.View) {
 
 func (n *node) partition(k kv.Key) uint16 { return uint16(n.view.Active()[0].Partition(k.Hash())) }
 
-// owns reports whether node id should store a record of key k with the given n_max (replication factor).
+// owns reports whether the node with the given ID should store a record of key k whose replication factor is
+// nmax.
 func owns(v ring.View, k kv.Key, nmax uint8, id kv.NodeID) bool {
 	return slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool {
 		owners := l.Owners(l.Partition(k.Hash()))
@@ -98,7 +100,7 @@ func (n *node) resetStore() {
 	n.session++
 }
 
-// set replaces a record and updates the trees. The caller must hold n.mu.
+// set replaces a record and updates the Merkle trees. The caller must hold n.mu.
 func (n *node) set(k kv.Key, r kv.Record) {
 	before, held := n.records[k]
 	if held && !n.damaged[k] {
@@ -146,7 +148,7 @@ func (n *node) merge(k kv.Key, r kv.Record) {
 		return
 	}
 	if n.damaged[k] {
-		n.set(k, kv.Record{}.Merge(r)) // merging into an empty record drops the sender's local actor
+		n.set(k, kv.Record{}.Merge(r)) // merging into an empty record drops the sender's actor ID, which is local to each replica
 	} else if now := n.records[k]; !now.Covers(r) {
 		n.set(k, now.Merge(r))
 	}
@@ -235,7 +237,7 @@ func (n *node) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
 	return n.records[k], digestOf(k, n.records[k]), nil
 }
 
-// storeFallback stores a fallback record on behalf of the replica target.
+// storeFallback stores a record as a fallback node in a sloppy quorum would, on behalf of the replica target.
 func (n *node) storeFallback(target kv.NodeID, k kv.Key, r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -277,7 +279,7 @@ func (n *node) ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn
 	return nil
 }
 
-// fallbackRecord returns the merge of all fallback records that the node stores for k.
+// fallbackRecord returns the merge of all records for k that the node stores on behalf of other replicas.
 func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -289,9 +291,9 @@ func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 	return r
 }
 
-// corruptRecord makes a record unreadable, or deletes it if lost is set. It does not update the trees.
+// corruptRecord makes a record unreadable, or deletes it if lost is set. It does not update the Merkle trees.
 func (n *node) corruptRecord(k kv.Key, lost bool) {
-	for _, o := range n.c.nodes { // other nodes are not expected to merge the record from this node
+	for _, o := range n.c.nodes { // nodes that catch up from this one can no longer be expected to get this record
 		o.mu.Lock()
 		delete(o.expected[n.id], k)
 		o.mu.Unlock()
@@ -326,7 +328,7 @@ func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	if slices.ContainsFunc(n.leaves[id], func(k kv.Key) bool { return n.damaged[k] }) {
 		return kv.ErrDamaged
 	}
-	for tree, t := range n.trees { // any mismatch gives the same result, so the order does not matter
+	for tree, t := range n.trees { // map order does not matter, because every mismatch returns the same error
 		if tree.Partition == partition && t[leaf] != n.leaf(id, tree.NMax) {
 			return kv.ErrDamaged
 		}
@@ -351,7 +353,8 @@ func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
 	return nil
 }
 
-// CheckValues implements [ValueChecker]. It treats every record as having one external value.
+// CheckValues implements [ValueChecker]. It pretends that every record has one large value that is stored
+// outside it.
 func (n *node) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (int, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -476,7 +479,7 @@ func (n *node) snapshotSources() {
 	n.expected = promised
 }
 
-// setCapacity sets the capacity and the pause that the node reports in reply to repair requests.
+// setCapacity sets the batch size and the pause that the node asks for when a peer tells it to pull keys.
 func (n *node) setCapacity(room func() (keys int, pause time.Duration)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -493,7 +496,7 @@ func (n *node) currentCapacity() (keys int, pause time.Duration) {
 // other replicas.
 func (n *node) wipeDisk() {
 	n.snapshotSources()
-	for _, o := range n.c.nodes { // other nodes are not expected to merge the wiped records
+	for _, o := range n.c.nodes { // nodes that catch up from this one can no longer be expected to get the wiped records
 		o.mu.Lock()
 		delete(o.expected, n.id)
 		o.mu.Unlock()

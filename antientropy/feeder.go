@@ -18,31 +18,32 @@ const (
 	// feedInterval is how long changed keys are collected before they are sent, so that a hot key is pulled
 	// only once per interval.
 	feedInterval = 100 * time.Millisecond
-	// feedKeys limits the keys in one repair request. maxQueuedKeys limits the keys queued for one node.
+	// feedKeys limits the keys that a node is asked to pull in one request. maxQueuedKeys limits the keys
+	// queued for one node.
 	feedKeys      = 512
 	maxQueuedKeys = 16 * feedKeys
 	// feedTimeout limits the duration of one repair request.
 	feedTimeout = 5 * time.Second
 )
 
-// Feeder keeps future replicas up to date during rebalancing. While a layout is only proposed, client writes
-// do not reach its new replicas. The Feeder therefore asks each node that copies a partition from this node,
-// called a follower, to pull the keys that clients write.
+// Feeder keeps future replicas up to date during rebalancing. Until a proposed ring layout becomes active,
+// client writes do not reach the replicas that it adds. The Feeder therefore asks each node that copies a
+// partition from this node, called a follower, to pull the keys that clients write.
 //
-// This is only an optimization that leaves less work for exchanges, which find any key that the Feeder
-// misses. A Feeder is safe for concurrent use.
+// This is only an optimization: anti-entropy exchanges find any key that the Feeder misses. A Feeder is safe
+// for concurrent use.
 type Feeder struct {
-	// View returns the view of the layouts that anti-entropy uses.
+	// View returns the active and proposed ring layouts that anti-entropy uses.
 	View func() ring.View
 	// RequestRepair makes the node "to" pull keys from this node.
 	RequestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error
 
-	active   atomic.Bool // true while there is at least one follower
+	active   atomic.Bool // true while at least one node (a follower) is copying a partition from this one
 	keysSent atomic.Uint64
 	wake     chan struct{}
 
 	mu        sync.Mutex
-	view      uint64 // digest of the view under which the followers were added
+	view      uint64 // digest of the ring layouts that were known when the followers (copying nodes) were added
 	followers map[uint16][]kv.NodeID
 	queues    map[kv.NodeID]keyQueue
 }
@@ -58,11 +59,11 @@ func NewFeeder(view func() ring.View, requestRepair func(ctx context.Context, to
 	return &Feeder{View: view, RequestRepair: requestRepair, wake: make(chan struct{}, 1)}
 }
 
-// KeysSent returns the number of keys that followers were asked to pull.
+// KeysSent returns the number of changed keys that future replicas were asked to pull.
 func (f *Feeder) KeysSent() uint64 { return f.keysSent.Load() }
 
-// AddFollower records that node id has started to copy a partition from this node. It has no effect unless
-// the node gains records of that partition in a proposed layout.
+// AddFollower records that the node with the given ID has started to copy a partition from this node. It has
+// no effect unless a proposed ring layout assigns that node additional records of the partition.
 func (f *Feeder) AddFollower(id kv.NodeID, partition uint16) {
 	v := f.View()
 	if !onlyProposed(v) || !gainsRecords(v, ring.Partition(partition), id) {
@@ -80,8 +81,8 @@ func (f *Feeder) AddFollower(id kv.NodeID, partition uint16) {
 	notify.Set(f.wake)
 }
 
-// NoteChange queues a changed key for the followers of its partition. Without followers it costs one atomic
-// load.
+// NoteChange queues a changed key for the nodes that are copying its partition. If no node is copying, it
+// costs one atomic load.
 func (f *Feeder) NoteChange(partition uint16, key kv.Key) {
 	if !f.active.Load() {
 		return
@@ -102,7 +103,7 @@ func (f *Feeder) NoteChange(partition uint16, key kv.Key) {
 	}
 }
 
-// Run sends the queued keys to the followers until ctx is canceled.
+// Run sends the changed keys to the nodes that are copying their partitions, until ctx is canceled.
 func (f *Feeder) Run(ctx context.Context) {
 	for {
 		select {
@@ -122,8 +123,8 @@ func (f *Feeder) Run(ctx context.Context) {
 	}
 }
 
-// takeQueues removes and returns the queued keys. If the view has changed, it drops all followers and returns
-// false.
+// takeQueues removes and returns the keys queued for each copying node. If the ring layouts have changed, it
+// forgets all those nodes and returns false.
 func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	now := f.View().Digest()
 	f.mu.Lock()
@@ -137,7 +138,8 @@ func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	return all, true
 }
 
-// sendKeys asks node id to pull keys, in batches. It drops the remaining keys after the first error.
+// sendKeys asks the node with the given ID to pull keys, in batches. It drops the remaining keys after the
+// first error.
 func (f *Feeder) sendKeys(ctx context.Context, id kv.NodeID, keys []kv.Key) {
 	for some := range slices.Chunk(keys, feedKeys) {
 		err := withTimeout(ctx, feedTimeout, func(ctx context.Context) error { return f.RequestRepair(ctx, id, some) })

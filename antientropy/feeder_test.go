@@ -53,7 +53,8 @@ func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three rin
 	})
 }
 
-// write reports changes of the keys numbered from to to-1, and waits until the Feeder has sent them.
+// write tells the Feeder that the keys with numbers in [from, to) have changed, and waits until it has sent
+// them.
 func (n *feederHarness) write(partition uint16, from, to int) {
 	for i := from; i < to; i++ {
 		n.NoteChange(partition, kv.Key{Name: strconv.Itoa(i)})
@@ -62,8 +63,9 @@ func (n *feederHarness) write(partition uint16, from, to int) {
 	synctest.Wait()
 }
 
-// TestFeeder checks that a follower receives the changed keys of the partitions that it copies, each at most
-// once per interval. It receives nothing before a layout is proposed, or after the layout is adopted.
+// TestFeeder checks that a joining node receives the changed keys of the partitions that it copies, each at
+// most once per interval. It must receive nothing before its ring layout is proposed, or after that layout
+// becomes active.
 func TestFeeder(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, three ring.View) {
 		n.write(0, 0, 5)
@@ -74,7 +76,7 @@ func TestFeeder(t *testing.T) {
 		}
 		n.now.Store(&proposed)
 		n.AddFollower(3, 0)
-		n.AddFollower(2, 1) // node 2 already owns this partition, so it does not become a follower
+		n.AddFollower(2, 1) // node 2 already owns this partition, so the Feeder must not send it keys
 		n.write(1, 0, 5)
 		n.NoteChange(0, kv.Key{Name: "7"})
 		n.write(0, 7, 9)
@@ -90,8 +92,8 @@ func TestFeeder(t *testing.T) {
 	})
 }
 
-// TestFeederIsBounded checks that the Feeder drops keys when the queue is full or a request fails. Exchanges
-// find those keys later.
+// TestFeederIsBounded checks that the Feeder drops keys when its queue is full or a request fails. Regular
+// anti-entropy finds those keys later.
 func TestFeederIsBounded(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, _ ring.View) {
 		n.now.Store(&proposed)

@@ -13,17 +13,18 @@ import (
 )
 
 const (
-	// mergeAttempts limits how often a partition is merged from one replica if client writes keep the merge
-	// from completing.
+	// mergeAttempts limits the attempts to merge a partition from one replica when client writes keep the
+	// merge from completing.
 	mergeAttempts = 3
 	// mergeTimeout limits how long mergeFromPeer retries a failing replica.
 	mergeTimeout = 30 * time.Second
 )
 
-// MergeFromAll merges the given partitions from all other replicas and from all fallback nodes. When it
-// returns, this node has every write that was acknowledged before the call, except possibly writes stored
-// only on the nodes in missed. missed lists, per partition, the nodes that could not be merged. Partitions
-// that this node does not own are ignored.
+// MergeFromAll merges the given partitions from all other replicas, and from all fallback nodes that hold
+// sloppy-quorum writes. It ignores partitions that this node does not own.
+//
+// The result missed lists, per partition, the nodes from which merging failed. This node then has every write
+// that was acknowledged before the call, except possibly writes stored only on those nodes.
 func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (missed map[uint16][]kv.NodeID, err error) {
 	if !x.Node.Registered() {
 		return nil, ErrUnregistered
@@ -31,8 +32,8 @@ func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (miss
 	partitions = slices.Clone(partitions)
 	slices.Sort(partitions)
 	partitions = slices.Compact(partitions)
-	// Merge from fallback nodes first. A record that they hand off in the meantime is then found on its
-	// replica.
+	// Merge from the fallback nodes before the replicas. If hinted handoff moves a record to its replica in
+	// the meantime, the second step still finds it.
 	missed = x.mergeFallback(ctx, partitions)
 	peers := x.ownerships.forView(x.View()).peers
 	open := make([][]uint16, len(peers))
@@ -56,8 +57,9 @@ func runParallel(n int, fn func(i int)) {
 	running.Wait()
 }
 
-// mergeFromPeer merges the given partitions from one peer, if the two nodes share them. It returns the
-// partitions that it could not merge. It retries if the peer is busy or briefly has a different view.
+// mergeFromPeer merges from one peer those of the given partitions that both nodes own. It returns the
+// partitions that it could not merge. It retries if the peer is busy or briefly disagrees about the ring
+// layouts.
 func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partitions []uint16) []uint16 {
 	for end, attempts := time.Now().Add(mergeTimeout), 0; ; {
 		ownership := x.ownerships.forView(x.View())
@@ -87,9 +89,9 @@ func partitionsOf(shares []sharedPartition) []uint16 {
 	return out
 }
 
-// mergeFallback merges the fallback records of the given partitions from all members. It returns, per
-// partition, the members for which that failed. This step is needed because a sloppy write may exist only on
-// fallback nodes.
+// mergeFallback merges the records of the given partitions that any member holds on behalf of an unreachable
+// replica. A sloppy-quorum write may exist only in such records. It returns, per partition, the members from
+// which merging failed.
 func (x *Exchanger) mergeFallback(ctx context.Context, partitions []uint16) map[uint16][]kv.NodeID {
 	members := x.View().Members()
 	lost := make([][]uint16, len(members))
@@ -103,8 +105,8 @@ func (x *Exchanger) mergeFallback(ctx context.Context, partitions []uint16) map[
 	return missed
 }
 
-// mergeFallbackFrom merges the fallback records that one node stores. It returns the partitions that it could
-// not merge completely.
+// mergeFallbackFrom merges the records that one node holds on behalf of other replicas, from sloppy-quorum
+// writes. It returns the partitions that it could not merge completely.
 func (x *Exchanger) mergeFallbackFrom(ctx context.Context, from kv.NodeID, partitions []uint16) (lost []uint16) {
 	e := &exchange{Exchanger: x, peer: from, catchUp: true}
 	for req := (FallbackRequest{Partitions: partitions}); ; {
@@ -138,7 +140,8 @@ func (e *exchange) requestFallbackPage(ctx context.Context, req FallbackRequest)
 	return reply, err
 }
 
-// filterMissing returns the records in list that this node owns but does not store with the same digest.
+// filterMissing returns the records in list that this node should store, but lacks or has in a different
+// version.
 func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	view := x.View()
 	return slices.DeleteFunc(list, func(k FallbackRecord) bool {
@@ -151,8 +154,8 @@ func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	})
 }
 
-// pullFallback pulls a batch of fallback records. It adds the partition of each record that failed to lost,
-// and returns lost.
+// pullFallback pulls a batch of records that the peer holds on behalf of other replicas. For each record that
+// fails, it adds the partition to the list lost, which it returns.
 func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, lost []uint16) []uint16 {
 	keys := make([]kv.Key, len(group))
 	for i, k := range group {

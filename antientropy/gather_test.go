@@ -16,7 +16,7 @@ func (c *cluster) writeToFallback(k kv.Key, by *node, n uint8) kv.Record {
 	by.storeFallback(owners[0].id, k, r)
 	owners[0].mu.Lock()
 	defer owners[0].mu.Unlock()
-	owners[0].set(k, kv.Record{NMax: n}) // the replica forgets the write
+	owners[0].set(k, kv.Record{NMax: n}) // remove the write from the replica, so that only the fallback node has it
 	return r
 }
 
@@ -59,8 +59,8 @@ func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
 	})
 }
 
-// TestMergeFromAllWaitsForMatchingViews checks that a peer is not reported as missed just because its view
-// differs briefly.
+// TestMergeFromAllWaitsForMatchingViews checks that MergeFromAll retries, and reports no failure, when a peer
+// briefly disagrees about the ring layouts.
 func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		k := keyAt(1)
@@ -83,8 +83,8 @@ func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 	})
 }
 
-// TestFallbackPagination checks that fallback records which do not fit into one reply are returned on later
-// pages.
+// TestFallbackPagination checks that a fallback node lists its records over several pages if they do not fit
+// into one reply.
 func TestFallbackPagination(t *testing.T) {
 	withCluster(t, 1, 5, 8, func(c *cluster) {
 		n := c.nodes[0]

@@ -8,22 +8,22 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Local reads the records that this node stores as a replica, which excludes fallback records. It must be
-// safe for concurrent use, and must not wait for writes.
+// Local reads the records that this node stores as a replica, but not those that it holds for other nodes in
+// a sloppy quorum. It must be safe for concurrent use, and must not wait for writes.
 type Local interface {
-	// Tree returns the Merkle tree over all records of a partition whose n_max is at least the given value.
-	// The tree must be an atomic snapshot. The store has one tree per n_max, and reading those one after
-	// another could miss a record whose n_max grows in between.
+	// Tree returns the Merkle tree over those records of a partition whose replication factor (n_max) is at
+	// least the given value. The tree must be an atomic snapshot. The store has one tree per replication
+	// factor, and reading those one after another could miss a record that moves between them.
 	Tree(partition uint16, least uint8) merkle.Tree
 	// Summary returns the inner node hashes and the record count of the tree that Tree would return. It is
 	// very cheap if the partition has not changed since the last call.
 	Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64)
-	// ScanOutlines calls fn with each readable record in the leaves first to last, and with its digest. Only
-	// NMax and Clock of r need to be set. If fn returns an error, the scan stops and returns an error that
-	// matches it. If damaged records were skipped, the error matches [kv.ErrDamaged].
+	// ScanOutlines calls fn with each readable record, and its digest, in the Merkle leaves [first, last].
+	// Only the fields NMax and Clock of r need to be set. If fn returns an error, the scan stops and returns
+	// an error that matches it. If damaged records were skipped, the error matches [kv.ErrDamaged].
 	ScanOutlines(partition uint16, first, last uint8, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Lookup returns the record of a key and its digest. If the key does not exist, the record is absent. If
-	// the record is unreadable, the error matches [kv.ErrDamaged].
+	// Lookup returns the record of a key and its digest. For a key that does not exist, it returns an empty
+	// record. If the record is unreadable, the error matches [kv.ErrDamaged].
 	Lookup(partition uint16, key kv.Key) (r kv.Record, digest uint64, err error)
 }
 
@@ -38,24 +38,27 @@ type Node interface {
 
 // LeafChecker verifies the local Merkle trees against the stored records.
 type LeafChecker interface {
-	// CheckLeaf reads the records of a leaf and compares them with the trees. It returns [kv.ErrDamaged] if
-	// they do not match or cannot be read. Any other error means that the check could not be made.
+	// CheckLeaf reads the records of a Merkle leaf and compares them with the leaf's stored hashes. It
+	// returns [kv.ErrDamaged] if they do not match or cannot be read. Any other error means that the check
+	// could not be made.
 	CheckLeaf(partition uint16, leaf uint8) error
-	// RebuildLeaf recomputes a leaf of the trees from its readable records. It calls done once, when the
-	// result is stored or has failed.
+	// RebuildLeaf recomputes the hashes of a Merkle leaf from its readable records. It calls done once, when
+	// the hashes are stored or the rebuild has failed.
 	RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
-	// CheckFiles checks the next portion of the storage files and repairs what it can. If it is called once
-	// per second, it reads each file once per the given period. It calls lost for each damaged leaf.
+	// CheckFiles verifies the next portion of the storage files and repairs what it can. The portions are
+	// sized so that one call per second covers all files within the given period. It calls lost for each
+	// damaged Merkle leaf.
 	CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error
 }
 
 // ValueChecker verifies and repairs external values, which are large values stored outside their records. A
 // record holds the length and checksum of each such value.
 type ValueChecker interface {
-	// CheckValues reads the external values of the records in a leaf, and calls lost for each one that is
-	// damaged or missing. It returns the number of values checked.
+	// CheckValues reads the large values that are stored outside the records of a Merkle leaf, and calls lost
+	// for each one that is damaged or missing. It returns the number of values checked.
 	CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (checked int, err error)
-	// PullValue fetches an external value from another node and replaces the local copy. ctx has a deadline.
+	// PullValue fetches a large value, which is stored outside its record, from another node and replaces the
+	// local copy. ctx has a deadline.
 	PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error
 }
 
@@ -63,28 +66,29 @@ type ValueChecker interface {
 // not found here, it may still exist on other replicas. The set does not survive a restart.
 type SuspectLeaves interface {
 	MarkSuspect(partition uint16, leaf uint8)
-	// IsSuspect reports whether a leaf is suspect, no matter which component marked it.
+	// IsSuspect reports whether any component has marked a Merkle leaf as possibly missing records.
 	IsSuspect(partition uint16, leaf uint8) bool
-	// ClearSuspect removes a leaf from the set, after it has been merged from every other replica.
+	// ClearSuspect removes the mark that a Merkle leaf may be missing records. It is called after the leaf
+	// has been merged from every other replica.
 	ClearSuspect(partition uint16, leaf uint8)
 }
 
 // SyncTracker tracks which partitions this node must merge from other replicas to be in sync again after data
 // loss.
 type SyncTracker interface {
-	// Registered reports whether enough peers have recorded this node's current start. Until then, no records
-	// may be merged into the node.
+	// Registered reports whether enough peers have recorded this node's latest restart. Until then, no
+	// records may be merged into the node.
 	Registered() bool
-	// PendingSources returns the owners from which this node must still merge a partition, or nil if the
-	// partition is in sync. epoch is the number of the data loss that the merges make up for.
+	// PendingSources returns the replicas from which this node must still merge a partition after losing
+	// data, or nil if there are none. The result epoch identifies which data loss the merges repair.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
-	// RecordMerge records that everything source had in the partition when the merge began is now durable
-	// here. starts is the start number that source had then, and epoch is the value that PendingSources
-	// returned before the merge.
+	// RecordMerge records that this node has durably stored everything that source had in the partition when
+	// the merge began. The argument starts is the restart counter of source at that time, and epoch is the
+	// value that PendingSources returned before the merge.
 	RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error
 	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
-	// that orders its writes, and the epochs fence off former homes. A new replica, or one with a wiped disk,
-	// does not know them and would accept writes from a former home.
+	// that orders its writes, and each new home takes a higher epoch. Without the epochs, a new or wiped
+	// replica would accept writes from a former home.
 	CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
@@ -95,8 +99,8 @@ type Peers interface {
 	Children(ctx context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error)
 	Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error)
 	Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error)
-	// ListFallback requests a page of the node's fallback records. It returns an error if the node does not
-	// support the request.
+	// ListFallback requests a page of the records that the node holds on behalf of other replicas. It returns
+	// an error if the node does not support the request.
 	ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error)
 	// SchedulerLag returns how late timers fire on the node, or 0 if the node has no clients.
 	SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error)
@@ -109,15 +113,15 @@ type Peers interface {
 // [kv.CodeOverloaded] and a retry delay.
 type Mover interface {
 	// Pull fetches the records of keys from another node and merges them into the local ones. If fallback is
-	// set, that node's fallback records are included. held reports, per key, whether this node now durably
-	// has everything that the other node has.
+	// set, it includes the records that the other node holds on behalf of unreachable replicas. The result
+	// held reports, per key, whether this node now durably has everything that the other node has.
 	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
-	// PullLeaves fetches and merges all records in the given leaves that this node owns. If it succeeds, all
-	// of them are durable here.
+	// PullLeaves fetches and merges all records in the given Merkle leaves of which this node is a replica.
+	// If it succeeds, all of them are durable here.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
-	// RequestRepair makes the node "to" pull keys from the node "from". held has the same meaning as for Pull.
-	// room is the number of keys that the node accepts in the next request. If room is 0, the caller should
-	// wait for pause.
+	// RequestRepair makes the node "to" pull keys from the node "from". The result held reports, per key,
+	// whether the pulling node now has the record durably. The result room is the number of keys that it
+	// accepts in the next request. If that is 0, the caller should first wait for the duration pause.
 	RequestRepair(
 		ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool,
 	) (held []bool, room int, pause time.Duration, err error)
@@ -126,10 +130,11 @@ type Mover interface {
 // FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were
 // unreachable. It must be safe for concurrent use.
 type FallbackStore interface {
-	// FallbackTargets returns the sorted IDs of the replicas for which fallback records may exist. It must
-	// not block.
+	// FallbackTargets returns the sorted IDs of the replicas on whose behalf this node may hold records. It
+	// must not block.
 	FallbackTargets() []kv.NodeID
-	// ScanFallback calls fn for each fallback record of the given replica and partition. The order is stable,
-	// and the scan starts after the key after. Errors are handled as in [Local.ScanOutlines].
+	// ScanFallback calls fn for each record of a partition that this node holds on behalf of the replica
+	// target. The order is stable, and the scan resumes behind the key passed as after. Errors are handled as
+	// in [Local.ScanOutlines].
 	ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

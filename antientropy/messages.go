@@ -8,10 +8,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fence is the header of every comparison request. Two nodes can compare their data only if they agree on the
-// layouts and on the hash function.
+// Fence is the header of every comparison request. It identifies the sender's ring layouts and Merkle hash
+// function. Two nodes can compare their data only if they agree on both.
 type Fence struct {
-	View        uint64 // the sender's [ring.View.Digest]
+	View        uint64 // identifies the ring layouts that the sender knows; see [ring.View.Digest]
 	HashVersion uint8  // the sender's [merkle.HashVersion]
 }
 
@@ -23,14 +23,15 @@ type Fence struct {
 // found by the fourth exchange.
 type Window uint8
 
-// AllBits selects all 64 bits. The windows 1 to 4 select 16 bits each, starting with the lowest.
+// AllBits compares all 64 bits of each Merkle hash. The Window values 1 to 4 compare 16 bits each, starting
+// with the lowest.
 const (
 	AllBits Window = 0
 
 	windowCount = 4
 )
 
-// applyMask returns s with all bits outside the window set to zero.
+// applyMask returns the hashes in s with all bits that w does not select set to zero.
 func (w Window) applyMask(s merkle.Summary) merkle.Summary {
 	if w != AllBits {
 		for i := range s {
@@ -48,7 +49,7 @@ type Refusal uint8
 
 // These values are part of the wire format.
 const (
-	RefusedView         Refusal = 1 // the nodes have different views of the layouts
+	RefusedView         Refusal = 1 // the nodes disagree about the ring layouts
 	RefusedHashVersion  Refusal = 2 // the nodes use different hash versions, so one needs an upgrade
 	RefusedUnregistered Refusal = 3 // the responder has just started and has not ruled out a rollback of its disk
 
@@ -78,48 +79,49 @@ func (r Refusal) Err() error {
 // CompareRequest sends the Merkle roots of partitions that both nodes own, and asks which of them differ.
 type CompareRequest struct {
 	Fence  Fence
-	Window Window // the hash bits to include in the reply
+	Window Window // which bits of each Merkle hash the reply includes
 	Roots  []Root // sorted by partition
 }
 
 // Root is the Merkle root over the records of a partition that both nodes own.
 type Root struct {
 	Partition uint16
-	Node      merkle.Node // zero if there are no such records
+	Node      merkle.Node // zero if the partition has no records that both nodes should store
 }
 
 // CompareReply is the reply to a [CompareRequest].
 type CompareReply struct {
 	Refusal Refusal
-	// Starts is the responder's start number, which grows with every restart. If it changes between two
-	// replies, the second may come from a different disk.
+	// Starts is the responder's restart counter. If it changes between two replies, the responder has
+	// restarted, possibly with different data on its disk.
 	Starts uint64
 	Window Window
-	// Behind lists, in ascending order, the partitions that the responder must still merge from the
-	// requester. The responder will pull them itself, so the requester need not push them.
+	// Behind lists, in ascending order, the partitions in which the responder is catching up and has yet to
+	// pull from the requester. The requester therefore need not send it those records.
 	Behind []uint16
 	// Differ lists the partitions whose roots differ, in ascending order.
 	Differ []PartitionDiff
 }
 
-// PartitionDiff describes the responder's tree of a partition whose root differs.
+// PartitionDiff describes the responder's Merkle tree for a partition whose root hash differs from the
+// requester's.
 type PartitionDiff struct {
 	Partition uint16
 	Count     uint64         // number of records in the tree
-	Inner     merkle.Summary // hashes of the inner nodes below the root, masked by the window
+	Inner     merkle.Summary // hashes of the inner nodes below the root, reduced to the bits that the request's Window selects
 }
 
 // ChildrenRequest requests the leaf hashes below the inner tree nodes that differ.
 type ChildrenRequest struct {
 	Fence  Fence
-	Window Window       // the hash bits to include in the reply
+	Window Window       // which bits of each Merkle hash the reply includes
 	Trees  []InnerNodes // sorted by partition
 }
 
 // InnerNodes selects some of the inner nodes of one partition's Merkle tree.
 type InnerNodes struct {
 	Partition uint16
-	Inner     []uint8 // ascending indexes below [merkle.Fanout]; never empty
+	Inner     []uint8 // indexes of the inner nodes: ascending, less than [merkle.Fanout], and at least one
 }
 
 // ChildrenReply is the reply to a [ChildrenRequest]. It holds the leaf hashes of each requested inner node,
@@ -128,7 +130,7 @@ type ChildrenReply struct {
 	Refusal  Refusal
 	Starts   uint64
 	Window   Window
-	Children []merkle.Summary // masked by the window
+	Children []merkle.Summary // leaf hashes, reduced to the bits that the request's Window selects
 }
 
 // Part identifies a Merkle leaf, or one slice of a leaf that has too many keys for one message. The leaf is
@@ -140,18 +142,21 @@ type Part struct {
 	Index     uint32
 }
 
-// containsKey reports whether k, a key of the part's leaf, belongs to the part. The partition and the leaf
-// use the two ends of the key's hash. The slice uses the middle bits of [kv.Key.Spread], so that the items of
-// one collection spread over all slices.
+// containsKey reports whether k, which must be in the part's Merkle leaf, falls into the part's slice of that
+// leaf. The slice is chosen by the middle bits of [kv.Key.Spread], because the two ends of the key's hash
+// already choose the partition and the leaf. Using Spread distributes the elements of one collection over all
+// slices.
 func (p Part) containsKey(k kv.Key) bool {
 	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }
 
-// KeysRequest sends the record digests of some leaves or leaf slices, and asks which keys differ.
+// KeysRequest sends the digests of the records in some Merkle leaves, or slices of leaves, and asks which
+// keys differ on the responder.
 type KeysRequest struct {
 	Fence Fence
-	// ProbeOnly asks only which of the listed digests the responder has. If it is false, each listing holds
-	// all of the sender's records in that part, and the responder also returns its unlisted records.
+	// ProbeOnly asks only which of the listed digests the responder has. If it is false, each list covers all
+	// of the sender's records in its key range, and the responder also returns its own records that are not
+	// listed.
 	ProbeOnly bool
 	Parts     []Listing
 }
@@ -174,8 +179,8 @@ type KeysReply struct {
 type PartDiff struct {
 	// Unknown holds the ascending indexes of the listed digests that the responder does not have.
 	Unknown []uint32
-	// Extra holds the responder's records whose digests were not listed. It is empty if the request was only
-	// a probe.
+	// Extra holds the responder's records whose digests the requester did not list. It is empty if the
+	// request had ProbeOnly set.
 	Extra []Entry
 	// Truncated is set if Extra is incomplete because the reply was full.
 	Truncated bool
@@ -185,18 +190,19 @@ type PartDiff struct {
 type Entry struct {
 	Key    kv.Key
 	Digest uint64
-	// Clock shows which of two records is newer. It is omitted if it has more than [maxClockActors] actors,
-	// and then both nodes pull the other's record.
+	// Clock is the record's vector clock, which shows which of two replicas is newer. It is omitted if it has
+	// more than [maxClockActors] entries, and then each node pulls the other's record.
 	Clock vclock.Clock
 }
 
 // errBadMessage is wrapped by the errors for messages that a correct node of this version never sends.
 var errBadMessage = errors.New("invalid anti-entropy message")
 
-// SlicesRequest requests the XOR of the record digests in each slice of a large leaf.
+// SlicesRequest asks a peer to split the keys of a large Merkle leaf into slices, and to return the XOR of
+// the record digests in each.
 type SlicesRequest struct {
 	Fence Fence
-	Part  Part // the leaf and the number of slices; Index must be zero
+	Part  Part // the Merkle leaf, and how many slices to split it into; Index must be zero
 }
 
 // SlicesReply is the reply to a [SlicesRequest]. Sums is empty if the peer's release does not support the
@@ -204,7 +210,7 @@ type SlicesRequest struct {
 type SlicesReply struct {
 	Refusal Refusal
 	Starts  uint64
-	Sums    []uint64 // XOR of the record digests in each slice
+	Sums    []uint64 // XOR of the record digests in each slice of the Merkle leaf
 }
 
 // FallbackRequest requests one page of the records that a node stores as a fallback for other replicas.
@@ -220,12 +226,14 @@ type FallbackReply struct {
 	Damaged bool // some records could not be read
 }
 
-// FallbackRecord identifies one version of a fallback record, without its contents.
+// FallbackRecord identifies a record that a node holds on behalf of an unreachable replica. It includes the
+// record's digest, but not its contents.
 type FallbackRecord struct {
 	Slot   kv.Slot
 	NMax   uint8
 	Digest uint64
 }
 
-// sliceIndex returns the index of the slice that contains k, a key of the part's leaf.
+// sliceIndex returns which of the 2^Bits slices of the part's Merkle leaf contains k. The key must belong to
+// that leaf.
 func (p Part) sliceIndex(k kv.Key) uint32 { return uint32(k.Spread()>>8) & (1<<p.Bits - 1) }

@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A record is stored on the first n_max owners of its partition in every active layout, where n_max is its
-// largest replication factor. Two nodes therefore share exactly the records whose n_max is large enough to
-// include the node that comes later in the owner list.
+// A record's n_max is the largest replication factor that it was ever written with. The record is stored on
+// the first n_max owners of its partition in every active ring layout. Two nodes therefore both store it
+// exactly if n_max is large enough to include whichever of them comes later in the owner list.
 
-// ownerRank returns the lowest zero-based position of a node in the partition's owner list across all active
-// layouts. It returns false if the node is not an owner.
+// ownerRank returns a node's zero-based position in the partition's preference list, taking the lowest over
+// all active ring layouts. It returns false if the node is in none of these lists.
 func ownerRank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	first := -1
 	for _, l := range v.Active() {
@@ -25,8 +25,8 @@ func ownerRank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	return first, first >= 0
 }
 
-// gainsRecords reports whether a node must store additional records of a partition under the proposed layout,
-// or under the newest layout if none is proposed.
+// gainsRecords reports whether rebalancing assigns a node additional records of a partition. It checks the
+// proposed ring layout, or the newest one if none is proposed.
 func gainsRecords(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	newest := cmp.Or(v.Proposed(), v.Newest())
 	next := slices.Index(newest.Owners(p), id)
@@ -36,8 +36,8 @@ func gainsRecords(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	})
 }
 
-// minSharedNInView returns the smallest n_max for which both nodes store the records of a partition. They
-// also share all records with a larger n_max. It returns false if the nodes share nothing.
+// minSharedNInView returns the smallest replication factor at which both a and b are replicas of a partition.
+// Both store all records with at least that factor. It returns false if there is no such factor.
 func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, bool) {
 	i, mine := ownerRank(v, p, a)
 	j, theirs := ownerRank(v, p, b)
@@ -47,17 +47,17 @@ func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, boo
 // sharedPartition is a partition that both this node and a peer own.
 type sharedPartition struct {
 	partition uint16
-	minN      uint8 // smallest n_max (replication factor) of the records that both nodes store
+	minN      uint8 // both nodes store the records whose replication factor is at least this
 }
 
 // ownedPartition is a partition that this node owns.
 type ownedPartition struct {
 	partition uint16
-	owners    []kv.NodeID // owners in all active layouts, newest layout first, without duplicates
+	owners    []kv.NodeID // the partition's replicas in all active ring layouts, newest layout first, without duplicates
 }
 
-// ownershipMap lists the partitions that one node owns under a view, and the peers that it shares them with.
-// It is immutable.
+// ownershipMap lists the partitions of which one node is a replica under a given set of ring layouts, and the
+// peers that also replicate them. It is immutable.
 type ownershipMap struct {
 	self   kv.NodeID
 	digest uint64
@@ -108,8 +108,8 @@ func (t *ownershipMap) sharedWith(id kv.NodeID) []sharedPartition {
 	return nil
 }
 
-// minSharedN returns the smallest n_max of the records that this node shares with a peer in a partition. It
-// returns false if they do not share the partition.
+// minSharedN returns the smallest replication factor at which both this node and a peer are replicas of a
+// partition. It returns false if there is no such factor.
 func (t *ownershipMap) minSharedN(id kv.NodeID, partition uint16) (uint8, bool) {
 	shares := t.sharedWith(id)
 	i, ok := findShare(shares, partition)
@@ -132,7 +132,7 @@ func (t *ownershipMap) ownersOf(partition uint16) []kv.NodeID {
 	return t.owned[i].owners
 }
 
-// ownershipCache caches the ownership map of the most recently used view.
+// ownershipCache caches the ownershipMap for the most recently used ring layouts.
 type ownershipCache struct {
 	self kv.NodeID
 	last atomic.Pointer[ownershipMap]

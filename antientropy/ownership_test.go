@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// drawView draws a view with one or two active layouts of up to eight nodes.
+// drawView generates a random view with one or two active ring layouts of up to eight nodes.
 func drawView(t *rapid.T) ring.View {
 	var v ring.View
 	var prev *ring.Layout
@@ -33,8 +33,8 @@ func drawView(t *rapid.T) ring.View {
 	return v
 }
 
-// ownsPartition is the reference definition of ownership. It reports whether id is among the first nmax
-// owners of p in any active layout.
+// ownsPartition is a simple reference implementation of ownership. It reports whether id is among the first
+// nmax replicas of p in any active ring layout.
 func ownsPartition(v ring.View, p ring.Partition, nmax int, id kv.NodeID) bool {
 	return slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool {
 		owners := l.Owners(p)
@@ -42,8 +42,8 @@ func ownsPartition(v ring.View, p ring.Partition, nmax int, id kv.NodeID) bool {
 	})
 }
 
-// TestSharesAreWhatBothOwn compares an ownershipMap with the reference definition, for every partition, peer
-// and n_max.
+// TestSharesAreWhatBothOwn checks that an ownershipMap agrees with ownsPartition on which records two nodes
+// both store, for every partition, peer and replication factor.
 func TestSharesAreWhatBothOwn(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v := drawView(t)
@@ -66,7 +66,7 @@ func TestSharesAreWhatBothOwn(t *testing.T) {
 	})
 }
 
-// TestSharesAreMutual checks that both sides of an exchange compute the same shared partitions.
+// TestSharesAreMutual checks that any two nodes agree on which partitions they both replicate.
 func TestSharesAreMutual(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v := drawView(t)

@@ -20,12 +20,12 @@ type Selection struct {
 // Progress reports the progress of a manual repair.
 type Progress struct {
 	Peer kv.NodeID // the peer of the latest exchange
-	// Done and Total count pairs of partition and peer. Total grows when partitions are compared a second
-	// time.
+	// Done and Total count the finished and the planned comparisons, each of one partition with one peer.
+	// Total grows when partitions are compared a second time.
 	Done, Total int
-	Differ      uint64 // number of keys that differed
+	Differ      uint64 // number of keys whose records differed between replicas
 	Repaired    uint64 // number of differing keys that are now equal
-	Streamed    uint64 // number of records streamed as whole leaves
+	Streamed    uint64 // number of records fetched in bulk, as whole Merkle leaves
 }
 
 // ErrNothingSelected is returned by [Exchanger.Repair] if this node shares none of the selected partitions
@@ -84,7 +84,7 @@ func (x *Exchanger) Repair(ctx context.Context, sel Selection, progress func(Pro
 		return ErrNothingSelected
 	}
 	r.runRound(ctx, list, 1)
-	r.failed = nil // the second round retries the failures of the first
+	r.failed = nil // forget the errors of the first pass, because the second pass retries those partitions
 	r.runRound(ctx, r.changedShares(list), AllBits)
 	if len(r.failed) > 0 {
 		return &RepairError{r.failed}
@@ -100,11 +100,11 @@ type manualRepair struct {
 	bucket    string
 	progress  func(Progress)
 	status    Progress
-	changed   []uint16    // partitions that differed or were not finished, in ascending order
+	changed   []uint16    // partitions that differed from a peer's or whose repair did not finish, in ascending order
 	failed    []PeerError // at most one error per peer
 }
 
-// selectShares returns the shared partitions that sel selects, grouped by peer.
+// selectShares returns, for each peer, the partitions that sel selects among those that both nodes replicate.
 func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
 	var out []peerShares
 	for _, n := range ownership.peers {
@@ -121,7 +121,7 @@ func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
 	return out
 }
 
-// changedShares returns list, reduced to the partitions that differed with at least one peer.
+// changedShares filters list, keeping only the partitions in which this node differed from at least one peer.
 func (r *manualRepair) changedShares(list []peerShares) []peerShares {
 	var out []peerShares
 	for _, n := range list {
@@ -147,7 +147,8 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
 	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
 	err := r.runExchange(ctx, e)
-	// The roots differed, so compare again even if the 16-bit window showed no difference below them.
+	// Compare every partition with differing Merkle roots again in the second pass. The first pass compares
+	// only 16 bits of the lower hashes, and may have missed the difference.
 	for _, p := range e.differed {
 		r.changed = insertSorted(r.changed, p)
 	}
@@ -171,7 +172,8 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 	r.progress(r.status)
 }
 
-// recordFailure adds failed partitions to the count for peer. It keeps only the first error of each peer.
+// recordFailure adds to the number of partitions whose repair with peer has failed. It keeps only the first
+// error of each peer.
 func (r *manualRepair) recordFailure(peer kv.NodeID, partitions int, err error) {
 	if last := len(r.failed) - 1; last >= 0 && r.failed[last].Peer == peer {
 		r.failed[last].Partitions += partitions

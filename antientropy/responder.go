@@ -22,12 +22,12 @@ type ResponderConfig struct {
 	Local    Local
 	Fallback FallbackStore
 	Tracker  SyncTracker
-	// Starts returns this node's start number, which grows with every restart.
+	// Starts returns this node's restart counter, by which peers detect a restart during an exchange.
 	Starts func() uint64
 	// NeedsMerge reports whether rebalancing still requires this node to merge a partition from the given
 	// replica. See [Exchanger.NeedsMerge].
 	NeedsMerge func(digest uint64, partition uint16, from kv.NodeID) bool
-	// ScheduleCheck is called for each leaf in which damage is found. It must not block. See
+	// ScheduleCheck is called for each Merkle leaf in which a damaged record is found. It must not block. See
 	// [Exchanger.ScheduleCheck].
 	ScheduleCheck func(partition uint16, leaf uint8)
 }
@@ -45,8 +45,8 @@ func NewResponder(c ResponderConfig) *Responder {
 	return &Responder{ResponderConfig: c, ownerships: ownershipCache{self: c.Self}}
 }
 
-// checkFence returns the current ownership map if this node can serve a request with fence f. Otherwise it
-// returns the reason for refusing.
+// checkFence checks that this node can serve a request with the header f, which names the sender's ring
+// layouts and hash version. It returns the current ownership map, or the reason for refusing.
 func (r *Responder) checkFence(f Fence) (*ownershipMap, Refusal) {
 	v := r.View()
 	switch {
@@ -121,7 +121,8 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	for i, l := range req.Parts {
 		least, ok := ownership.minSharedN(from, l.Part.Partition)
 		if req.ProbeOnly {
-			// A former replica also probes before it drops its records, and it shares nothing with this node.
+			// Search all local records. The sender may be a former replica, which no longer shares the
+			// partition but checks that this node has its records before it drops them.
 			least = 0
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)
@@ -132,7 +133,8 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	var failed error
 	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
-			r.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf) // the readable records of the leaf are still compared
+			// queue the damaged leaf for repair, but still compare its readable records
+			r.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf)
 			err = nil
 		}
 		failed = cmp.Or(failed, err)
@@ -144,9 +146,9 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	return reply, nil
 }
 
-// diffPart compares the local entries of a part with the requester's listing. bytesLeft is the space left in
-// the reply, and is reduced by each entry that is added. If probeOnly is set, unlisted entries are not
-// returned.
+// diffPart compares the local records of one key range with the digests that the requester listed. Each entry
+// added to the reply reduces bytesLeft, the space left in it. If probeOnly is set, local records that were
+// not listed are not returned.
 func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff {
 	var c PartDiff
 	found := make([]bool, len(l.Digests))
@@ -172,7 +174,8 @@ func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff 
 	return c
 }
 
-// Slices returns the XOR of the record digests in each slice of the requested leaf.
+// Slices splits the keys of the requested Merkle leaf into slices, and returns the XOR of the record digests
+// in each.
 func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, error) {
 	ownership, refusal := r.checkFence(req.Fence)
 	reply := SlicesReply{Refusal: refusal, Starts: r.Starts()}
@@ -185,7 +188,7 @@ func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, erro
 	}
 	var err error
 	if reply.Sums, err = sumSlices(r.Local, req.Part, least); err != nil {
-		r.ScheduleCheck(req.Part.Partition, req.Part.Leaf) // the readable records are still compared
+		r.ScheduleCheck(req.Part.Partition, req.Part.Leaf) // queue the damaged leaf for repair, but still compare its readable records
 	}
 	return reply, nil
 }

@@ -11,40 +11,44 @@ import (
 )
 
 const (
-	// shortRound is the longest merge round after which a proposed layout may be adopted. The new replicas
-	// then lack only the writes made during that round.
+	// shortRound decides when a new replica has caught up: if one pass (round) over its partitions takes at
+	// most this long, the proposed ring layout may become active. The replica then lacks only the writes made
+	// during that pass.
 	shortRound = 3 * time.Second
-	// roundInterval is the pause between merge rounds once this node is ready for a proposed layout.
+	// roundInterval is the pause between a new replica's passes over its partitions, once it has caught up
+	// and waits for the proposed ring layout to become active.
 	roundInterval = 5 * time.Second
-	// gentlePeriod is how long the final merge round stays throttled after a layout is adopted. All replicas
-	// start that round at the same time, which clients would otherwise notice.
+	// gentlePeriod is how long the final merge of all partitions stays throttled after a new ring layout
+	// becomes active. All replicas start that merge at the same time, which clients would otherwise notice.
 	gentlePeriod = 4 * time.Second
 )
 
-// mergeRounds tracks the merges that a layout change requires of this node.
+// mergeRounds tracks the partitions that this node must merge from other replicas during rebalancing.
 //
-// While a layout is only proposed, client writes do not reach its new replicas. The node then merges each
-// partition that it gains from one existing replica, in repeated rounds. Once the layout is active, the node
-// runs one final round, in which it merges every partition that it owns from every other replica.
+// While a ring layout is only proposed, client writes do not reach its new replicas. The node then merges
+// each partition that it gains from one existing replica, in repeated passes called rounds. Once the layout
+// is active, the node runs one final round, in which it merges every partition that it owns from every other
+// replica.
 //
-// Merges made under one view do not count under another. mergeRounds is safe for concurrent use.
+// Progress is reset whenever the known layouts change. mergeRounds is safe for concurrent use.
 type mergeRounds struct {
 	mu       sync.Mutex
 	digest   uint64
-	proposed bool // a layout is proposed, and only one layout is active
+	proposed bool // a new ring layout is proposed, and only one layout is active
 	owned    int
-	pending  map[uint16][]kv.NodeID // replicas still to be merged in this round, per partition
-	gained   map[uint16]bool        // partitions that this node gains in the proposed layout
-	// newOwners holds the replicas that the newest layout adds, for each partition that this node already
-	// owned.
+	pending  map[uint16][]kv.NodeID // for each partition, the replicas from which it must still be pulled in the current pass
+	gained   map[uint16]bool        // partitions of which the proposed ring layout assigns this node additional records
+	// newOwners holds the replicas that the newest ring layout adds, for each partition that this node
+	// already owned.
 	newOwners    map[uint16][]kv.NodeID
-	began        time.Time     // start of the current round, or of the next one if nothing is pending
-	lastDuration time.Duration // duration of the previous round; 0 if there was none
+	began        time.Time     // start of the current pass over the partitions, or of the next one if nothing is pending
+	lastDuration time.Duration // duration of the previous pass over the partitions; 0 if there was none
 	synced       bool
 }
 
-// updateView starts a new round if the view has changed, or if the next round for a proposed layout is due.
-// ownership must be derived from v.
+// updateView starts a new round, which is a pass over all partitions to merge. It does so if the ring layouts
+// have changed, or if a layout is proposed and its next round is due. The argument ownership must be derived
+// from v.
 func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershipMap) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -57,7 +61,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
 	if len(v.Active()) == 1 {
-		r.synced = true // no layout change is in progress
+		r.synced = true // no rebalancing is in progress, so there is nothing to merge
 		return
 	}
 	for _, o := range ownership.owned {
@@ -78,11 +82,12 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	r.finishIfDone(now)
 }
 
-// onlyProposed reports whether v consists of one active layout and one proposed layout.
+// onlyProposed reports whether v consists of one active and one proposed ring layout.
 func onlyProposed(v ring.View) bool { return v.Proposed() != nil && len(v.Active()) == 2 }
 
-// recordMerge records that a partition was merged completely from source, while both nodes used the view with
-// the given digest. It returns the duration of the round so far, and whether this merge completed the round.
+// recordMerge records that a partition was merged completely from source, under the ring layouts that digest
+// identifies. It returns how long the current round (pass over all partitions) has taken, and whether this
+// merge completed it.
 func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16, source kv.NodeID) (took time.Duration, roundDone bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -98,9 +103,9 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	return took, len(r.pending) == 0
 }
 
-// finishIfDone completes the round if no merge is pending. For a proposed layout, the node is ready after a
-// short round. A busy node never has one, so it is also ready once the rounds stop halving in length. The
-// caller must hold mu.
+// finishIfDone ends the current round (pass over all partitions) if no merge is pending. For a proposed ring
+// layout, the node has caught up if the round took at most shortRound. A busy node may never be that fast, so
+// it is also enough that the round took more than half as long as the previous one. The caller must hold mu.
 func (r *mergeRounds) finishIfDone(now time.Time) {
 	if len(r.pending) > 0 {
 		return
@@ -113,16 +118,18 @@ func (r *mergeRounds) finishIfDone(now time.Time) {
 	}
 }
 
-// pendingSources returns the replicas from which a partition must still be merged in this round.
+// pendingSources returns the replicas from which a partition must still be merged in the current rebalancing
+// pass.
 func (r *mergeRounds) pendingSources(partition uint16) []kv.NodeID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.pending[partition])
 }
 
-// mustHurry reports whether merging must run without pauses. That is the case in two situations. After the
-// initial copy, the node must catch up faster than clients write. And once several layouts have been active
-// for gentlePeriod, the change should finish soon, because requests need a quorum in each layout.
+// mustHurry reports whether rebalancing must merge partitions without pauses. That is the case in two
+// situations. After the initial copy, the node must catch up faster than clients write. And once several ring
+// layouts have been active for gentlePeriod, rebalancing should finish soon, because requests need a quorum
+// in each layout.
 func (r *mergeRounds) mustHurry(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -132,8 +139,8 @@ func (r *mergeRounds) mustHurry(now time.Time) bool {
 	return len(r.pending) > 0 && now.Sub(r.began) > gentlePeriod
 }
 
-// blocksRetirement reports whether several layouts are active, and the older ones cannot retire until this
-// node has finished its merges.
+// blocksRetirement reports whether several ring layouts are active, and the older ones must stay in use until
+// this node has merged all its partitions.
 func (r *mergeRounds) blocksRetirement() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -149,26 +156,26 @@ func (r *mergeRounds) isNewOwner(partition uint16, owner kv.NodeID) bool {
 	return slices.Contains(r.newOwners[partition], owner)
 }
 
-// needsMerge reports whether a partition must still be merged from the given replica, in this round or a
-// later one.
+// needsMerge reports whether rebalancing still requires this node to merge a partition from the given
+// replica, now or in a later pass.
 func (r *mergeRounds) needsMerge(digest uint64, partition uint16, from kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.digest == digest && (r.gained[partition] || slices.Contains(r.pending[partition], from))
 }
 
-// MergeStatus reports this node's progress with the merges that a layout change requires.
+// MergeStatus reports this node's progress in merging partitions from other replicas during rebalancing.
 type MergeStatus struct {
-	// Synced is true once all required merges are done. For a proposed layout, it means that the last round
-	// left this node only slightly behind.
+	// Synced is true once this node has merged all partitions that rebalancing requires. While the new ring
+	// layout is only proposed, it means that the node lacks only the most recent writes.
 	Synced bool
 	// Behind is the number of partitions with pending merges. Partitions is the number of partitions that
 	// this node owns.
 	Behind, Partitions int
 }
 
-// MergeStatus returns the merge progress under the view with the given digest. If this node uses a different
-// view, the result shows no progress.
+// MergeStatus returns this node's rebalancing progress for the ring layouts that digest identifies. If the
+// node uses different layouts, the result shows no progress.
 func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 	r := &x.rounds
 	r.mu.Lock()
@@ -183,11 +190,11 @@ func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 	return c
 }
 
-// NeedsMerge reports whether the view with the given digest still requires this node to merge a partition
-// from the given replica.
+// NeedsMerge reports whether rebalancing still requires this node to merge a partition from the given
+// replica. The digest identifies the ring layouts to which the question applies.
 func (x *Exchanger) NeedsMerge(digest uint64, partition uint16, from kv.NodeID) bool {
 	return x.rounds.needsMerge(digest, partition, from)
 }
 
-// Wake makes the Exchanger plan its work again immediately. Call it when the view has changed.
+// Wake makes the Exchanger plan its work again immediately. Call it when the ring layouts have changed.
 func (x *Exchanger) Wake() { notify.Set(x.wake) }

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// nextLayout returns a layout with the given number of members that succeeds all layouts in v.
+// nextLayout returns a ring layout that is newer than all layouts in v and has the given number of members.
 func nextLayout(t *testing.T, v ring.View, members int) *ring.Layout {
 	t.Helper()
 	next, err := v.Succeed(layoutOf(t, 1, nil, v.Partitions(), members).Members())
@@ -135,9 +135,9 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 	}
 }
 
-// TestSyncedIsTrue lets nodes learn of a new layout one by one. Until a node learns of it, the node accepts
-// writes that reach no other replica. A node that reports Synced must have every record that any replica had
-// when that replica learned of the layout.
+// TestSyncedIsTrue checks that a node reports Synced only if it has every record that any replica had when
+// that replica learned of a new ring layout. The nodes learn of the layout one by one, and until then each
+// accepts writes that reach no other replica.
 func TestSyncedIsTrue(t *testing.T) {
 	for seed := range trials.Of(60) {
 		r := rand.New(rand.NewPCG(seed, 1))
@@ -178,8 +178,8 @@ func TestSyncedIsTrue(t *testing.T) {
 	}
 }
 
-// checkSynced verifies that each node which reports Synced has its share of the records in held. It returns
-// the number of such nodes.
+// checkSynced verifies that each node which reports Synced stores all the records in held of which it is a
+// replica. It returns the number of such nodes.
 func (c *cluster) checkSynced(seed uint64, v ring.View, held map[kv.NodeID]map[kv.Key]kv.Record) (synced int) {
 	for _, n := range c.nodes {
 		if !n.x.MergeStatus(v.Digest()).Synced {

@@ -10,10 +10,10 @@ import (
 )
 
 const (
-	// maxScanGap is the number of unwanted records that a scan may read between two wanted leaves. Starting a
-	// new scan costs about as much.
+	// maxScanGap is the number of unwanted records that a scan may read to get from one wanted Merkle leaf to
+	// the next. Starting a new scan costs about as much.
 	maxScanGap = 16
-	// maxScanRecords limits the records that one scan over several leaves reads.
+	// maxScanRecords limits the number of records that one scan over several Merkle leaves reads.
 	maxScanRecords = 4096
 	// yieldEvery is the number of records read, or trees compared, between calls to runtime.Gosched. A client
 	// request passes between goroutines about ten times, and could otherwise wait behind a whole scan each
@@ -21,8 +21,9 @@ const (
 	yieldEvery = 32
 )
 
-// scanRanges calls fn with the local entries of each key range, in order. A non-nil err means that the
-// entries are incomplete. Leaves that are close together are read by a single scan.
+// scanRanges calls fn with the keys and digests of the local records in each key range, in order. If fn
+// receives an error, those entries are incomplete. Merkle leaves that are close together are read by a single
+// scan.
 func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err error)) {
 	for i := 0; i < len(list); {
 		n := 1
@@ -70,8 +71,8 @@ func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 	return held, err
 }
 
-// countAdjacent returns how many of the leading key ranges one scan should read. They are either ascending
-// leaves of one partition with few records between them, or slices of one leaf.
+// countAdjacent returns how many key ranges from the start of list one scan should read. They are either
+// ascending Merkle leaves of one partition with few records between them, or slices of one leaf.
 func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	if list[0].part.Bits > 0 {
 		return countAdjacentSlices(list)
@@ -94,7 +95,8 @@ func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	return n
 }
 
-// countAdjacentSlices returns how many of the leading key ranges are ascending slices of the same leaf.
+// countAdjacentSlices returns how many key ranges from the start of list are slices of the same Merkle leaf,
+// in ascending order.
 func countAdjacentSlices(list []keyRange) int {
 	n := 1
 	for ; n < len(list); n++ {
@@ -106,7 +108,7 @@ func countAdjacentSlices(list []keyRange) int {
 	return n
 }
 
-// sumSlices returns the XOR of the record digests in each slice of a leaf.
+// sumSlices splits the keys of a Merkle leaf into slices, and returns the XOR of the record digests in each.
 func sumSlices(local Local, part Part, least uint8) ([]uint64, error) {
 	out := make([]uint64, 1<<part.Bits)
 	read := 0

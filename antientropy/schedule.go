@@ -19,8 +19,8 @@ type schedule struct {
 	ownership  *ownershipMap
 	peers      []*peerPlan // in the same order as ownership.peers
 	suspects   []*suspectLeaf
-	running    int // number of regular tasks in progress
-	catchingUp int // number of catch-up tasks in progress
+	running    int // number of routine anti-entropy tasks in progress
+	catchingUp int // number of tasks in progress that fetch missing data, after data loss or for rebalancing
 }
 
 // peerPlan is the scheduling state for one peer.
@@ -28,18 +28,18 @@ type peerPlan struct {
 	peerShares
 
 	connected bool
-	// Regular and catch-up exchanges are tracked separately. Regular exchanges yield to client requests and
-	// can take long on a busy node, and catching up must not wait for them.
+	// Routine exchanges and those that catch up on missing data are tracked separately. Routine exchanges
+	// yield to client requests and can take long on a busy node, and catching up must not wait for them.
 	regular, catchUp backoffState
 
-	due       time.Time // when all shared partitions are next exchanged
-	marks     []uint16  // partitions to exchange immediately, in ascending order
+	due       time.Time // time of the next periodic exchange of all partitions that both nodes replicate
+	marks     []uint16  // partitions in which the peer has missed writes, to be repaired immediately; in ascending order
 	recheck   []uint16  // partitions to compare again at recheckAt, in ascending order
 	recheckAt time.Time
-	rechecks  int // number of consecutive rechecks
-	exchanges int // number of regular tasks so far; selects the hash window
-	// random is the jitter state. Each peer has its own, so that the order of events across peers does not
-	// affect it.
+	rechecks  int // how many times in a row repaired or unfinished partitions were compared again
+	exchanges int // number of routine tasks so far; selects which 16 bits of the Merkle hashes to compare
+	// random is the state of the random generator for jitter. Each peer has its own, so that the order of
+	// events across peers does not affect it.
 	random uint64
 }
 
@@ -47,8 +47,8 @@ type peerPlan struct {
 type backoffState struct {
 	running   bool
 	failures  int       // number of consecutive failures
-	waits     int       // number of consecutive waits for the peer to copy from this node first
-	notBefore time.Time // earliest start of the next exchange after a failure or a wait
+	waits     int       // how many times in a row this node has waited for the peer to copy from it first
+	notBefore time.Time // earliest start of the next exchange, after a failure or after letting the peer copy first
 }
 
 func (p *backoffState) isReady(now time.Time) bool { return !now.Before(p.notBefore) }
@@ -57,7 +57,7 @@ func (p *backoffState) isReady(now time.Time) bool { return !now.Before(p.notBef
 // first.
 func (p *backoffState) isWaitingForPeer(now time.Time) bool { return p.waits > 0 && !p.isReady(now) }
 
-// resetBackoff clears all failures and waits, so that the next exchange may start immediately.
+// resetBackoff resets the backoff counters, so that the next exchange with the peer may start immediately.
 func (p *backoffState) resetBackoff(now time.Time) { p.failures, p.waits, p.notBefore = 0, 0, now }
 
 // addJitter returns a random duration between 75% and 125% of d.
@@ -70,15 +70,16 @@ func (p *peerPlan) addJitter(d time.Duration) time.Duration {
 	return d - d/4 + time.Duration(x%uint64(d/2+1))
 }
 
-// suspectLeaf is a local Merkle leaf that has lost records. from lists the replicas from which it must still
-// be merged.
+// suspectLeaf is a local Merkle leaf that has lost records. Its field from lists the replicas from which it
+// must still be merged.
 type suspectLeaf struct {
 	partition uint16
 	leaf      uint8
 	from      []kv.NodeID
 }
 
-// updateOwnership adapts the schedule to a new ownership map. It reports whether the map has changed.
+// updateOwnership adapts the schedule to the partitions and peers in ownership. It reports whether they have
+// changed.
 func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool {
 	if s.ownership != nil && s.ownership.digest == ownership.digest {
 		return false
@@ -123,14 +124,15 @@ func (s *schedule) markDivergent(id kv.NodeID, partitions []uint16) {
 	}
 }
 
-// addSuspect schedules a merge of the leaf from every other replica.
+// addSuspect schedules the repair of a Merkle leaf that has lost records, by merging it from every other
+// replica.
 func (s *schedule) addSuspect(self kv.NodeID, partition uint16, leaf uint8) {
 	from := slices.DeleteFunc(slices.Clone(s.ownership.ownersOf(partition)), func(id kv.NodeID) bool { return id == self })
 	s.suspects = append(s.suspects, &suspectLeaf{partition, leaf, from})
 }
 
-// takeRepairedSuspects removes the suspect entries that have been merged from all replicas. It returns their
-// leaves, except those for which another entry is still pending.
+// takeRepairedSuspects removes and returns the damaged Merkle leaves that have now been merged from all other
+// replicas. It does not return a leaf that was reported again and still awaits that second repair.
 func (s *schedule) takeRepairedSuspects() []leafID {
 	var over []leafID
 	s.suspects = slices.DeleteFunc(s.suspects, func(d *suspectLeaf) bool {
@@ -144,8 +146,8 @@ func (s *schedule) takeRepairedSuspects() []leafID {
 	})
 }
 
-// nextTasks returns the tasks to start now, most urgent first. sources returns the replicas from which a
-// partition must still be merged.
+// nextTasks returns the tasks to start now, most urgent first. The function sources returns the replicas from
+// which this node must still merge a partition.
 func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sources func(ownedPartition) []kv.NodeID) []task {
 	for _, p := range s.peers {
 		p.setConnected(now, connected(p.id), s.shortInterval)
@@ -157,7 +159,7 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	})
 	tasks, catchingUp := s.catchUpTasks(now, byUrgency, wanted)
 	if catchingUp {
-		return tasks // regular exchanges would transfer the same records as the catch-up
+		return tasks // start no routine exchanges: they would transfer the same records as the running catch-up
 	}
 	for _, p := range byUrgency {
 		if s.running >= s.parallel {
@@ -175,8 +177,9 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	return tasks
 }
 
-// catchUpTasks returns the catch-up tasks to start now. inProgress reports whether a peer is supplying
-// missing data without failures, or will do so after it has copied from this node.
+// catchUpTasks returns the tasks to start now that fetch this node's missing data. The result inProgress
+// reports whether any peer is supplying that data without failures, or will do so after it has copied from
+// this node.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]
@@ -205,8 +208,8 @@ func (p *peerPlan) resetBackoff(now time.Time) {
 	p.catchUp.resetBackoff(now)
 }
 
-// priorityRank returns the peer's priority, where lower is more urgent. Catch-up sources come first, then
-// peers with partitions that are known to differ.
+// priorityRank returns the peer's priority, where lower is more urgent. Peers that have data which this node
+// is missing come first, then peers that are known to have missed writes.
 func (p *peerPlan) priorityRank(wanted map[kv.NodeID][]sharedPartition) int {
 	switch {
 	case len(wanted[p.id]) > 0:
@@ -217,9 +220,9 @@ func (p *peerPlan) priorityRank(wanted map[kv.NodeID][]sharedPartition) int {
 	return 2
 }
 
-// assignSources returns the partitions that this node must catch up on, grouped by the peer to pull them
-// from. Each partition gets one source at a time: the first pending replica that is reachable and not backing
-// off.
+// assignSources returns the partitions in which this node is missing data, grouped by the peer to pull them
+// from. Each partition is pulled from one peer at a time: the first replica that has yet to be merged, is
+// reachable, and is not in backoff.
 func (s *schedule) assignSources(now time.Time, sources func(ownedPartition) []kv.NodeID) map[kv.NodeID][]sharedPartition {
 	wanted := make(map[kv.NodeID][]sharedPartition) // never iterated, so map order cannot affect the schedule
 	for _, h := range s.ownership.owned {
@@ -243,7 +246,7 @@ func (s *schedule) assignSources(now time.Time, sources func(ownedPartition) []k
 	return wanted
 }
 
-// taskFor returns the regular task that is due with a peer, if there is one.
+// taskFor returns the routine anti-entropy task that is due with a peer, if there is one.
 func (s *schedule) taskFor(now time.Time, p *peerPlan) (task, bool) {
 	t := task{peer: p.id, ownership: s.ownership}
 	switch {
@@ -305,7 +308,8 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 	p.regular.running = false
 	unsettled := o.partitionsWith(resultRepaired, resultUnfinished)
 	switch {
-	case o.ownership.digest != s.ownership.digest: // the view has changed, and updateOwnership has scheduled a full exchange
+	// the ring layouts have changed, and updateOwnership has already scheduled an exchange of all partitions
+	case o.ownership.digest != s.ownership.digest:
 	case o.err != nil:
 		p.regular.backOff(now, p.addJitter, s)
 		for _, m := range unsettled {
@@ -319,14 +323,14 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 	}
 }
 
-// finishCatchUp updates the backoff state with the outcome of a catch-up task.
+// finishCatchUp updates the backoff state for a peer after a task that pulled missing data from it.
 func (p *peerPlan) finishCatchUp(now time.Time, s *schedule, o outcome) {
 	switch {
-	case o.ownership.digest != s.ownership.digest: // the view has changed, so the next task may start immediately
-	case errors.Is(o.err, ErrView): // the two nodes will agree on the view shortly
+	case o.ownership.digest != s.ownership.digest: // the ring layouts have changed, so the next task may start immediately
+	case errors.Is(o.err, ErrView): // the two nodes disagree about the ring layouts, which lasts only briefly
 		p.catchUp.notBefore = now.Add(p.addJitter(s.shortInterval / 4))
 	case o.err != nil || len(o.partitionsWith(resultUnfinished)) > 0:
-		p.catchUp.backOff(now, p.addJitter, s) // the unfinished partitions are assigned to sources again
+		p.catchUp.backOff(now, p.addJitter, s) // back off; the unfinished partitions may then be pulled from another replica
 	default:
 		p.catchUp.failures = 0
 		if len(o.partitionsWith(resultSkipped)) == 0 {
@@ -403,20 +407,20 @@ func appendMissing(list, more []kv.NodeID) []kv.NodeID {
 // task describes the partitions to exchange with one peer. It runs as one or more exchanges.
 type task struct {
 	peer          kv.NodeID
-	ownership     *ownershipMap // the ownership map from which shares was taken
+	ownership     *ownershipMap // the ownership map from which the task's partitions were chosen
 	shares        []sharedPartition
-	catchUp       bool           // only pull from the peer; see exchange.catchUp
-	knownToDiffer bool           // the tree roots of all partitions in shares are known to differ
+	catchUp       bool           // only pull records from the peer, and send it none; see exchange.catchUp
+	knownToDiffer bool           // the Merkle roots of all the task's partitions are known to differ from the peer's
 	isRecheck     bool           // the task verifies an earlier repair
-	window        Window         // the hash bits to compare
-	suspects      []*suspectLeaf // suspect leaves that this task merges from the peer
+	window        Window         // which bits of the Merkle hashes to compare
+	suspects      []*suspectLeaf // Merkle leaves that have lost records, which this task repairs from the peer
 }
 
-// outcome is the result of a task.
+// outcome is a finished task, with its error and its result for each partition.
 type outcome struct {
 	task
 
-	results []syncResult // one result per element of shares
+	results []syncResult // the result for each partition in shares
 	err     error
 }
 
@@ -426,7 +430,8 @@ func (o outcome) shareIndex(partition uint16) int {
 	return i
 }
 
-// sortOrder gives simultaneous outcomes for the same peer a deterministic order, with catch-up first.
+// sortOrder orders tasks with the same peer that finish at the same time, so that they are processed
+// deterministically. Catch-up tasks come first.
 func (o outcome) sortOrder() int {
 	if o.catchUp {
 		return 0

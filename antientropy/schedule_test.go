@@ -36,8 +36,8 @@ func (p *scheduleHarness) after(d time.Duration) []task {
 	return p.nextTasks(p.now, connected, func(h ownedPartition) []kv.NodeID { return p.sources[h.partition] })
 }
 
-// runUntilIdle advances the clock and completes all tasks without differences, until nothing is due before
-// the next cycle.
+// runUntilIdle advances the clock and finishes every task as if the replicas were equal, until only the next
+// periodic exchanges are scheduled.
 func (p *scheduleHarness) runUntilIdle() {
 	for range 4 {
 		p.finishAll(p.after(time.Second), resultEqual, nil)
@@ -90,7 +90,7 @@ func TestScheduleVisitsEveryPeerOnceACycle(t *testing.T) {
 		}
 		p.finishAll(tasks, resultEqual, nil)
 	}
-	for id := kv.NodeID(2); id <= 3; id++ { // each peer is due every 22.5 to 37.5 s
+	for id := kv.NodeID(2); id <= 3; id++ { // an exchange with each peer is due every 22.5 to 37.5 s
 		if met[id] < 16 || met[id] > 26 {
 			t.Errorf("%d exchanges with %v in ten minutes", met[id], id)
 		}
@@ -162,7 +162,7 @@ func TestScheduleRechecksRepairedPartitions(t *testing.T) {
 		t.Errorf("rechecked partitions: %v", got)
 	}
 	rounds := 1
-	for range 2 * 20 { // every recheck finds another difference
+	for range 2 * 20 { // every follow-up comparison finds another difference to repair
 		p.finishAll(tasks, resultRepaired, nil)
 		tasks = p.after(500 * time.Millisecond)
 		rounds += len(tasks)
@@ -210,9 +210,9 @@ func TestCatchUpWaitsForNoOtherExchange(t *testing.T) {
 	p.expectPeers(p.after(time.Minute), "while that merge is running")
 }
 
-// TestPeerThatComesFirstIsAwaited checks that a peer which copies from this node first is retried soon, and
-// then less and less often. No regular exchange starts in the meantime, because the differing records are
-// already being transferred.
+// TestPeerThatComesFirstIsAwaited covers a catch-up that must wait because the peer copies from this node
+// first. The catch-up must be retried soon, and then less and less often. No routine exchange may start in
+// the meantime, because the differing records are already being transferred.
 func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 	p := newScheduleHarness(t)
 	p.runUntilIdle()
@@ -266,7 +266,7 @@ func TestScheduleOfSuspectLeaves(t *testing.T) {
 	if !tasks[0].catchUp || len(tasks[0].suspects) != 1 {
 		t.Errorf("%+v", tasks[0])
 	}
-	p.addSuspect(1, 4, 201) // the running task started earlier, so it does not count for this leaf
+	p.addSuspect(1, 4, 201) // the running task started before this damage was found, so it must not count as repairing it
 	p.finishAll(tasks, resultEqual, nil)
 	if over := p.takeRepairedSuspects(); len(over) > 0 {
 		t.Errorf("cleared after merging one of two replicas: %v", over)
@@ -310,7 +310,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 	if !p.updateOwnership(p.now, newOwnershipMap(viewOf(t, two), 1)) || p.updateOwnership(p.now, p.ownership) {
 		t.Error("updateOwnership must report a change exactly once")
 	}
-	p.finishAll(tasks, resultEqual, nil) // one of these tasks is with a node that has left
+	p.finishAll(tasks, resultEqual, nil) // one of these tasks has a peer that has left the cluster
 	p.markDivergent(3, []uint16{1})
 	for range 5 {
 		tasks = p.after(time.Second)

@@ -16,24 +16,26 @@ import (
 
 // Timing and limits of the scrub.
 const (
-	scrubTick        = time.Second // how often the scrub checks the leaves that are due
-	minCheckInterval = time.Minute // minimum time between two requested checks of the same leaf
-	maxQueuedChecks  = 1 << 12     // further requests are dropped, and left to the periodic scrub
+	scrubTick        = time.Second // how often the scrub wakes up to verify the next Merkle leaves
+	minCheckInterval = time.Minute // minimum time between two checks of the same Merkle leaf through ScheduleCheck
+	maxQueuedChecks  = 1 << 12     // maximum Merkle leaves queued for a check; any more are left to the periodic scrub
 )
 
-// leafID identifies a Merkle leaf of a partition, across the partition's trees for all replication factors.
+// leafID identifies a Merkle leaf of a partition. A partition has one tree per replication factor, and the ID
+// refers to that leaf in all of them.
 type leafID struct {
 	partition uint16
 	leaf      uint8
 }
 
-// scrubber holds the leaves that must be checked ahead of the periodic scrub.
+// scrubber holds the Merkle leaves in which damage was reported, which are checked without waiting for the
+// periodic scrub.
 type scrubber struct {
 	wake chan struct{} // signals that a leaf was queued
 
 	mu      sync.Mutex
 	queue   []leafID             // leaves waiting for a check, in arrival order and without duplicates
-	checked map[leafID]time.Time // when each leaf was checked on request, within the last minute
+	checked map[leafID]time.Time // time of each leaf's last requested check; kept for one minute
 }
 
 // ScheduleCheck queues a leaf for a prompt check, because one of its records or external values could not be
@@ -93,14 +95,16 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 	}
 }
 
-// scrubWalk tracks the position of the periodic scrub. It performs no I/O.
+// scrubWalk tracks how far the periodic scrub has progressed through the local Merkle leaves. It performs no
+// I/O.
 type scrubWalk struct {
 	began  time.Time
 	period time.Duration
-	done   int // number of leaves checked in the current period
+	done   int // number of Merkle leaves checked in the current pass over the disk
 }
 
-// dueLeaves returns the leaves that have become due since the last call, and advances the walk past them.
+// dueLeaves returns the Merkle leaves that the periodic scrub should check now to stay on schedule, and
+// advances past them.
 func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID {
 	all := len(holdings) * merkle.Leaves
 	share := float64(now.Sub(w.began)) / float64(w.period)
@@ -115,9 +119,12 @@ func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID
 	return out
 }
 
-// checkLeaf verifies one leaf. A damaged leaf is marked as suspect, rebuilt, and scheduled for repair. An
-// intact leaf that is already suspect is also scheduled for repair, because a new write may have replaced the
-// damaged record without restoring its contents. For any other leaf, checkLeaf verifies the external values.
+// checkLeaf verifies the records of one Merkle leaf. If the leaf is damaged, it marks it as suspect (possibly
+// missing records), rebuilds its hashes, and schedules a repair from the other replicas.
+//
+// An intact leaf that is already suspect is also scheduled for repair, because a new write may have replaced
+// the damaged record without restoring its contents. For any other leaf, checkLeaf verifies the large values
+// that are stored outside the records.
 func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	if ctx.Err() != nil {
 		return
@@ -159,15 +166,16 @@ func (x *Exchanger) rebuildLeaf(ctx context.Context, id leafID) error {
 	}
 }
 
-// lostValue identifies an external value that is damaged or missing on the local disk.
+// lostValue identifies a large value, stored outside its record, that is damaged or missing on the local
+// disk.
 type lostValue struct {
 	key     kv.Key
 	version kv.Version
 }
 
-// checkValues verifies the external values of a leaf, and fetches lost values from other replicas. Merkle
-// trees do not cover these values, so a record can be equal everywhere and still lack its value here. If a
-// value cannot be fetched, the leaf is queued for another check.
+// checkValues verifies the large values that are stored outside the records of a Merkle leaf, and fetches
+// lost ones from other replicas. Merkle trees do not cover these values, so a record can be equal everywhere
+// and still lack its value here. If a value cannot be fetched, the leaf is queued for another check.
 func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	var lost []lostValue
 	checked, err := x.Node.CheckValues(id.partition, id.leaf, func(k kv.Key, v kv.Version) { lost = append(lost, lostValue{k, v}) })

@@ -15,14 +15,15 @@ type Stats struct {
 	// KeysDiffer counts the keys that differed, excluding writes in flight. KeysRepaired counts how many of
 	// those keys were made equal on both nodes.
 	KeysDiffer, KeysRepaired uint64
-	// StreamedRecords and StreamedBytes count the data that was pulled as whole leaves.
+	// StreamedRecords and StreamedBytes count the data that was pulled in bulk, as whole Merkle leaves.
 	StreamedRecords, StreamedBytes uint64
 	// ComparedBytes is the total size of comparison requests and replies. It does not include transferred
 	// records.
 	ComparedBytes uint64
-	// OldestClean is the oldest time at which a partition was last found equal with a peer, over all pairs of
-	// partition and peer. A pair that was never found equal counts from when this node began to track it.
-	// OldestClean is zero if this node shares no partition.
+	// OldestClean shows how far anti-entropy is behind: every partition has been found equal with each of its
+	// other replicas at or after this time. If that has never happened for a partition and peer, the time at
+	// which this node began to track them counts instead. OldestClean is zero if this node shares no
+	// partition.
 	OldestClean time.Time
 	// CatchUp reports the progress of catching up after data loss or during rebalancing.
 	CatchUp CatchUp
@@ -33,8 +34,8 @@ type Stats struct {
 // Done equals Partitions.
 type CatchUp struct {
 	Partitions int // number of partitions that this node owns
-	Done       int // number of owned partitions with no pending merge
-	// Records and Bytes count the data that catch-up exchanges have streamed since the node started.
+	Done       int // number of owned partitions that need no more data from other replicas
+	// Records and Bytes count the data fetched in bulk for catching up since the node started.
 	Records, Bytes uint64
 }
 
@@ -42,8 +43,8 @@ type CatchUp struct {
 type ScrubStats struct {
 	Leaves  uint64 // number of Merkle leaves checked
 	Damaged uint64 // number of checks that found a damaged leaf
-	// Values counts the external values checked, ValuesLost those that were damaged or missing, and
-	// ValuesRepaired those that were fetched from another replica.
+	// Values counts the checked values that are stored outside their records. ValuesLost counts those that
+	// were damaged or missing, and ValuesRepaired those that were then fetched from another replica.
 	Values, ValuesLost, ValuesRepaired uint64
 }
 
@@ -60,7 +61,8 @@ type peerPartition struct {
 	partition uint16
 }
 
-// addExchange adds the counters of a finished or failed exchange that started at began.
+// addExchange adds the counters of a finished or failed exchange to the totals. The argument began is its
+// start time.
 func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,9 +81,10 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 		case v == resultUnfinished:
 			s.Postponed++
 			continue
-		case v == resultEqual && !e.catchUp: // a catch-up exchange does not check whether the peer lacks records
+		case v == resultEqual && !e.catchUp: // catching up only pulls, so it does not show that the peer has all local records
 			s.Clean++
-			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() { // the partition is still shared
+			// skip a partition that the two nodes no longer both replicate
+			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() {
 				c.clean[p] = began
 			}
 		}
@@ -113,8 +116,8 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.stats.Scrub.ValuesRepaired += uint64(repaired)
 }
 
-// updateOwnership stops tracking the pairs of peer and partition that are not in ownership, and starts
-// tracking the new pairs at now.
+// updateOwnership adjusts the combinations of peer and partition for which the last successful comparison is
+// tracked. It drops those that are not in ownership, and adds new ones with the given time.
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

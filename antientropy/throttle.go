@@ -7,43 +7,45 @@ import (
 	"time"
 )
 
-// speed is one throttle level for catch-up work.
+// speed is one setting of the throttle, which limits how fast a node copies missing data from its peers.
 type speed struct {
 	concurrency int     // maximum number of concurrent batches
 	rest        float64 // pause after each batch, as a multiple of the batch's duration
 }
 
-// speeds lists the throttle levels from slowest to fastest. Even the slowest makes progress, so copying
-// finishes however busy the nodes are. The lower levels run one batch at a time, because client latency
-// depends mainly on how many goroutines compete for the processors.
+// speeds lists the throttle levels for copying data, from slowest to fastest. Even the slowest makes
+// progress, so copying finishes however busy the nodes are. The lower levels run one batch at a time, because
+// client latency depends mainly on how many goroutines compete for the processors.
 var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.MaxInt, 0}}
 
 const (
 	fullSpeed  = len(speeds) - 1
-	firstSpeed = 1 // the level to start at when clients first appear
-	// hurriedSpeed is the lowest level used while [mergeRounds.mustHurry] is true.
+	firstSpeed = 1 // index into speeds at which throttling starts when client requests first appear
+	// hurriedSpeed is the slowest level in speeds that is used while rebalancing must not pause. See
+	// [mergeRounds.mustHurry].
 	hurriedSpeed = 2
-	// busyStreams limits the concurrent exchanges with one peer while there are clients.
+	// busyStreams limits the concurrent exchanges with one peer while client requests are being served.
 	busyStreams = 2
-	// The throttle slows down if the scheduler lag exceeds highLag, and speeds up if it stays below lowLag.
+	// Copying slows down if the scheduler lag (how late timers fire) exceeds highLag, and speeds up if it
+	// stays below lowLag.
 	highLag, lowLag = 1200 * time.Microsecond, 800 * time.Microsecond
-	// speedInterval is the minimum time between two adjustments of the speed.
+	// speedInterval is the minimum time between two adjustments of the copying speed.
 	speedInterval = 250 * time.Millisecond
-	// maxRest limits the pause after a slow batch.
+	// maxRest limits the pause after a batch of records, which otherwise grows with the batch's duration.
 	maxRest = time.Second
 )
 
-// regulator chooses the throttle level from the scheduler lag, a proxy for client latency. It performs no
-// I/O.
+// regulator chooses the copying speed from the scheduler lag (how late timers fire), which is a proxy for
+// client latency. It performs no I/O.
 type regulator struct {
 	speed   int
 	clients bool
-	since   time.Time     // when the current level was chosen
-	maxLag  time.Duration // highest lag observed at the current level
+	since   time.Time     // when the current copying speed was chosen
+	maxLag  time.Duration // highest scheduler lag observed at the current copying speed
 }
 
-// observeLag records a sample of the scheduler lag, and adjusts the speed if an adjustment is due. A lag of 0
-// means that there are no clients.
+// observeLag records a sample of the scheduler lag (how late timers fire), and adjusts the copying speed if
+// an adjustment is due. A lag of 0 means that there are no clients.
 func (r *regulator) observeLag(now time.Time, lag time.Duration) {
 	r.maxLag = max(r.maxLag, lag)
 	switch {
@@ -67,8 +69,8 @@ func (r *regulator) setSpeed(now time.Time, speed int) {
 	r.speed, r.since, r.maxLag = min(max(speed, 0), fullSpeed), now, 0
 }
 
-// throttle limits the concurrency of catch-up batches and inserts pauses between them. It is safe for
-// concurrent use.
+// throttle protects client latency while a node copies missing data. It limits how many batches of records
+// are in progress, and inserts pauses between them. It is safe for concurrent use.
 type throttle struct {
 	mu        sync.Mutex
 	regulator regulator
@@ -87,16 +89,17 @@ func (t *throttle) observeLag(now time.Time, lag time.Duration) {
 	t.regulator.observeLag(now, lag)
 }
 
-// isResting reports whether the current level pauses between batches. Batches should then be small.
+// isResting reports whether copying is currently throttled so much that it pauses between batches. Batches
+// should then be small.
 func (t *throttle) isResting() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return speeds[t.regulator.speed].rest > 0
 }
 
-// streamLimit returns how many exchanges with one peer should run concurrently, up to most. While there are
-// clients, batches mostly run one at a time, so a few large exchanges are better: they wait for fewer round
-// trips.
+// streamLimit returns how many exchanges with one peer should run concurrently, at most the given number.
+// While there are clients, the throttle mostly admits one batch at a time. A few large exchanges are then
+// faster than many small ones, because they need fewer round trips.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -106,8 +109,8 @@ func (t *throttle) streamLimit(most int) int {
 	return most
 }
 
-// run waits until the throttle admits another batch, and then calls work. It uses the level minSpeed if the
-// current level is slower.
+// run waits until the throttle admits another batch of copying, and then calls work. The argument minSpeed is
+// the slowest level in speeds that may apply to this batch.
 func (t *throttle) run(ctx context.Context, minSpeed int, work func() error) error {
 	for {
 		wait, ended := t.tryAcquire(time.Now(), minSpeed)

@@ -17,11 +17,11 @@ const (
 	maxPause              = 2 * time.Second
 	maxBusyReplies        = 8  // consecutive busy replies before an exchange gives up
 	transferTimeoutFactor = 6  // a call that transfers records may take this many times [Config.Timeout]
-	maxYieldPauses        = 20 // pauses of firstPause before a call is made although the store is busy
-	firstPushKeys         = 64 // keys in the first repair request, before the peer has reported its capacity
+	maxYieldPauses        = 20 // maximum number of pauses for a busy local store; the call then proceeds anyway
+	firstPushKeys         = 64 // number of keys that a peer is first asked to pull, before it has reported how many it accepts
 )
 
-// errBusy aborts an exchange if the peer keeps rejecting repair requests.
+// errBusy aborts an exchange if the peer keeps replying that it is too busy to pull records.
 var errBusy = errors.New("the peer is busy")
 
 // repairBothWays merges the differing keys in both directions: it pulls the peer's records, and then asks the
@@ -49,7 +49,7 @@ func (e *exchange) repairLocal(ctx context.Context, list []keyDiff) error {
 		return err
 	}
 	for i := range list {
-		list[i].pushed = true // a catch-up exchange does not have to push
+		list[i].pushed = true // catching up only pulls, so treat the local record as already sent
 	}
 	e.recordResults(list)
 	return nil
@@ -68,8 +68,8 @@ func (e *exchange) recordResults(list []keyDiff) {
 	}
 }
 
-// pullRecords pulls the peer's records for the keys that want selects. It marks a key as pulled if the pull
-// succeeded or was not needed.
+// pullRecords pulls the peer's records for the keys for which want returns true. It marks a key as pulled if
+// the pull succeeded or was not needed.
 func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(keyDiff) bool) error {
 	for i := range list {
 		list[i].pulled = !want(list[i])
@@ -218,8 +218,8 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 	}
 }
 
-// yieldToClients waits for up to a second while clients keep the local store busy. A catch-up exchange does
-// not wait: its own streams keep the store busy, and the capacity of the store paces them.
+// yieldToClients waits for up to a second while clients keep the local store busy. It does not wait while the
+// node catches up on missing data, because the copying itself then keeps the store busy, and is paced by it.
 func (e *exchange) yieldToClients(ctx context.Context) error {
 	for i := 0; i < maxYieldPauses && !e.catchUp && e.StoreBusy(); i++ {
 		if err := deadline.Sleep(ctx, firstPause); err != nil {
@@ -229,7 +229,8 @@ func (e *exchange) yieldToClients(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// runThrottled calls work. In a catch-up exchange, it first waits until the throttle allows it.
+// runThrottled calls work. If the node is catching up on missing data, it first waits until the throttle
+// allows another batch.
 func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	if !e.catchUp {
 		return work()
@@ -241,8 +242,8 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	return e.throttle.run(ctx, minSpeed, work)
 }
 
-// batchLimit returns the number of records for the next batch. That is most, or a smaller number while the
-// throttle pauses between batches.
+// batchLimit returns the number of records for the next batch. That is the argument most, or a smaller number
+// while the throttle pauses between batches.
 func (e *exchange) batchLimit(most int) int {
 	if e.catchUp && e.throttle.isResting() {
 		return throttledRecords
@@ -266,8 +267,8 @@ func busyDelay(err error) (time.Duration, bool) {
 	return kvErr.RetryAfter, true
 }
 
-// backoffDelay returns how long to wait after the given number of consecutive busy replies. asked is the
-// delay that the last reply requested.
+// backoffDelay returns how long to wait after the given number of consecutive busy replies. The argument
+// asked is the delay that the last reply requested.
 func backoffDelay(busyReplies int, asked time.Duration) time.Duration {
 	return min(max(asked, firstPause<<(busyReplies-1)), maxPause)
 }

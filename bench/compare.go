@@ -20,12 +20,13 @@ type System struct {
 	Setting string // human-readable description of the configuration
 	// Missing, if set, says why the system is unavailable and how to install it. The system is then skipped.
 	Missing string
-	// Variants are measured one after another on the same processes.
+	// Variants are the ways of using the system, such as with or without synced writes. They are measured one
+	// after another on the same processes.
 	Variants []Variant
 	// Start starts the system's processes on the named data set, and keeps any data from earlier starts. The
 	// name is valid as a directory name.
 	Start func(ctx context.Context, store string) (Instance, error)
-	// Tokens makes writes carry context tokens.
+	// Tokens makes each write carry the causal context token from the last reply for its key.
 	Tokens bool
 }
 
@@ -34,14 +35,15 @@ type Variant struct {
 	Name string // for example "starling async"
 	// Sync means that every acknowledged write is synced to disk.
 	Sync bool
-	// WritesOnly skips read-only workloads, whose results would equal those of another variant.
+	// WritesOnly skips the read-only workloads for this variant, because another variant of the system serves
+	// reads in the same way.
 	WritesOnly bool
 }
 
 // Instance is a running system.
 type Instance interface {
-	// Dial returns the function that connects to the system in the given variant. If preload is true, writes
-	// on those connections overwrite any existing value.
+	// Dial returns the function that opens connections configured for the variant v. If preload is true, the
+	// connections are for filling the store, and their writes overwrite any existing value.
 	Dial(v Variant, preload bool) Dial
 	PIDs() []int
 	// Stop stops the processes and waits for them to exit.
@@ -56,16 +58,18 @@ type Row struct {
 	Connections int      `json:"connections"`
 }
 
-// Value sizes in bytes. Each size has its own data set, so that the two do not compete for the same caches.
+// Value sizes in bytes. Each size has its own data set, so that small and large values do not compete for the
+// same caches.
 const (
 	smallValue = 100
 	largeValue = 1 << 10
 )
 
-// Rows returns the workloads of a comparison. The first four use the given number of connections.
+// Rows returns the workloads that a comparison runs on every system. The first four use the given number of
+// connections.
 func Rows(connections int) []Row {
 	named := func(name string) Workload {
-		w, _ := ParseWorkload(name) // the name is a built-in one
+		w, _ := ParseWorkload(name) // cannot fail for the name of a built-in workload
 		return w
 	}
 	mixed := named("mix")
@@ -88,19 +92,19 @@ type Comparison struct {
 	Keys, LargeKeys  int64 // number of keys with small values, and with large values
 	KeySize          int
 	Overwrites       int
-	Settle           time.Duration // unmeasured load after each start, before the first row
-	WarmUp, Duration time.Duration // unmeasured and measured time for each row
+	Settle           time.Duration // duration of the unmeasured load that warms the caches after each start of a system
+	WarmUp, Duration time.Duration // for each workload, how long it runs before and during the measurement
 	Seed             uint64
 
 	Log     func(text string)                                       // reports progress
-	Preload func(ctx context.Context, what string, p Preload) error // runs p and shows its progress
-	// Save is called after each round with the results so far, because a full comparison takes hours. An
-	// error ends the comparison.
+	Preload func(ctx context.Context, what string, p Preload) error // fills a store by running p, and shows the progress
+	// Save is called with the results so far each time all systems have been measured once, because a full
+	// comparison takes hours. An error ends the comparison.
 	Save func(*Report) error
 }
 
-// Compare measures all systems in every round. A system that fails is skipped from then on while the others
-// continue, so Compare returns a report even together with an error.
+// Compare measures all systems in turn, for the configured number of rounds. A system that fails is skipped
+// from then on while the others continue, so Compare can return both a report and an error.
 func Compare(ctx context.Context, c Comparison) (*Report, error) {
 	var report *Report
 	measured := make(map[string]*cell)
@@ -128,23 +132,23 @@ func Compare(ctx context.Context, c Comparison) (*Report, error) {
 	return report, cmp.Or(errors.Join(slices.Collect(maps.Values(failed))...), ctx.Err())
 }
 
-// cell collects the results of all rounds for one variant and one workload.
+// cell collects the results of the repeated measurements of one system variant under one workload.
 type cell struct {
 	results   []Result
 	histogram *hdr.Histogram
 }
 
-// measurement is the run of one system in one round.
+// measurement holds the state for measuring one system once, under all workloads.
 type measurement struct {
 	*Comparison
 
 	system System
 	round  int
 	cells  map[string]*cell
-	tokens map[string]*Tokens // context tokens by system and data set
+	tokens map[string]*Tokens // the keys' causal context tokens, by system and data set
 }
 
-// run measures the rows of each data set in turn.
+// run measures the system under all workloads, one data set (value size) at a time.
 func (m *measurement) run(ctx context.Context) error {
 	for _, size := range []int{smallValue, largeValue} {
 		rows := slices.DeleteFunc(slices.Clone(m.Rows), func(r Row) bool { return r.ValueSize != size })
@@ -163,9 +167,9 @@ func (m *measurement) run(ctx context.Context) error {
 	return nil
 }
 
-// withInstance starts the system on the data set for a value size, calls do, and stops the system. Restarting
-// between the preload and the measurement removes the preload's side effects: etcd, for example, copies a
-// buffer for each read that is as large as its biggest batch of writes.
+// withInstance starts the system on the data set for a value size, calls do, and stops the system. A system
+// is thus restarted between filling it and measuring it, which removes side effects of the filling. For
+// example, each etcd read copies a buffer as large as the biggest earlier batch of writes.
 func (m *measurement) withInstance(ctx context.Context, size int, do func(Instance) error) (err error) {
 	in, err := m.system.Start(ctx, fmt.Sprintf("values-%d", size))
 	if err != nil {
@@ -175,7 +179,7 @@ func (m *measurement) withInstance(ctx context.Context, size int, do func(Instan
 	return do(in)
 }
 
-// runRows measures every variant of an instance under the given rows.
+// runRows measures every variant of a running system under the given workloads.
 func (m *measurement) runRows(ctx context.Context, in Instance, rows []Row) error {
 	if err := m.warmCaches(ctx, in, rows[0]); err != nil {
 		return fmt.Errorf("settle: %w", err)
@@ -229,7 +233,7 @@ func (m *measurement) warmCaches(ctx context.Context, in Instance, row Row) erro
 	return err
 }
 
-// loadConfig returns the load for one row on one variant.
+// loadConfig returns the configuration for running one workload on one variant of a system.
 func (m *measurement) loadConfig(in Instance, v Variant, row Row) Config {
 	return Config{
 		Workload: row.Workload, Keys: m.keyCount(row.ValueSize), Set: DefaultSet, KeySize: m.KeySize, ValueSize: row.ValueSize,

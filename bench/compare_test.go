@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// fakeSystem returns a system whose requests take the given time, or twice as long in the sync variant.
+// fakeSystem returns a system whose requests take the given time, or twice as long in its variant with synced
+// writes.
 func fakeSystem(name string, latency time.Duration, events *[]string) System {
 	return System{
 		Name: name, Version: "1", Setting: "fake", Tokens: name == Starling,
@@ -93,7 +94,7 @@ func TestCompare(t *testing.T) {
 	})
 }
 
-// The failure of one system is reported, and the other systems complete all rounds.
+// If one system fails, Compare reports the failure and still measures the other systems in all rounds.
 func TestCompareFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string
@@ -115,7 +116,7 @@ func TestCompareFails(t *testing.T) {
 	})
 }
 
-// The results are saved after each round, and an error from saving ends the comparison.
+// Compare saves its results after each round of measurements, and stops if saving fails.
 func TestCompareSavesEachRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string
@@ -137,7 +138,7 @@ func TestCompareSavesEachRound(t *testing.T) {
 	})
 }
 
-// Large values have their own data set, and a data set that no row uses is not created.
+// Large values get their own data set, and a data set that no workload uses is not created.
 func TestCompareLargeValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string

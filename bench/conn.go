@@ -17,15 +17,15 @@ type Conn interface {
 	Close() error
 }
 
-// Dial opens connection i of a run. It must return soon after ctx is done.
+// Dial opens the i-th connection of a benchmark run. It must return soon after ctx is done.
 type Dial func(ctx context.Context, i int) (Conn, error)
 
 // Reply is a system's response to a request.
 type Reply struct {
 	Found    bool   // whether a read found a value
-	Siblings int    // number of concurrent values; a write must have seen all to replace them
-	Token    []byte // context token or nil; valid until the connection's next call
-	Value    []byte // body of an HTTP read; valid as long as Token
+	Siblings int    // number of concurrent values that the key has
+	Token    []byte // causal context token, or nil; valid until the next call on the connection
+	Value    []byte // response body of an HTTP read; valid until the next call on the connection
 }
 
 // StatusError is an error response from the server. The connection remains usable.

@@ -17,8 +17,8 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// HTTP configures connections to Starling's HTTP API. The skeleton and the echo server implement a subset of
-// that API.
+// HTTP configures connections to Starling's HTTP API. The benchmark's two reference servers (package
+// skeleton) implement a subset of that API.
 type HTTP struct {
 	Endpoints []string // http://host:port or https://host:port; connections are assigned round-robin
 	// Roots holds the CAs that are trusted for HTTPS. The default is the system's roots.
@@ -30,7 +30,7 @@ type HTTP struct {
 	// writes.
 	Query, WriteQuery url.Values
 	Timeout           time.Duration // timeout of one request
-	// WriteID, if set, returns the ID for the next write.
+	// WriteID, if set, returns the ID for the next write, by which the cluster recognizes a retry.
 	WriteID func() string
 }
 
@@ -45,7 +45,7 @@ const (
 	maxResponse  = 64 << 20
 )
 
-// Dial opens connection i. It is a [Dial] function.
+// Dial opens the i-th connection of a benchmark run. It is a [Dial] function.
 func (h *HTTP) Dial(ctx context.Context, i int) (Conn, error) {
 	c, err := h.openConn(ctx, i)
 	if err != nil {
@@ -181,8 +181,8 @@ func (c *httpConn) roundTrip() (status int, err error) {
 	return c.response.StatusCode(), nil
 }
 
-// extendDeadline moves the deadline forward only occasionally, because that resets a timer. A request thus
-// gets between one and two times its timeout.
+// extendDeadline moves the connection's deadline forward, but not for every request, because that would reset
+// a timer each time. A request thus times out after between one and two times the configured timeout.
 func (c *httpConn) extendDeadline() error {
 	now := time.Now()
 	if c.deadline.Sub(now) > c.Timeout {
@@ -195,7 +195,7 @@ func (c *httpConn) extendDeadline() error {
 func (c *httpConn) buildReply(found bool) Reply {
 	a := Reply{Found: found, Siblings: 1, Token: c.response.Header.Peek(headerContext), Value: c.response.Body()}
 	if s := c.response.Header.Peek(headerSiblings); len(s) > 0 {
-		a.Siblings, _ = strconv.Atoi(string(s)) // Starling always sends a number
+		a.Siblings, _ = strconv.Atoi(string(s)) // cannot fail, because Starling always sends a number in this header
 	}
 	return a
 }
@@ -213,7 +213,7 @@ func errorCode(body []byte) string {
 	var doc struct {
 		Code string `json:"code"`
 	}
-	_ = json.Unmarshal(body, &doc) // not every server sends a JSON error
+	_ = json.Unmarshal(body, &doc) // ignore a body that is not JSON, which some servers send with errors
 	return doc.Code
 }
 
@@ -257,7 +257,8 @@ func (c *routedConn) Close() error {
 	return errors.Join(errs...)
 }
 
-// Typed is like [HTTP], but turns each key of the load into a request for a counter, set, hash or sorted set.
+// Typed is like [HTTP], but its requests access counters, sets, hashes or sorted sets instead of plain
+// values.
 type Typed struct {
 	HTTP
 
@@ -265,7 +266,7 @@ type Typed struct {
 	Request func(key []byte) (path, body string)
 }
 
-// Dial opens connection i. It is a [Dial] function.
+// Dial opens the i-th connection of a benchmark run. It is a [Dial] function.
 func (t *Typed) Dial(ctx context.Context, i int) (Conn, error) {
 	conn, err := t.openConn(ctx, i)
 	if err != nil {

@@ -21,30 +21,31 @@ type Config struct {
 	KeySize     int   // in bytes
 	ValueSize   int   // in bytes
 	Connections int
-	// Rate is the number of requests per second of an open loop, over all connections. Zero selects a closed
-	// loop.
+	// Rate is the number of requests per second over all connections, sent on a fixed schedule (an open
+	// loop). With zero, each connection sends its requests back to back (a closed loop).
 	Rate float64
-	// MaxSendDelay, if set, drops a request of an open loop when its connection is still busy this long after
-	// the scheduled time. Dropped requests are counted and cost almost nothing, so the rate may far exceed
-	// what can be sent. With zero, all requests are sent, however late.
+	// MaxSendDelay applies only if Rate is set. A request is dropped if its connection is still busy this
+	// long after the scheduled time. Dropped requests are counted and cost almost nothing, so the rate may
+	// far exceed what can be sent. With zero, all requests are sent, however late.
 	MaxSendDelay time.Duration
 	// Duration is the measured time. It is preceded by WarmUp, which is not measured.
 	WarmUp, Duration time.Duration
 	// Seed determines the sequence of keys and operations.
 	Seed uint64
-	// Tokens, if set, makes every write carry the context token from the last reply for its key.
+	// Tokens, if set, makes every write carry the causal context token from the last reply for its key.
 	Tokens *Tokens
 	Dial   Dial
 	// PIDs lists the server processes whose CPU time is measured.
 	PIDs []int
-	// Slice is the length of one interval of the timeline. The default is one second.
+	// Slice is the length of the intervals for which throughput and latency are reported over time. The
+	// default is one second.
 	Slice time.Duration
-	// Report, if set, is called with each interval of the timeline.
+	// Report, if set, is called with the results of each interval (see Slice) during the run.
 	Report func(Interval)
 }
 
 const (
-	// drainTimeout is how long an open loop may keep sending overdue requests once Duration has passed.
+	// drainTimeout is how long a fixed-rate load may keep sending overdue requests once Duration has passed.
 	drainTimeout = 5 * time.Second
 	// redialPause is the delay before a lost connection is dialed again.
 	redialPause = 20 * time.Millisecond
@@ -107,7 +108,7 @@ type load struct {
 	values    []byte
 	recorders []*recorder
 
-	start, from, end time.Time // start of the warm-up, start of the measurement, and end of both
+	start, from, end time.Time // start of the warm-up, start of the measurement, and end of the run
 	timeline         []Interval
 	cpu              cpuMeter
 }
@@ -149,8 +150,8 @@ func (l *load) startClock(now time.Time) {
 	}
 }
 
-// recordTimeline samples the workers' recorders once per interval, and reads the servers' CPU time at the
-// start and end of the measurement.
+// recordTimeline collects the throughput and latency of all connections once per interval. It also reads the
+// servers' CPU time at the start and end of the measurement.
 func (l *load) recordTimeline(ctx context.Context) {
 	if !sleepUntil(ctx, l.from) {
 		return
@@ -197,7 +198,7 @@ type worker struct {
 	rec    *recorder
 	key    []byte
 	token  []byte
-	events Counts // events of the current request
+	events Counts // what the current request encountered, such as a missing key or siblings
 }
 
 func (l *load) newWorker(i int, conn Conn) *worker {
@@ -241,8 +242,8 @@ func (w *worker) runOpen(ctx context.Context) {
 	}
 }
 
-// giveUp drops the requests from i up to but excluding first, and returns their number. It records only those
-// after the warm-up.
+// giveUp drops the overdue requests with indexes in [i, first), and returns their number. Only those
+// scheduled after the warm-up count in the results.
 func (w *worker) giveUp(s schedule, i, first int64) int64 {
 	if first <= i {
 		return 0
@@ -309,7 +310,7 @@ func (w *worker) doOperation(op Operation) error {
 }
 
 // acknowledgedKeys returns the number of keys, minus the newest ones whose inserts may still be in flight.
-// Each connection has at most one.
+// Each connection has at most one such insert.
 func (w *worker) acknowledgedKeys() int64 {
 	return max(w.Keys, w.size.Load()-int64(w.Connections))
 }
@@ -329,13 +330,13 @@ func (w *worker) readKey(key int64) error {
 		w.events.Missing++
 	}
 	if w.Tokens != nil && a.Token != nil {
-		w.Tokens.put(key, a.Token, true) // the token of a read covers all siblings
+		w.Tokens.put(key, a.Token, true) // the context token from a read covers all siblings, so the next write can use it
 	}
 	return nil
 }
 
-// writeKey writes the current key, with its context token if tokens are in use. It reads the key first if no
-// complete token is known.
+// writeKey writes the current key, with its causal context token if tokens are in use. It reads the key first
+// if no token is known that covers all its siblings.
 func (w *worker) writeKey(key int64) error {
 	if w.Tokens == nil {
 		_, err := w.conn.Put(w.key, w.randomValue(), nil)
@@ -367,8 +368,8 @@ func (w *worker) randomValue() []byte {
 	return w.values[at : at+w.ValueSize]
 }
 
-// schedule gives the send times for one connection of an open loop. Requests are evenly spaced, and assigned
-// to the connections round-robin.
+// schedule gives the send times for one connection of a fixed-rate (open-loop) load. Requests are evenly
+// spaced, and assigned to the connections round-robin.
 type schedule struct {
 	start       time.Time
 	rate        float64 // requests per second over all connections
@@ -386,7 +387,7 @@ func (s schedule) dueTime(i int64) time.Time {
 func (s schedule) countBefore(end time.Time) int64 {
 	span := end.Sub(s.start).Seconds() * s.rate // number of requests over all connections
 	i := max(0, int64((span-float64(s.index))/float64(s.connections))-1)
-	for s.dueTime(i).Before(end) { // corrects rounding, in a few steps at most
+	for s.dueTime(i).Before(end) { // corrects floating-point rounding of the estimate, in a few steps at most
 		i++
 	}
 	return i

@@ -25,12 +25,12 @@ type fakeStore struct {
 	latency func() time.Duration
 
 	mu       sync.Mutex
-	writes   map[string]int // number of writes per key, which also serves as its token
+	writes   map[string]int // number of writes to each key, which also serves as the key's context token
 	siblings int            // sibling count that every write reports
 	fail     error          // if set, returned by every request
 	dials    int
 	open     int
-	blind    int // number of overwrites without the latest token
+	blind    int // number of overwrites that did not carry the key's latest context token
 }
 
 func newFakeStore(latency time.Duration) *fakeStore {
@@ -117,7 +117,8 @@ func TestClosedLoop(t *testing.T) {
 	})
 }
 
-// A one-second stall is charged to every request that was scheduled during it.
+// If the store stalls for a second, the latency of every request scheduled during the stall must include its
+// wait.
 func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(0)
@@ -134,7 +135,8 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 		if r.Done != 500 || r.Unsent != 0 || r.Missing != 500 {
 			t.Errorf("done %d, unsent %d, missing %d", r.Done, r.Unsent, r.Missing)
 		}
-		// A fifth of the requests waited, for times spread evenly between zero and one second.
+		// A fifth of the requests were delayed by the stall, for times spread evenly between zero and one
+		// second.
 		if !isNear(r.Latency.P50, 1) || r.Latency.P90 < 450 || r.Latency.P90 > 550 || r.Latency.Max < 980 {
 			t.Errorf("latencies %+v", r.Latency)
 		}
@@ -148,7 +150,8 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 func TestOpenLoopGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
-		c.Rate, c.MaxSendDelay, c.Slice = 1000, time.Millisecond, 100*time.Millisecond // the store can serve 40 per second
+		// far above the 40 requests per second that the fake store can serve
+		c.Rate, c.MaxSendDelay, c.Slice = 1000, time.Millisecond, 100*time.Millisecond
 		r := mustRun(t, c)
 		if r.Done+r.GivenUp != 5000 || r.Unsent != 0 || r.Done < 190 || r.Done > 200 {
 			t.Errorf("done %d, given up %d, unsent %d", r.Done, r.GivenUp, r.Unsent)
@@ -162,7 +165,7 @@ func TestOpenLoopGivesUp(t *testing.T) {
 func TestOpenLoopCountsUnsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
-		c.Rate, c.WarmUp = 1000, 0 // the store can serve 40 per second
+		c.Rate, c.WarmUp = 1000, 0 // far above the 40 requests per second that the fake store can serve
 		r := mustRun(t, c)
 		if r.Done+r.Unsent != 5000 || r.Done < 390 || r.Done > 410 {
 			t.Errorf("done %d, unsent %d", r.Done, r.Unsent)
@@ -174,7 +177,7 @@ func TestWritesCarryTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(time.Millisecond)
 		c := testLoad(s, "f")
-		c.Connections = 1 // concurrent writers of one key could miss each other's tokens
+		c.Connections = 1 // concurrent writers of one key could miss each other's context tokens
 		c.Tokens = NewTokens(c.Keys)
 		p := Preload{
 			Keys: c.Keys, Set: c.Set, KeySize: c.KeySize, ValueSize: 10, Overwrites: 2, Connections: 3, Tokens: c.Tokens, Dial: s.dial,
@@ -226,7 +229,7 @@ func TestInserts(t *testing.T) {
 	})
 }
 
-// A preload retries error responses for a limited time, and stops at any other error.
+// While filling a store, Preload retries error responses for a limited time, and stops at any other error.
 func TestPreloadRetries(t *testing.T) {
 	for _, tt := range []struct {
 		fail error
@@ -322,7 +325,7 @@ func TestMedian(t *testing.T) {
 	}
 }
 
-// A percentile is reported only if at least ten requests lie above it.
+// A latency percentile is reported only if at least ten requests were slower than it.
 func TestCurve(t *testing.T) {
 	h := newHistogram()
 	for i := range 1000 {

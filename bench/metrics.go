@@ -25,7 +25,7 @@ func (m Metrics) Sum(name string) (sum float64) {
 	return sum
 }
 
-// Since returns how much each series grew since before.
+// Since returns how much each series has grown compared with the earlier snapshot before.
 func (m Metrics) Since(before Metrics) Metrics {
 	grown := make(Metrics, len(m))
 	for series, v := range m {
@@ -81,7 +81,8 @@ func fetchURL(ctx context.Context, url string, read func(body io.Reader) error) 
 	return read(io.LimitReader(resp.Body, maxScrape))
 }
 
-// parseMetrics adds the samples in text to into. It ignores timestamps.
+// parseMetrics parses the Prometheus text format and adds the samples to the given map. It ignores
+// timestamps.
 func parseMetrics(text io.Reader, into Metrics) error {
 	lines := bufio.NewScanner(text)
 	for lines.Scan() {

@@ -4,7 +4,7 @@ package bench
 type Phase struct {
 	Name       string  `json:"name"`
 	Seconds    float64 `json:"seconds"`
-	Rate       float64 `json:"rate"` // requested rate; 0 for a closed loop
+	Rate       float64 `json:"rate"` // requested rate; 0 if requests were sent back to back (a closed loop)
 	Throughput float64 `json:"throughput"`
 	Latency    Latency `json:"latency"`
 	Reads      Latency `json:"reads"`
@@ -13,8 +13,8 @@ type Phase struct {
 	CPU        *CPU    `json:"cpu,omitempty"`
 	// PeerCalls is the number of calls from the coordinating nodes to other nodes per successful request.
 	PeerCalls float64 `json:"peer_calls_per_request,omitempty"`
-	// Extra is the fraction of those calls that were made because another call was late, or to probe whether
-	// a slow node has recovered.
+	// Extra is the fraction of calls between nodes that were made because another call was late, or to probe
+	// whether a slow node has recovered.
 	Extra float64 `json:"extra_calls,omitempty"`
 
 	Timeline []Interval `json:"-"`
@@ -28,7 +28,8 @@ const (
 	metricProbes  = "starling_coordinator_probes_total"
 )
 
-// NewPhase summarizes a run. grown holds the increase of the nodes' counters during the run and its warm-up.
+// NewPhase summarizes a run. The argument grown holds the increase of the nodes' Prometheus counters during
+// the run and its warm-up.
 func NewPhase(name string, r *Result, grown Metrics) Phase {
 	p := Phase{
 		Name: name, Seconds: r.Seconds, Rate: r.Rate, Throughput: r.Throughput, Latency: r.Latency,
@@ -41,8 +42,8 @@ func NewPhase(name string, r *Result, grown Metrics) Phase {
 	return p
 }
 
-// WorstP99 returns the highest 99th percentile of any interval of a timeline. For a healthy run, this is the
-// level that can be reached by chance.
+// WorstP99 returns the highest p99 latency of any interval of a timeline. For a healthy run, this shows how
+// high the p99 gets by chance alone.
 func WorstP99(timeline []Interval) (worst float64) {
 	for _, s := range timeline {
 		worst = max(worst, s.Latency.P99)

@@ -11,7 +11,8 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) { // the counters include the warm-up, which adds a fifth
+		// the counters include the warm-up, so they are 20% higher
+		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) {
 			t.Errorf("%+v", p)
 		}
 		if !isNear(p.Reads.P50, 10) || !isNear(p.Writes.P99, 10) || p.Throughput != r.Throughput {

@@ -17,11 +17,11 @@ type Preload struct {
 	Set         byte // first letter of key names, normally DefaultSet
 	KeySize     int  // in bytes
 	ValueSize   int  // in bytes
-	Overwrites  int  // number of additional writes per key, each with the context token of the previous one
+	Overwrites  int  // number of times each key is overwritten, using the context token of the previous write
 	Connections int
 	Seed        uint64
 	Tokens      *Tokens // receives the context token of each key's last write; may be nil
-	// Dial must open connections on which a write without a token overwrites any existing value.
+	// Dial must open connections on which a write without a context token overwrites any existing value.
 	Dial Dial
 	// Report, if set, is called periodically with the number of writes since its last call. It is called
 	// concurrently.
@@ -88,8 +88,8 @@ func (p *Preload) writeShare(ctx context.Context, i int, stride int64, values []
 	return nil
 }
 
-// A preload tries a write up to maxRefusals times, with a pause of refusalPause, because the store may still
-// be busy with earlier writes.
+// While filling a store, a rejected write is tried up to maxRefusals times, refusalPause apart, because the
+// store may still be busy with earlier writes.
 const (
 	maxRefusals  = 50
 	refusalPause = 100 * time.Millisecond

@@ -23,13 +23,13 @@ func cpuOf(pid int) (own, exited time.Duration, err error) {
 }
 
 // CPUOf returns the total CPU time of the processes and their children. Children count because Redis rewrites
-// its files in one.
+// its data files in a child process.
 func CPUOf(pids []int) (sum time.Duration, err error) {
 	for _, pid := range pids {
 		own, exited, errOf := cpuOf(pid)
 		sum, err = sum+own+exited, errors.Join(err, errOf)
 		for _, child := range childrenOf(pid) {
-			own, exited, _ := cpuOf(child) // the child may have just exited
+			own, exited, _ := cpuOf(child) // ignore the error, because the child may have just exited
 			sum += own + exited
 		}
 	}
@@ -40,7 +40,7 @@ func CPUOf(pids []int) (sum time.Duration, err error) {
 func childrenOf(pid int) (pids []int) {
 	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // one file per thread
 	for _, name := range lists {
-		b, _ := os.ReadFile(name) // the thread may have just exited
+		b, _ := os.ReadFile(name) // ignore the error, because the thread may have just exited
 		for field := range bytes.FieldsSeq(b) {
 			if child, err := strconv.Atoi(string(field)); err == nil {
 				pids = append(pids, child)
@@ -50,7 +50,8 @@ func childrenOf(pid int) (pids []int) {
 	return pids
 }
 
-// parseStat reads fields 14 to 17 of /proc/PID/stat.
+// parseStat returns the CPU times of a process and of its exited children, from fields 14 to 17 of
+// /proc/PID/stat.
 func parseStat(b []byte) (own, exited time.Duration, err error) {
 	fields, err := statFields(b)
 	if err != nil {
@@ -111,7 +112,7 @@ type cpuMeter struct {
 	pids  []int
 	spent cpuTimes
 	costs Costs
-	ok    bool // whether all CPU times could be read; costs are optional
+	ok    bool // whether all CPU times could be read; a failure to read costs does not clear it
 }
 
 type cpuTimes struct{ servers, self, all time.Duration }
@@ -120,7 +121,7 @@ func (m *cpuMeter) start(pids []int) {
 	m.pids = pids
 	now, err := m.readTimes()
 	m.spent, m.ok = now, err == nil
-	m.costs, _ = readCosts(pids) // costs stay 0 if the kernel does not provide them
+	m.costs, _ = readCosts(pids) // the system call and I/O counters stay 0 if the kernel does not provide them
 }
 
 func (m *cpuMeter) stop() {
@@ -147,7 +148,7 @@ func (m *cpuMeter) readTimes() (now cpuTimes, err error) {
 
 // Costs holds the operating system's counters for all server processes together, without their children.
 type Costs struct {
-	Calls    float64 `json:"system_calls"` // read and write system calls only
+	Calls    float64 `json:"system_calls"` // number of read and write system calls; others are not counted
 	Switches float64 `json:"context_switches"`
 	Written  float64 `json:"bytes_written"` // bytes written to sockets and files
 	ToDisk   float64 `json:"bytes_to_disk"`
@@ -190,15 +191,15 @@ func readCosts(pids []int) (Costs, error) {
 		faults += minor
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 		for _, name := range threads {
-			status, _ := os.ReadFile(name) // the thread may have just exited
+			status, _ := os.ReadFile(name) // ignore the error, because the thread may have just exited
 			_ = readFields(status, map[string]*int64{"voluntary_ctxt_switches": &switches, "nonvoluntary_ctxt_switches": &forced})
 		}
 	}
 	return Costs{float64(reads + writes), float64(switches + forced), float64(written), float64(toDisk), float64(faults)}, nil
 }
 
-// readFields parses lines such as "RssAnon: 1234 kB", and adds each number to the variable that fields has
-// for its name. It fails if a field is missing.
+// readFields parses lines such as "RssAnon: 1234 kB". It looks up each line's name in the map fields, and
+// adds the number to the variable found there. It fails if a name in the map has no line.
 func readFields(b []byte, fields map[string]*int64) error {
 	found := 0
 	for line := range bytes.Lines(b) {
@@ -224,7 +225,7 @@ func readFields(b []byte, fields map[string]*int64) error {
 type Resident struct {
 	Anon int64 `json:"anonymous"` // anonymous memory, such as the heap
 	File int64 `json:"file"`      // file-backed pages, which the kernel can reclaim
-	Peak int64 `json:"peak"`      // highest total so far
+	Peak int64 `json:"peak"`      // highest total resident memory of the process so far
 }
 
 // ResidentOf reads the resident memory of a process from /proc/PID/status.
@@ -245,8 +246,8 @@ func parseStatus(b []byte) (r Resident, err error) {
 	return Resident{Anon: r.Anon << 10, File: r.File << 10, Peak: r.Peak << 10}, nil
 }
 
-// Slope returns the bytes per additional key, from a least-squares line through the points. It returns 0 for
-// fewer than two distinct points.
+// Slope returns the resident memory per additional key, in bytes, from a least-squares fit of memory against
+// key count. It returns 0 for fewer than two distinct key counts.
 func Slope(keys, resident []float64) float64 {
 	n := float64(len(keys))
 	var x, y, xx, xy float64

@@ -52,8 +52,8 @@ func TestCPUMeter(t *testing.T) {
 		}
 	}
 	m.stop()
-	// The machine-wide total is a different clock, read at a different time, so it is only checked for being
-	// positive.
+	// The machine's total CPU time comes from a different counter, read at a different moment, so only check
+	// that it is positive.
 	if !m.ok || m.spent.servers < work || m.spent.self < work || m.spent.all <= 0 {
 		t.Errorf("%+v", m)
 	}
@@ -83,7 +83,8 @@ func TestCosts(t *testing.T) {
 		t.Fatal(err)
 	}
 	after, err := readCosts(pids)
-	// The bounds are loose, because reading the counters and the test's own output add calls and bytes.
+	// The bounds are loose, because reading the counters and the test's own output add system calls and
+	// written bytes.
 	each := after.subtract(before).perRequest(writes)
 	if err != nil || each.Calls < 1 || each.Calls > 10 || each.Written < size || each.Written > 2*size || each.Faults < 0 {
 		t.Errorf("%+v, %v", each, err)

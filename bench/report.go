@@ -35,7 +35,7 @@ type ReportConfig struct {
 
 	Rounds     int     `json:"rounds"`
 	Seconds    float64 `json:"seconds"`
-	Settle     float64 `json:"settle_seconds"` // unmeasured load after each start
+	Settle     float64 `json:"settle_seconds"` // duration of the unmeasured load that warms the caches after each start of a system
 	WarmUp     float64 `json:"warm_up_seconds"`
 	Keys       int64   `json:"keys"`
 	LargeKeys  int64   `json:"large_keys"`
@@ -59,14 +59,15 @@ type ReportSystem struct {
 	Missing string `json:"missing,omitempty"`
 }
 
-// ReportRow holds the results of all variants for one workload.
+// ReportRow holds the results of all measured systems and their variants for one workload.
 type ReportRow struct {
 	Row
 
 	Cells []ReportCell `json:"results"`
 }
 
-// ReportCell holds the results of one variant for one workload, as medians over the rounds.
+// ReportCell holds the results of one system variant for one workload, as medians over the repeated
+// measurements.
 type ReportCell struct {
 	Variant    string  `json:"variant"`
 	Sync       bool    `json:"sync"`
@@ -80,8 +81,8 @@ type ReportCell struct {
 	Per100k    float64 `json:"cpu_per_100k"` // CPU seconds of all servers per 100,000 requests
 	Costs      Costs   `json:"per_request,omitzero"`
 	Others     float64 `json:"other_cores"` // cores used by other processes during the measurement
-	Failed     int64   `json:"failed"`      // failed requests, summed over all rounds
-	Missing    int64   `json:"missing"`     // reads that found no value, summed over all rounds
+	Failed     int64   `json:"failed"`      // failed requests, summed over all repetitions of the measurement
+	Missing    int64   `json:"missing"`     // reads that found no value, summed over all repetitions of the measurement
 	// OfSkeleton is this throughput divided by that of the skeleton (the minimal reference store) with the
 	// same durability. StarlingOver is Starling's throughput divided by this one. Zero means not measured.
 	OfSkeleton   float64 `json:"of_skeleton"`
@@ -89,14 +90,16 @@ type ReportCell struct {
 	Curve        []Point `json:"percentiles"`
 }
 
-// Names of the built-in systems. Reports compute ratios against Starling and Skeleton.
+// Names of the systems that this binary runs itself. Reports compare the throughput of each system with that
+// of Starling and of Skeleton, a minimal reference store.
 const (
 	Starling = "starling"
 	Skeleton = "skeleton"
 	Echo     = "echo"
 )
 
-// VariantName returns the name of the sync or async variant of Starling or the skeleton.
+// VariantName returns the name under which a system appears in reports, with or without synced writes. It
+// applies to Starling and to the skeleton, a minimal reference store.
 func VariantName(system string, sync bool) string {
 	if sync {
 		return system + " sync"
@@ -164,7 +167,8 @@ func (r *Result) cpuOrZero() CPU {
 	return *r.CPU
 }
 
-// computeRatios sets OfSkeleton and StarlingOver in each cell.
+// computeRatios compares each result's throughput with that of Starling and of the minimal reference store,
+// and sets StarlingOver and OfSkeleton.
 func (r *ReportRow) computeRatios() {
 	throughput := map[string]float64{}
 	for _, c := range r.Cells {
@@ -172,7 +176,7 @@ func (r *ReportRow) computeRatios() {
 	}
 	of := func(system string, sync bool) float64 {
 		if !r.Workload.hasUpdates() {
-			sync = false // read-only workloads run only on the async variant
+			sync = false // read-only workloads are measured only on the variant without synced writes
 		}
 		return throughput[VariantName(system, sync)]
 	}

@@ -8,8 +8,8 @@ import (
 	hdr "github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// Result holds the measurements of a run. It covers the requests that were scheduled, or in a closed loop
-// sent, after the warm-up.
+// Result holds the measurements of a run. It covers the requests that were scheduled after the warm-up, or
+// sent after it if the load has no fixed rate.
 type Result struct {
 	Counts
 
@@ -18,7 +18,7 @@ type Result struct {
 	KeySize     int      `json:"key_bytes"`
 	ValueSize   int      `json:"value_bytes"`
 	Connections int      `json:"connections"`
-	Rate        float64  `json:"rate"` // requested rate; 0 for a closed loop
+	Rate        float64  `json:"rate"` // requested rate; 0 if requests were sent back to back (a closed loop)
 	WarmUp      float64  `json:"warm_up_seconds"`
 	Seconds     float64  `json:"seconds"`
 	Seed        uint64   `json:"seed"`
@@ -30,9 +30,9 @@ type Result struct {
 	ByKind     map[string]ByKind `json:"by_operation"`
 	Curve      []Point           `json:"percentiles"`
 	Timeline   []Interval        `json:"timeline"`
-	// Lag is the delay between the scheduled and the actual send time in an open loop, and is included in
-	// Latency. Its median shows the inaccuracy of this process's timers, and its tail the waiting for busy
-	// connections.
+	// Lag is the delay between the scheduled and the actual send time in a fixed-rate load, and is included
+	// in Latency. Its median shows the inaccuracy of this process's timers. Its high percentiles show the
+	// wait for busy connections.
 	Lag *Latency `json:"lag,omitempty"`
 	CPU *CPU     `json:"cpu,omitempty"` // nil if the server processes are not known
 
@@ -58,7 +58,7 @@ type CPU struct {
 	Costs Costs `json:"per_request,omitzero"`
 }
 
-// buildResult merges the recorders. It must be called after all workers have finished.
+// buildResult merges the measurements of all connections. It must be called after all workers have finished.
 func (l *load) buildResult() Result {
 	r := Result{
 		Workload: l.Workload, Keys: l.Keys, KeySize: l.KeySize, ValueSize: l.ValueSize, Connections: l.Connections,
@@ -123,7 +123,7 @@ type recorder struct {
 	mu       sync.Mutex
 	from     time.Time // requests scheduled before this time are warm-up
 	total    [operations]*hdr.Histogram
-	lag      *hdr.Histogram // delay from the scheduled time to the send, in an open loop
+	lag      *hdr.Histogram // delay from the scheduled to the actual send time, in a fixed-rate load
 	interval *hdr.Histogram // latencies in the current timeline interval
 	failed   int64          // failures in the current timeline interval
 	counts   Counts
@@ -138,11 +138,11 @@ type Counts struct {
 	Missing   int64 `json:"missing"`
 	Conflicts int64 `json:"conflicts"`
 	Resolving int64 `json:"resolving_reads"`
-	// Unsent counts requests of an open loop that were never sent, because their connection was still busy
-	// with earlier ones when the run ended.
+	// Unsent counts the requests of a fixed-rate load that were never sent, because their connection was
+	// still busy with earlier ones when the run ended.
 	Unsent int64 `json:"unsent"`
-	// GivenUp counts requests of an open loop that were dropped because their connection was busy for longer
-	// than MaxSendDelay.
+	// GivenUp counts the requests of a fixed-rate load that were dropped because their connection was busy
+	// for longer than MaxSendDelay.
 	GivenUp int64 `json:"given_up,omitempty"`
 }
 
@@ -225,7 +225,8 @@ type Interval struct {
 // Rate returns the successful requests per second.
 func (s Interval) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
 
-// takeInterval merges and resets the current interval of all recorders.
+// takeInterval combines the measurements of all connections for the current interval, and resets them for the
+// next.
 func takeInterval(all []*recorder, at, length time.Duration) Interval {
 	sum := newHistogram()
 	s := Interval{At: at.Seconds(), Length: length.Seconds()}

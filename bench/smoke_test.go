@@ -32,8 +32,9 @@ func awaitReady(t *testing.T, admin string) {
 	t.Fatal("the node does not become ready")
 }
 
-// TestSmoke runs a closed and an open loop on a real node for a second each. No request may fail, every read
-// must find its key, and siblings may appear only when two connections write the same key.
+// TestSmoke loads a real node for a second with back-to-back requests, and for a second at a fixed rate. No
+// request may fail, every read must find its key, and siblings may appear only when two connections write the
+// same key.
 func TestSmoke(t *testing.T) {
 	n, err := node.Start(t.Context(), node.Config{
 		Name: "n1", Dir: t.TempDir(), Listen: "127.0.0.1:0", Admin: "127.0.0.1:0", Peer: "127.0.0.1:0", Gossip: "127.0.0.1:0",

@@ -15,15 +15,16 @@ type Tokens struct {
 }
 
 const (
-	// MaxToken is the longest token that is stored, in bytes. A key with a longer token is read before each
-	// write.
+	// MaxToken is the length of the longest context token that is stored, in bytes. A key with a longer token
+	// is read again before each write.
 	MaxToken        = 509
 	tokenSlot       = MaxToken + tokenHeaderSize
 	tokenHeaderSize = 3
 	tokenKnown      = 1
 )
 
-// NewTokens returns an empty table for the given number of keys. Each key that is used takes 512 bytes.
+// NewTokens returns an empty table of context tokens for the given number of keys. Each key that is used
+// takes 512 bytes.
 func NewTokens(keys int64) *Tokens {
 	return &Tokens{slot: tokenSlot, arena: make([]byte, keys*tokenSlot)}
 }
@@ -43,7 +44,8 @@ func (t *Tokens) get(dst []byte, key int64) (token []byte, ok bool) {
 	return append(dst, slot[tokenHeaderSize:tokenHeaderSize+n]...), true
 }
 
-// put stores the token from a reply. complete says whether the token covers all siblings.
+// put stores a key's context token from a reply. The argument complete says whether the token covers all of
+// the key's siblings.
 func (t *Tokens) put(key int64, token []byte, complete bool) {
 	slot, unlock := t.lock(key)
 	if slot == nil {
@@ -59,7 +61,8 @@ func (t *Tokens) put(key int64, token []byte, complete bool) {
 	copy(slot[tokenHeaderSize:], token)
 }
 
-// lock locks and returns the slot of a key. It returns nil if the key is beyond the table.
+// lock locks and returns the part of the table that holds a key's token. It returns nil if the key's index is
+// beyond the table.
 func (t *Tokens) lock(key int64) (slot []byte, unlock func()) {
 	at := key * int64(t.slot)
 	if at >= int64(len(t.arena)) {

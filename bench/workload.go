@@ -80,7 +80,7 @@ func (w *Workload) nextOperation(r *rand.Rand) Operation {
 		}
 		u -= share
 	}
-	return Read // reached only through rounding
+	return Read // reached only if floating-point rounding makes the shares add up to less than 1
 }
 
 // hasUpdates reports whether the workload changes existing keys.
@@ -122,8 +122,8 @@ func newChooser(d Distribution, keys int64) *chooser {
 	return c
 }
 
-// next draws an index in [0, size). size must be at least the chooser's initial number of keys. Only Latest
-// draws the keys that were added since.
+// next returns a random key index in [0, size). The argument size must be at least the number of keys with
+// which the chooser was created. Only the Latest distribution picks keys that were added since then.
 func (c *chooser) next(r *rand.Rand, size int64) int64 {
 	switch c.dist {
 	case Latest:
@@ -191,8 +191,8 @@ func (z *zipf) rank(u float64) int64 {
 // DefaultSet is the first letter of key names. A load that needs a second set of keys uses another letter.
 const DefaultSet = 'k'
 
-// appendKey appends the name of key i in a set, padded with zeros to size bytes. The name is longer if i does
-// not fit.
+// appendKey appends the name of key i: the letter set, followed by i padded with zeros to size bytes in
+// total. The name is longer if i does not fit.
 func appendKey(dst []byte, set byte, i int64, size int) []byte {
 	var digits [20]byte
 	text := strconv.AppendInt(digits[:0], i, 10)

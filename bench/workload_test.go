@@ -48,8 +48,8 @@ func TestOperationMix(t *testing.T) {
 
 func newRand(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 0)) }
 
-// Rank i is drawn in proportion to (i+1)^-theta. The method is approximate, and off by up to a sixth for the
-// ranks after the second.
+// Popularity rank i must be drawn in proportion to (i+1)^-theta. The sampling method is approximate, so from
+// the third rank on the test allows an error of a sixth.
 func TestZipfRankFrequencies(t *testing.T) {
 	const n, draws = 1000, 2_000_000
 	z := newZipf(n)
@@ -70,7 +70,7 @@ func TestZipfRankFrequencies(t *testing.T) {
 	}
 }
 
-// The sum of ten billion terms equals the constant in YCSB's source code.
+// zeta(10^10) must equal the precomputed constant in YCSB's source code.
 func TestZeta(t *testing.T) {
 	if got, want := zeta(scrambledRanks), 26.46902820178302; math.Abs(got-want) > 1e-9 {
 		t.Errorf("ten billion terms: %.14f, want %.14f", got, want)

@@ -24,7 +24,7 @@ import (
 type checkResults struct {
 	verdicts           []history.Verdict
 	acknowledged, lost int
-	// loadEnded is when the load stopped. Later samples belong to the final reads.
+	// loadEnded is when the load stopped. Requests recorded after it are the final verification reads.
 	loadEnded time.Duration
 }
 
@@ -145,8 +145,9 @@ func (t *tester) checkConvergence(ctx context.Context) history.Verdict {
 // dumpTimeout limits the time to fetch one batch of partitions from all members.
 const dumpTimeout = 2 * time.Minute
 
-// dumpPartitions returns, for each of the run's records in the partitions first to last, the hash that each
-// member holds. It also passes the records to the checker for unique dots (write identifiers).
+// dumpPartitions returns the hash that each member holds for each of the run's records in the partitions
+// [first, last]. It also passes the records to the checker which verifies that no two writes share a dot
+// (write identifier).
 func (t *tester) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()

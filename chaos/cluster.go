@@ -22,7 +22,7 @@ import (
 )
 
 // host is a set of addresses and a data directory, on which one node runs at a time. The workloads use the
-// fields from name to inFlight. Only the goroutine that injects faults uses the others.
+// fields from name through inFlight. The other fields belong to the goroutine that injects faults.
 type host struct {
 	name, url string
 	admin     string // URL of the admin port; empty if the run may not use it
@@ -56,8 +56,8 @@ type localCluster struct {
 // maxCrashes is the number of crashes after which the run stops restarting nodes and fails.
 const maxCrashes = 10
 
-// startLocalCluster starts a cluster on this machine. It sets up a virtual network, loop disks, or a binary
-// with an adjustable clock if the given kinds of faults need them.
+// startLocalCluster starts a cluster on this machine. If the given kinds of faults need them, it sets up a
+// virtual network, disks on loop devices, or a binary with an adjustable clock.
 func (t *tester) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (err error) {
 	needs := func(n requirement) bool {
 		return slices.ContainsFunc(kinds, func(k schedule.Kind) bool { return slices.Contains(faultTable[k].needs, n) })
@@ -115,8 +115,9 @@ func (t *tester) logPath(h *host) string { return filepath.Join(t.Report, h.name
 
 func (t *tester) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
 
-// startNode starts a node's process, wrapped in the command prefix, and does not wait until it is ready. The
-// workloads use the node immediately, because a node that is not ready must reject requests by itself.
+// startNode starts a node's process, with the arguments in prefix before its command line, and does not wait
+// until it is ready. The workloads use the node immediately, because a node that is not ready must reject
+// requests by itself.
 func (t *tester) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -160,7 +161,8 @@ func (t *tester) startNodes(ctx context.Context, hosts []*host) error {
 	return nil
 }
 
-// recordExit takes an exited node out of the load, and records a violation if the exit was not expected.
+// recordExit stops sending requests to a node that has exited, and records a violation if the exit was not
+// expected.
 func (t *tester) recordExit(h *host, l *nodeProcess, state *os.ProcessState) {
 	h.serving.Store(false)
 	if !l.exitExpected.Load() {
@@ -229,8 +231,8 @@ func (t *tester) stopLocalCluster(ctx context.Context) (err error) {
 	return err
 }
 
-// Staging describes an existing cluster that a run tests. The run only writes to new buckets there, unless
-// one of the fields allows more.
+// Staging describes an existing cluster to test, in place of one that the run starts itself. The run only
+// writes to new buckets there, unless one of the fields allows more.
 type Staging struct {
 	// Endpoints are the URLs of the nodes that receive load and faults.
 	Endpoints []string

@@ -86,9 +86,10 @@ func (c *doctorCluster) awaitNoFindings() {
 }
 
 func (c *doctorCluster) testNodeDown(t *testing.T) {
-	// These requests have no write IDs, so their tombstones can be garbage-collected immediately.
+	// This client sends no write IDs (used to detect retries), so the tombstones of its deletes can be
+	// garbage-collected immediately.
 	w := &rawClient{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
-	keys := strings.Fields("a b c d e f g h") // enough keys that some have a first replica other than n3
+	keys := strings.Fields("a b c d e f g h") // enough keys that, for some, the first replica is not n3, the node that is killed below
 	for _, key := range keys {
 		w.mustSend(http.MethodPut, "/kv/carts/"+key+"?overwrite=true", "milk")
 	}

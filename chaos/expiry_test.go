@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// skewClocks gives each node of the cluster a clock that is 200 ms ahead of the previous node's.
+// skewClocks sets each node's clock 200 ms ahead of the previous node's.
 func skewClocks(s *clustertest.Cluster) {
 	s.T.Helper()
 	var err error

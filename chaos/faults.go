@@ -59,7 +59,8 @@ var faultTable = map[schedule.Kind]struct {
 	schedule.Clock:        {(*tester).skewClock, []requirement{needSkewedClock}},
 }
 
-// injection describes one part of a fault, such as the kill in kill+cut, that is about to be injected.
+// injection describes one fault that is about to be injected, alone or as part of a combination such as
+// kill+cut.
 type injection struct {
 	*faultRecord
 	schedule.Part
@@ -67,7 +68,7 @@ type injection struct {
 	hold time.Duration
 }
 
-// pickVictim returns the member that the schedule has chosen, and adds it to the fault's victims.
+// pickVictim returns the node that the schedule has chosen for this fault, and records it as affected.
 func (in injection) pickVictim() *host {
 	h := in.members[in.VictimOrder(len(in.members))[0]]
 	in.victims = append(in.victims, h)

@@ -85,8 +85,8 @@ func (t *tester) failDisk(ctx context.Context, in injection) (activeFault, error
 	return activeFault{
 		during: func(ctx context.Context) {
 			for turn, stopped := 0, false; ctx.Err() == nil; turn++ {
-				// The node must reject writes both as their coordinator and as a replica for another
-				// coordinator.
+				// The node with the failing disk must reject writes, both as their coordinator and as a
+				// replica for another coordinator.
 				acknowledged := t.probeWrite(ctx, in.faultRecord, h, in.members[turn%len(in.members)], []int{replicas, 1}[turn%2]) == nil
 				if t.recordOutcome(unsyncedWrites, !acknowledged); acknowledged {
 					t.addViolationf("%s acknowledged a write although its syncs fail", h.name)
@@ -112,9 +112,9 @@ func (t *tester) storeState(ctx context.Context, h *host) string {
 	return self.Store
 }
 
-// probeWrite writes a new key whose first replica is h. It sends the write to the node via, with n replicas
-// and w=all, so the write can succeed only if h stores it. The workload's writes prove nothing about a single
-// disk, because the two other replicas form a quorum.
+// probeWrite tests whether h can store a write. It writes a new key whose first replica is h, with n replicas
+// and w=all, through the coordinator named by via. The workload's own writes cannot test this, because the
+// two other replicas form a quorum.
 func (t *tester) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
 	self := slices.Index(e.members, h)
 	// A node that is joining or leaving may be the first replica of no partition.

@@ -14,12 +14,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// changeRequestTimeout is longer than a node needs to accept a request for a layout change.
+// changeRequestTimeout is longer than a node needs to accept a request to change the cluster's membership.
 const changeRequestTimeout = 35 * time.Second
 
-// changeLayout requests a membership change: successive faults join, replace and remove a node. The other
-// parts of the fault are injected while the change is in progress, and may hit the joining or the leaving
-// node.
+// changeLayout requests a membership change. Successive calls add, replace and remove a node in turn. Any
+// faults combined with this one are injected while rebalancing is in progress, and may hit the joining or the
+// leaving node.
 func (t *tester) changeLayout(ctx context.Context, in injection) (activeFault, error) {
 	const join, replace, leave = "join", "replace", "leave"
 	change := []string{join, replace, leave}[in.Variant%3]
@@ -90,8 +90,8 @@ func (t *tester) requestChange(ctx context.Context, at *host, change string, nam
 	return body.Close()
 }
 
-// finishChange waits until the leaving node is out of the cluster, and frees its host for a later node. It
-// does nothing if leaving is nil.
+// finishChange waits until the node that is leaving is out of the cluster, and frees its host for a later
+// node. It does nothing if that argument is nil.
 func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	if leaving == nil {
 		return nil

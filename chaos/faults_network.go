@@ -14,7 +14,7 @@ const (
 	flapInterval = 700 * time.Millisecond // chosen not to be a multiple of any timer in a node
 	linkDelay    = 50 * time.Millisecond
 	noiseShare   = 0.01
-	corruptShare = 0.001 // lower than noiseShare, because each corrupt packet closes a TLS connection
+	corruptShare = 0.001 // fraction of packets to corrupt; lower than noiseShare, because each one closes a TLS connection
 )
 
 // partitionNetwork blocks traffic between two sets of nodes. Clients can still reach every node.

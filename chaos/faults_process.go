@@ -46,9 +46,9 @@ func (t *tester) restartEmpty(_ context.Context, in injection) (activeFault, err
 	return activeFault{heal: heal}, os.RemoveAll(t.dataDir(h))
 }
 
-// snapshotAge is the minimum age at which the other nodes are certain to detect a rollback to a snapshot of a
-// running node. A rollback to a younger snapshot may go undetected (see docs/recovery.md), so shorter faults
-// copy the directory of a stopped node instead.
+// snapshotAge is how old a snapshot of a running node's data must be before the other nodes are certain to
+// detect a rollback to it. A rollback to a younger snapshot may go undetected (see docs/recovery.md), so
+// shorter faults stop the node before they copy its directory.
 const snapshotAge = 25 * time.Second
 
 // restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it
@@ -104,9 +104,9 @@ func (t *tester) skewClock(ctx context.Context, in injection) (activeFault, erro
 	return activeFault{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
 }
 
-// checkSkewNoticed returns nil if witness reports the clock of h as wrong, which proves that the fault has
-// taken effect. The node h cannot be used for this: it tracks its own time with the monotonic clock, which
-// does not show a step.
+// checkSkewNoticed returns nil if the node witness reports the clock of h as wrong, which proves that the
+// fault has taken effect. Asking h itself would not work: it tracks its own time with the monotonic clock,
+// which does not show a jump of the wall clock.
 func (t *tester) checkSkewNoticed(ctx context.Context, witness, h *host) error {
 	c, _, err := t.fetchView(ctx, witness)
 	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOffset != 0 }) {
@@ -134,7 +134,7 @@ func (t *tester) limitMemory(ctx context.Context, in injection) (activeFault, er
 	t.httpLoad.setRate(2 * t.Rate)
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(ctx context.Context) error {
 		t.httpLoad.setRate(t.Rate)
-		// Restart the node, or it would keep using the limit that it read at startup.
+		// Restart the node, or it would keep using the low memory limit that it read at startup.
 		killHosts(h)
 		return errors.Join(group.Close(), t.startNode(ctx, h, nil))
 	}}, nil
@@ -146,7 +146,7 @@ func (t *tester) limitFiles(_ context.Context, in injection) (activeFault, error
 	in.notef("%s cannot open more files", h.name)
 	former, err := rig.LimitFiles(h.process.PID(), 3)
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error {
-		// This fails if the process has crashed, which recordExit reports.
+		// Ignore the error: it occurs if the process has crashed, and recordExit reports that.
 		_, _ = rig.LimitFiles(h.process.PID(), former)
 		return nil
 	}}, err

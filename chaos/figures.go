@@ -32,7 +32,7 @@ func newFiguref(met bool, goal, format string, args ...any) Figure {
 // goalMetric identifies a series of values that are recorded during faults and compared with a goal.
 type goalMetric struct {
 	text string
-	// limit is the maximum allowed duration in seconds. If it is zero, the values are outcomes instead: 1 for
+	// limit is the maximum allowed duration in seconds. If it is zero, the values are not durations but 1 for
 	// success and 0 for failure, and the goal is that all succeed.
 	limit float64
 }
@@ -78,7 +78,8 @@ func (m goalMetric) toFigure(values []float64) Figure {
 
 func formatCount(n int) string { return humanize.Comma(int64(n)) }
 
-// computeFigures returns all figures that apply to the faults which the run has injected.
+// computeFigures returns the measurements, such as latency and availability, that apply to the faults which
+// the run has injected.
 func (t *tester) computeFigures(f checkResults) []Figure {
 	all := []Figure{t.summaryFigure(f), violationsFigure(f.verdicts)}
 	all = append(all, availabilityFigures(t.httpLoad.samples, t.faults)...)
@@ -109,7 +110,7 @@ func (t *tester) summaryFigure(f checkResults) Figure {
 	return newFiguref(n >= t.Count, goal, "%s, %s of %s acknowledged writes lost", text, formatCount(f.lost), formatCount(f.acknowledged))
 }
 
-// violationsFigure summarizes all verdicts in one line.
+// violationsFigure summarizes the results of all checkers in one line of the report.
 func violationsFigure(verdicts []history.Verdict) Figure {
 	broken, parts := 0, []string(nil)
 	for _, v := range verdicts {
@@ -120,8 +121,7 @@ func violationsFigure(verdicts []history.Verdict) Figure {
 	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", "))}
 }
 
-// samplesBetween returns the samples of plain gets, puts and deletes that started at or after from, and
-// before to.
+// samplesBetween returns the recorded plain gets, puts and deletes whose start time is in [from, to).
 func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
 	// The samples are only approximately sorted by end time, so start the search a second early.
 	first, _ := slices.BinarySearchFunc(samples, from-time.Second, func(s sample, at time.Duration) int { return int(s.End - at) })

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// recoveryTimeout limits every wait for the cluster. It is generous, so that a slow machine causes no
-	// violation; speed is reported in the figures.
+	// recoveryTimeout limits every wait for the cluster. It is generous, so that a slow machine does not fail
+	// the run. The report lists recovery times separately.
 	recoveryTimeout = 3 * time.Minute
 	// pauseLoadAfter is how long a recovery may take before the load is paused. Repairs have a lower priority
 	// than client requests, so under load they can take minutes on a busy machine.
@@ -64,7 +64,7 @@ func (t *tester) getJSON(ctx context.Context, url string, into any) error {
 	return errors.Join(json.NewDecoder(body).Decode(into), body.Close())
 }
 
-// fetchView returns the cluster as the node h sees it, and that node's own entry in it.
+// fetchView returns the cluster status that the node h reports, and that node's own entry in it.
 func (t *tester) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
 	if err := t.getJSON(ctx, h.url+"/cluster", &c); err != nil {
 		return c, self, err
@@ -80,8 +80,8 @@ func (t *tester) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
-// awaitAll waits until holds has returned nil once for each member. Meanwhile it restarts crashed nodes, and
-// pauses the load if the wait takes long.
+// awaitAll waits until the check function holds has returned nil once for each member. Meanwhile it restarts
+// crashed nodes, and pauses the load if the wait takes long.
 func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
 	waiting, start, paused := t.currentMembers(), time.Now(), false
 	defer t.paused.Store(false)
@@ -123,8 +123,8 @@ func checkAllAlive(c schema.Cluster) error {
 	return nil
 }
 
-// checkHealthy returns nil if the node h is a ready member, sees all members alive, and knows of no layout
-// change in progress. If the admin port is available, all partitions of h must also be in sync.
+// checkHealthy returns nil if the node h is a ready member, sees all members alive, and knows of no
+// rebalancing in progress. If the admin port is available, h must also have caught up on all its partitions.
 func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 	c, self, err := t.fetchView(ctx, h)
 	switch {

@@ -52,7 +52,7 @@ func TestRedisAtomicityUnderKills(t *testing.T) {
 	}
 	pause(t, time.Second)
 	for range rounds {
-		for _, i := range rng.Perm(len(nodes)) { // one of these nodes is the home (sequencer) of the order counter
+		for _, i := range rng.Perm(len(nodes)) { // one of these nodes is the order counter's home, the replica that orders its writes
 			victim := members[i]
 			orders.longestGap.Store(0)
 			victim.Kill()
@@ -147,7 +147,7 @@ func (j *jobClaims) run(ctx context.Context, client int) {
 	for i := 0; ctx.Err() == nil; i++ {
 		way, job := claimMethods[i%len(claimMethods)], "job-"+strconv.Itoa(client)+"-"+strconv.Itoa(i)
 		if _, err := sendToAnyNode(ctx, j.nodes, way.put(job)...); err != nil {
-			continue // the put may still take effect later, which would allow a second claim
+			continue // the command that creates the job may still take effect later, which would allow a second claim
 		}
 		var got [3]string
 		var workers sync.WaitGroup

@@ -15,10 +15,10 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestLayoutChangesUnderKills changes the layout repeatedly under load, while nodes are killed and restarted.
-// It makes two changes in the first round and three in each further round. No acknowledged write may be lost,
-// and no quorum read may miss one. At the end, all replicas must be equal, and no node may hold records that
-// it does not own.
+// TestLayoutChangesUnderKills changes the cluster's membership and weights repeatedly under load, while nodes
+// are killed and restarted. It makes two changes, plus three for each further round that CHAOS_ROUNDS
+// requests. No acknowledged write may be lost, and no quorum read may miss one. At the end, all replicas must
+// be equal, and no node may hold records that it does not own.
 func TestLayoutChangesUnderKills(t *testing.T) {
 	t.Parallel()
 	rounds, rng := roundsAndRand(t)
@@ -43,18 +43,19 @@ func TestLayoutChangesUnderKills(t *testing.T) {
 	f.load.check(f.urls())
 }
 
-// fleet is a cluster of three to five members under load, with a spare slot for a joining node.
+// fleet is a cluster of three to five members under load, with a spare slot (ports and a data directory) for
+// a joining node.
 type fleet struct {
 	*clustertest.Cluster
 
 	rng     *rand.Rand
 	load    *registerLoad
 	members []*clustertest.Node
-	free    []int                     // slots without a node
-	weights map[*clustertest.Node]int // weights that the test has set; a missing entry means 1
+	free    []int                     // indexes of the slots (ports and a data directory) on which no node runs
+	weights map[*clustertest.Node]int // node weights, which determine each node's share of the partitions; a missing entry means 1
 }
 
-// fleetSlots is the maximum number of nodes in a fleet.
+// fleetSlots is the maximum number of nodes in the test cluster.
 const fleetSlots = 6
 
 // startFleet starts the initial members of c, and returns them as a fleet.
@@ -67,7 +68,7 @@ func startFleet(c *clustertest.Cluster, rng *rand.Rand) *fleet {
 	return f
 }
 
-// fleetFlags make anti-entropy and tombstone garbage collection run often enough to overlap the layout changes.
+// fleetFlags make anti-entropy and tombstone garbage collection run often enough to overlap with rebalancing.
 var fleetFlags = []string{manualJoin, "--exchange-every=2s", "--reap-after=10s", "--reap-every=2s"}
 
 func (f *fleet) urls() []string {
@@ -78,7 +79,8 @@ func (f *fleet) urls() []string {
 	return urls
 }
 
-// startNewcomer starts a node with an empty directory in a free slot. The node does not join the cluster yet.
+// startNewcomer starts a node on unused ports, with an empty data directory. The node does not join the
+// cluster yet.
 func (f *fleet) startNewcomer() *clustertest.Node {
 	p := f.NewNode(f.free[0], fleetFlags...)
 	f.free = f.free[1:]
@@ -105,7 +107,7 @@ func (f *fleet) awaitKnown(p *clustertest.Node) {
 	}
 }
 
-// dropMember removes p from the test's list of members, and frees its slot.
+// dropMember removes p from the test's list of members, and frees its ports and directory for a later node.
 func (f *fleet) dropMember(p *clustertest.Node) {
 	f.members = slices.DeleteFunc(f.members, func(m *clustertest.Node) bool { return m == p })
 	f.free = append(f.free, p.Slot)
@@ -122,9 +124,9 @@ func (f *fleet) killAndRestart(nodes ...*clustertest.Node) {
 
 func (f *fleet) randomMember() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
 
-// changeWithKills runs starling cluster with the given arguments, and waits until the change is complete.
-// Meanwhile it randomly kills and restarts no node, one member, all members, or the joining node. Requests
-// may fail only if it has killed all members.
+// changeWithKills runs the command "starling cluster" with the given arguments, and waits until rebalancing
+// is complete. Meanwhile it kills and restarts a random choice of: no node, one member, all members, or the
+// joining node. Client requests may fail only if it has killed all members.
 func (f *fleet) changeWithKills(joins *clustertest.Node, order ...string) {
 	f.T.Logf("%v", order)
 	failed, _ := f.load.failures()
@@ -231,7 +233,7 @@ func (f *fleet) cancelJoin() {
 	f.free = append(f.free, p.Slot)
 }
 
-// awaitChangeDone waits until no layout change is in progress.
+// awaitChangeDone waits until no rebalancing is in progress.
 func (f *fleet) awaitChangeDone() {
 	f.T.Helper()
 	f.pollAnyMember("the layout change to finish", func(url string) (bool, string) {
@@ -258,8 +260,8 @@ func (f *fleet) awaitConvergence() {
 	})
 }
 
-// pollAnyMember calls ask with the URL of a random member until it returns true. The string that ask returns
-// is printed on a timeout.
+// pollAnyMember calls the function ask with the URL of a random member until it returns true. On a timeout,
+// it prints the string that the function returned.
 func (f *fleet) pollAnyMember(what string, ask func(url string) (bool, string)) {
 	f.T.Helper()
 	f.pollMember(what, func() string { return f.randomMember().URL }, ask)

@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// writers is the number of goroutines in a load.
+// writers is the number of goroutines that send requests in a test load.
 const writers = 8
 
 // load runs writers that share one Go client, and counts their requests. Unlike the harness's workload, the client
@@ -40,8 +40,8 @@ type load struct {
 	lastFailure   error
 }
 
-// newPace returns the rate limiter that all writers of a load share. It imposes no limit with TRIALS=all. An
-// unthrottled load occupies two CPUs, and stores more keys the longer a layout change takes.
+// newPace returns the rate limiter that all writers of a load share. An unthrottled load occupies two CPUs,
+// and stores more keys the longer rebalancing takes. There is no limit if the environment has TRIALS=all.
 func newPace() *rate.Limiter {
 	if trials.All() {
 		return rate.NewLimiter(rate.Inf, writers)
@@ -74,7 +74,8 @@ func (l *load) stop() {
 	l.running.Wait()
 }
 
-// countRequest adds a request to successes or to the failures. It ignores a request that stop has canceled.
+// countRequest increments *successes if err is nil, and otherwise counts a failure. It ignores a request that
+// was canceled because the load was stopped.
 func (l *load) countRequest(ctx context.Context, err error, successes *int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -207,11 +208,11 @@ func (l *keyLoad) stopAndCheck(endpoints []string) {
 type registerLoad struct {
 	load
 	bucket   string
-	all      [][]*register // the registers of each writer
+	all      [][]*register // the keys that each writer owns
 	badReads int           // number of reads that returned a wrong result
 }
 
-// maxRegisters is the maximum number of registers per writer.
+// maxRegisters is the maximum number of keys that one writer overwrites repeatedly.
 const maxRegisters = 500
 
 func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
@@ -221,7 +222,7 @@ func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
 	return r
 }
 
-// step reads a random register of any writer, and then reads and changes one of this writer's registers.
+// step reads a random key of any writer, and then reads and changes one of this writer's own keys.
 func (r *registerLoad) step(ctx context.Context, writer int) {
 	r.mu.Lock()
 	other := r.all[rand.IntN(writers)]
@@ -302,11 +303,11 @@ type register struct {
 	name string
 
 	mu       sync.Mutex
-	begun    int         // number of the latest write that was started
-	deleting int         // number of the latest delete that was started
-	acked    int         // number of the latest write that was acknowledged
+	begun    int         // sequence number of the latest write that was started
+	deleting int         // sequence number of the latest delete that was started
+	acked    int         // sequence number of the latest write that was acknowledged
 	deleted  bool        // whether the latest acknowledged write was a delete
-	replaced map[int]int // maps the number of a write to the acknowledged write that replaced its value
+	replaced map[int]int // maps a write's sequence number to that of the acknowledged write which replaced its value
 }
 
 // readRequirement is the latest acknowledged write at the time a read starts. The read must reflect that
@@ -362,8 +363,8 @@ func (r *register) findViolation(must readRequirement, seen []int) string {
 	return ""
 }
 
-// registerValue returns the value for the write with the given number. Some values are large enough that
-// nodes store them outside their records.
+// registerValue returns the value for the write with the given sequence number. Some values are large enough
+// that nodes store them outside their records.
 func registerValue(number int) []byte {
 	b := []byte(strconv.Itoa(number) + " ")
 	if number%8 == 0 {
@@ -372,7 +373,7 @@ func registerValue(number int) []byte {
 	return b
 }
 
-// writeNumbers returns the sorted numbers of the writes whose values a read returned.
+// writeNumbers returns the sorted sequence numbers of the writes whose values a read returned.
 func writeNumbers(o client.Object) []int {
 	found := make(map[int]bool)
 	for _, s := range o.Siblings {

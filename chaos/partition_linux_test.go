@@ -17,10 +17,10 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestLayoutChangesUnderPartitions partitions the network, changes the layout on both sides, and heals the
-// partition. In the first scenario the two changes wait for each other, and in the second the two sides
-// remove each other. Each further round runs three random scenarios. No acknowledged write may be lost, and
-// no quorum read may miss one.
+// TestLayoutChangesUnderPartitions partitions the network, changes the ring layout on both sides, and heals
+// the partition. In the first scenario the two changes wait for each other, and in the second the two sides
+// remove each other from the cluster. Each further round that CHAOS_ROUNDS requests runs three random
+// scenarios. No acknowledged write may be lost, and no quorum read may miss one.
 func TestLayoutChangesUnderPartitions(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -55,7 +55,7 @@ func TestLayoutChangesUnderPartitions(t *testing.T) {
 	p.load.check(p.urls())
 }
 
-// partitionedFleet is a fleet of five members on a network that the test can partition.
+// partitionedFleet is a five-node cluster under load, on a network that the test can partition.
 type partitionedFleet struct {
 	*fleet
 
@@ -63,8 +63,8 @@ type partitionedFleet struct {
 	files   string
 }
 
-// changeWeightOnBothSides splits the cluster into three and two nodes, and changes the weight of one member
-// on each side.
+// changeWeightOnBothSides splits the cluster into three and two nodes. On each side, it changes one member's
+// weight, which determines its share of the data.
 func (p *partitionedFleet) changeWeightOnBothSides() {
 	p.T.Log("three against two: each side changes the weight of a member")
 	one, other := p.members[0], p.members[4]
@@ -106,7 +106,8 @@ func (p *partitionedFleet) removeFromMinority() {
 }
 
 // joinAndChangeWeight splits the cluster into three and two nodes. A new node joins on the larger side, while
-// the smaller side changes a weight. Only one of the two changes takes effect.
+// the smaller side changes a member's weight (its share of the data). Only one of the two changes takes
+// effect.
 func (p *partitionedFleet) joinAndChangeWeight() {
 	p.T.Log("three against two: a node joins on one side, and the other side changes a weight")
 	joins, other := p.startNewcomer(), p.members[4]
@@ -120,14 +121,14 @@ func (p *partitionedFleet) joinAndChangeWeight() {
 	p.T.Logf("leave %s: %v\n%s", joins.Name, err, out)
 	if err == nil {
 		joins.Wait()
-	} else { // the weight change took effect, so the node never joined
+	} else { // the weight change on the other side won, so the new node never joined
 		joins.Stop()
 	}
 	p.free = append(p.free, joins.Slot)
 }
 
-// blockInbound drops all packets from other nodes to one member, and changes the layout meanwhile. The
-// member's own packets still arrive.
+// blockInbound drops all packets from other nodes to one member, and changes the ring layout meanwhile.
+// Packets that the member sends still arrive.
 func (p *partitionedFleet) blockInbound() {
 	deaf := p.randomMember()
 	p.T.Logf("%s receives no packets from other nodes", deaf.Name)
@@ -203,8 +204,8 @@ func (p *partitionedFleet) runOnHostOf(at *clustertest.Node, args ...string) {
 	}
 }
 
-// awaitAndVerify waits until no layout change is in progress and writes succeed, and then verifies the
-// imported files.
+// awaitAndVerify waits until no rebalancing is in progress and writes succeed. It then verifies the files
+// that the test stored at the start.
 func (p *partitionedFleet) awaitAndVerify() {
 	p.T.Helper()
 	p.awaitChangeDone()
@@ -212,7 +213,7 @@ func (p *partitionedFleet) awaitAndVerify() {
 	p.MustCLI(p.members[0].URL, "verify", p.files)
 }
 
-// testNetwork is a virtual network in which each slot of a cluster is a separate host.
+// testNetwork is a virtual network in which each node of a test cluster runs on a separate host.
 type testNetwork struct {
 	t       *testing.T
 	network *rig.Network
@@ -248,7 +249,7 @@ func runIsolated(t *testing.T) bool {
 // newTestNetwork creates a network with the given number of hosts.
 func newTestNetwork(t *testing.T, slots int) *testNetwork {
 	t.Helper()
-	if err := rig.EnableLoopback(); err != nil { // the cluster looks for free ports on the loopback interface
+	if err := rig.EnableLoopback(); err != nil { // needed because the test cluster looks for free ports on the loopback interface
 		t.Fatal(err)
 	}
 	network, err := rig.NewNetwork(t.Context(), slots, 0)
@@ -259,7 +260,7 @@ func newTestNetwork(t *testing.T, slots int) *testNetwork {
 	return &testNetwork{t: t, network: network, hosts: slots}
 }
 
-// newCluster returns a cluster in which each slot is a host of the network.
+// newCluster returns a test cluster whose nodes each run on their own host of the network.
 func (r *testNetwork) newCluster() *clustertest.Cluster {
 	c := clustertest.New(r.t, founders, r.hosts)
 	c.Host, c.Prefix = r.network.Address, r.network.CommandPrefix

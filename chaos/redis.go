@@ -23,9 +23,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The Redis databases that a run uses. All of them have homes: one replica of each key orders its writes.
-// They differ in which keys form a group and can change atomically: none, those with the same hash tag, or
-// all.
+// The Redis databases that a run uses. In all of them, one replica of each key orders its writes. They differ
+// in which keys can change together atomically: none, those with the same hash tag, or all.
 const (
 	ungroupedDatabase = iota
 	taggedDatabase
@@ -37,22 +36,22 @@ var redisBuckets = []string{
 }
 
 const (
-	// redisTimeout is longer than a default pause fault, so that clients receive the reply that a paused node
-	// sends after it resumes.
+	// redisTimeout is longer than the harness pauses a node by default, so that clients receive the reply
+	// that the node sends after it resumes.
 	redisTimeout = 10 * time.Second
-	redisTags    = 4 // number of hash tags; few, so that objects share groups
+	redisTags    = 4 // number of distinct Redis hash tags; few, so that several test objects share a tag
 	maxBurst     = 3
 
 	// Limits on the history of one object. The time to check a history grows with its length, and
 	// exponentially with the number of commands that may take effect at the same moment. A write with an
 	// unknown outcome may take effect at any later point in the history.
 	maxAcknowledged  = 100
-	maxHistory       = 300 // number of commands, including rejected ones
+	maxHistory       = 300 // maximum number of commands in an object's history, including rejected ones
 	maxUnknownWrites = 3
-	maxUndecided     = 6 // number of running commands plus writes with an unknown outcome
+	maxUndecided     = 6 // maximum number of an object's running commands plus its writes with an unknown outcome
 )
 
-// redisKind describes a type of test object, such as a queue. Each kind gets its own verdict in the report.
+// redisKind describes a type of test object, such as a queue. The report has a separate result for each kind.
 type redisKind struct {
 	name, checker string
 	databases     []int
@@ -61,7 +60,7 @@ type redisKind struct {
 
 var redisKinds = []redisKind{
 	{"register", "Redis registers", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
-		// The register uses no TTLs, because their model needs exact clocks.
+		// This workload sets no TTLs, because the checker could model them only with exact clocks.
 		return linear.Register{Counter: linear.Counter{Key: key}}
 	}},
 	{"bank", "Redis bank in a group", []int{taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
@@ -93,13 +92,13 @@ type redisWorkload struct {
 	mu      sync.Mutex // guards the fields below, and the Workload of every object
 	rng     *rand.Rand
 	lastID  int
-	active  []*redisObject // the object in use for each kind
+	active  []*redisObject // for each kind of test object, the one that currently receives commands
 	objects []*redisObject // all objects that have not been checked yet
 
-	// Only the goroutine that runs the checks uses the following fields.
-	budget   int               // maximum number of search steps for one history
-	verdicts []history.Verdict // indexed by kind
-	unknown  []int             // number of writes with an unknown outcome, indexed by kind
+	// Only the goroutine that checks linearizability uses the following fields.
+	budget   int               // maximum number of steps in the linearizability search for one history
+	verdicts []history.Verdict // the checker's result for each kind of test object
+	unknown  []int             // number of writes with an unknown outcome, for each kind of test object
 	backups  backupResults
 	saved    int // number of histories written to the report directory
 }
@@ -112,10 +111,10 @@ type redisObject struct {
 	key            string
 	kind, database int
 	history        []*linear.Operation
-	backupReads    []*linear.Operation // the object's contents in each restored backup, as reads
+	backupReads    []*linear.Operation // the object's contents in each restored backup, each recorded as a read operation
 	running        []*host             // the nodes that are executing a command on the object
-	// setup is a command that must succeed before any other is sent. It is nil if there is none or once it
-	// has succeeded; setupAt is the time of that success.
+	// setup is a command that must succeed before any other is sent for this object. It is nil if there is
+	// none, or once it has succeeded. setupAt is the time of that success.
 	setup                       *linear.Command
 	setupAt                     time.Duration
 	acknowledged, unknownWrites int
@@ -207,8 +206,9 @@ func (l *redisWorkload) sendBursts(ctx context.Context) {
 	}
 }
 
-// startSurge starts clients that each send a few commands back to back, and returns once they have begun. The
-// fault that follows is then likely to interrupt commands, which would rarely happen at the normal rate.
+// startSurge starts clients that each send a few commands back to back, and returns once they have begun. A
+// fault injected right afterwards is then likely to interrupt commands, which would rarely happen at the
+// normal rate.
 func (l *redisWorkload) startSurge(ctx context.Context) {
 	const commandsPerClient, longestWait = 6, 200 * time.Millisecond
 	waiting, underWay := context.WithTimeout(ctx, longestWait)
@@ -226,8 +226,9 @@ func (l *redisWorkload) startSurge(ctx context.Context) {
 	<-waiting.Done()
 }
 
-// sendRandom sends a random command for the active object of a kind, and reports whether it did. It sends
-// nothing if the node is unreachable or the object has too many commands whose outcome is still open.
+// sendRandom sends a random command for the current test object of the given kind, and reports whether it
+// did. It sends nothing if the node is unreachable, or if too many of the object's commands are running or
+// have an unknown outcome.
 func (l *redisWorkload) sendRandom(ctx context.Context, h *host, kind int) bool {
 	l.mu.Lock()
 	o := l.active[kind]
@@ -248,7 +249,8 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	// Allow only one command per node, so that a hung node cannot use up the object's limit.
+	// Allow only one running command per node, so that a hung node cannot use up all maxUndecided commands of
+	// the object.
 	case l.active[o.kind] != o, slices.Contains(o.running, h), len(o.running)+o.unknownWrites >= maxUndecided:
 		return nil
 	case o.setup == nil:
@@ -267,7 +269,8 @@ func (l *redisWorkload) beginCommand(o *redisObject, h *host, c linear.Command) 
 	return op
 }
 
-// executeCommand sends a command, records its outcome, and retires the object if its history is full.
+// executeCommand sends a command and records its result. If the object's history has reached its size limit,
+// a new object takes its place.
 func (l *redisWorkload) executeCommand(conn *redisConn, o *redisObject, h *host, op *linear.Operation) {
 	elements, err := conn.call(op.Args...)
 	end := l.t.now()
@@ -289,7 +292,8 @@ func (l *redisWorkload) executeCommand(conn *redisConn, o *redisObject, h *host,
 		o.unknownWrites++
 	}
 	full := o.acknowledged >= maxAcknowledged || len(o.history) >= maxHistory || o.unknownWrites >= maxUnknownWrites
-	// If the setup command may have taken effect, a second attempt could fail because of the first.
+	// If the setup command may have taken effect, replace the object: sending the command again could fail
+	// because of the first attempt.
 	setupUnknown := o.setup != nil && o.unknownWrites > 0
 	if l.active[o.kind] == o && (full || setupUnknown) {
 		l.active[o.kind] = l.addObject(o.kind)
@@ -310,7 +314,8 @@ func (t *tester) connectRedis(ctx context.Context, h *host, database int) (_ *re
 		socket, err = (&net.Dialer{Timeout: redisTimeout}).DialContext(ctx, "tcp", h.redis)
 		return err
 	}
-	// A cluster without authentication accepts Redis clients only on the node's loopback interface.
+	// Dial from inside the node's network namespace, because without authentication a node accepts Redis
+	// clients only on its loopback interface.
 	if t.local.network != nil && h.index < len(t.hosts) {
 		err = t.local.network.RunOn(h.index, dial)
 	} else {
@@ -342,8 +347,8 @@ func (c *redisConn) call(args ...string) ([]string, error) {
 func (c *redisConn) close() { _ = c.socket.Close() } // no reply is pending, so the error does not matter
 
 const (
-	// retirementDelay is how long a retired object stays unused before its final read, so that several faults
-	// and repairs happen in between.
+	// retirementDelay is the time between a test object's last command and its final read, so that several
+	// faults and repairs happen in between.
 	retirementDelay = 30 * time.Second
 	// checkBudget limits the linearizability search for one history, in steps. It amounts to a few seconds
 	// and a few hundred megabytes.
@@ -351,8 +356,9 @@ const (
 	maxSavedHistories = 20
 )
 
-// checkContinually checks retired objects and takes backups until done is closed. A single goroutine does
-// both, so that no object is discarded while a backup that contains it is being restored.
+// checkContinually checks the histories of objects that are no longer in use, and takes backups, until done
+// is closed. A single goroutine does both, so that no object is discarded while a backup that contains it is
+// being restored.
 func (l *redisWorkload) checkContinually(ctx context.Context, done <-chan struct{}) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -390,7 +396,7 @@ func (l *redisWorkload) checkRemaining(ctx context.Context) []history.Verdict {
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
 		if err := retry(ctx, func() error { return l.finishObject(ctx, o) }); err != nil {
 			l.verdicts[o.kind].AddViolationf("%s cannot be read after the last fault: %v", o.key, err)
-			break // every further object might also take minutes to time out
+			break // give up, because reading each remaining object might also take minutes to time out
 		}
 	}
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
@@ -478,7 +484,8 @@ func (l *redisWorkload) checkHistory(v *history.Verdict, o *redisObject, ops []*
 	return false
 }
 
-// describeHistory lists the operations in the order in which they began, and marks the first reply that no order explains.
+// describeHistory lists the operations in the order in which they began, and marks the first reply that no
+// linearization explains.
 func (l *redisWorkload) describeHistory(problem string, ops []*linear.Operation) []byte {
 	culprit := linear.FirstViolation(ops, l.budget)
 	var text strings.Builder

@@ -27,8 +27,8 @@ const (
 	// These timeouts are far above the usual durations, because a backup waits up to two minutes for a node
 	// and has a lower priority than client requests.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
-	// inconsistentWarning is part of the warning that starling backup create prints if it could not take a
-	// consistent snapshot of a group of keys.
+	// inconsistentWarning is part of the warning that "starling backup create" prints if it could not take a
+	// consistent snapshot of keys that change together atomically.
 	inconsistentWarning = "had no consistent snapshot"
 )
 
@@ -48,8 +48,8 @@ func (b *backupResults) finalVerdict() history.Verdict {
 }
 
 // checkBackup takes an incremental backup, regardless of any fault in progress, and restores it into a new
-// cluster. The restored state of each object is treated as the result of a read that lasted as long as the
-// backup. It returns how long the restore took.
+// cluster. The linearizability checker treats each restored object as the result of a read that lasted as
+// long as the backup. checkBackup returns how long the restore took.
 func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	endpoints := make([]string, 0, len(l.t.hosts))
 	for _, h := range l.t.hosts {
@@ -100,7 +100,7 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 		err := retry(ctx, func() error {
 			op, err := l.readObject(ctx, h, o)
 			if err == nil {
-				// The read is marked as weak, because a backup may include an unacknowledged write that is
+				// Weak lets this read show unacknowledged writes, because a backup may include one that is
 				// later lost.
 				op.Begin, op.End, op.Weak, op.Label = backup.Start, backup.End, true, "backup, restored and read by "+op.Label
 				o.backupReads = append(o.backupReads, op)

@@ -55,8 +55,8 @@ func sendCommands(t *testing.T, l *redisWorkload, h *host, count int) {
 }
 
 // startFlawedProxy starts a proxy for the Redis port of h, and returns it as a host. For each command other
-// than SELECT and XGROUP, the proxy replies with the result of flaw. The function exchange forwards the
-// command to the node and returns its reply.
+// than SELECT and XGROUP, the proxy replies with the result of the callback flaw. The callback's argument is
+// a function that forwards the command to the node and returns its reply.
 func startFlawedProxy(t *testing.T, h *host, flaw func(exchange func() []byte) []byte) *host {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -126,7 +126,8 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			l := run.redisLoad
 			proxy := startFlawedProxy(t, run.hosts[0], c.flaw)
-			// Use many short histories, because in a single one a later write could hide the flaw.
+			// Use many short histories, because in a single long one a later write could hide the injected
+			// bug.
 			for range 16 {
 				sendCommands(t, l, run.hosts[0], 1)
 				sendCommands(t, l, proxy, 3)

@@ -19,7 +19,7 @@ import (
 
 // Report is the result of a run.
 type Report struct {
-	Command  string            `json:"command"` // repeats the same schedule of faults, but not the timing of requests
+	Command  string            `json:"command"` // shell command that repeats the run's faults, though not the timing of its requests
 	Seed     uint64            `json:"seed"`
 	Dir      string            `json:"dir"`
 	Buckets  []string          `json:"buckets"`
@@ -73,7 +73,7 @@ func timelineOf(samples []sample, length time.Duration) picture.Timeline {
 		}
 	}
 	line := picture.Timeline{Seconds: length.Seconds()}
-	for i := range len(good) - 1 { // the last interval is incomplete
+	for i := range len(good) - 1 { // skip the last interval, which is incomplete
 		line.Steps = append(line.Steps, picture.Step{
 			At: (float64(i) + 0.5) * step.Seconds(), Good: float64(len(good[i])) / step.Seconds(), Failed: float64(failed[i]) / step.Seconds(),
 			Median: latencyPercentile(good[i], 50), P99: latencyPercentile(good[i], 99),

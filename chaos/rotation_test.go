@@ -48,7 +48,7 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 	first := writeCertificate(t, cert, key, 30*24*time.Hour)
 	second := writeCertificate(t, cert+".next", key+".next", 30*24*time.Hour)
 	roots.AddCert(first)
-	roots.AddCert(second) // the pool must not change once clients use it
+	roots.AddCert(second) // add it now, because the certificate pool must not change once clients use it
 
 	nodes := make([]*clustertest.Node, members)
 	for i := range nodes {

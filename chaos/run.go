@@ -45,9 +45,9 @@ type tester struct {
 
 	startTime time.Time
 	hosts     []*host       // all hosts, including the spare ones without a node
-	local     *localCluster // nil if the run uses a staging cluster
+	local     *localCluster // nil if the run tests an existing (staging) cluster
 	httpLoad  *workload
-	redisLoad *redisWorkload // nil if the run uses a staging cluster or --redis-rate is 0
+	redisLoad *redisWorkload // nil if the run tests an existing (staging) cluster, or if --redis-rate is 0
 	faults    []*faultRecord
 	usage     []resourceUsage
 	skipped   []string
@@ -59,14 +59,14 @@ type tester struct {
 	measurements map[goalMetric][]float64
 }
 
-// faultRecord describes one injected fault: its victims and its timing.
+// faultRecord describes one injected fault: the affected nodes and its timing.
 type faultRecord struct {
 	mix     schedule.Mix
 	members []*host
 	victims []*host
 	notes   []string
-	// partition is the fault's network partition, or nil. owners lists the replicas of each key partition as
-	// indexes into members; only faults that need it set it.
+	// partition is the network partition that the fault causes, or nil. owners lists the replicas of each
+	// partition of the key space, as indexes into members. It is set only for faults that need it.
 	partition *schedule.Partition
 	owners    [][]int
 
@@ -224,8 +224,8 @@ func (t *tester) injectAll(ctx context.Context, s schedule.Schedule) error {
 	return nil
 }
 
-// injectFault injects each part of a fault, waits for the fault's duration, and heals the parts in reverse
-// order.
+// injectFault injects each part of a possibly combined fault, such as kill+cut. It waits for the fault's
+// duration, and heals the parts in reverse order.
 func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
 	var active []activeFault
 	e.injectStart = t.now()
@@ -236,7 +236,7 @@ func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fau
 		}
 	}()
 	for _, p := range f.Parts {
-		e.members = t.currentMembers() // refreshed for each part, because a layout change may have added a node
+		e.members = t.currentMembers() // refreshed before each part of the fault, because an earlier part may have added a node
 		inject := faultTable[p.Kind].inject
 		if t.Staging != nil {
 			inject = (*tester).runScript

@@ -52,8 +52,8 @@ func runAndParseReport(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdict
 	return r, verdicts
 }
 
-// TestRun runs starling chaos with kills and pauses. Every checker must have checked something, and none may
-// find a violation.
+// TestRun runs the command "starling chaos" with faults that kill and pause nodes. Every checker must have
+// checked something, and none may find a violation.
 func TestRun(t *testing.T) {
 	dir := t.TempDir()
 	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...)

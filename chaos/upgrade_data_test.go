@@ -17,8 +17,8 @@ import (
 // test in package badgerengine checks its records individually.
 const releaseData = "../node/storage/badgerengine/testdata/release-3ea77b2.tar.gz"
 
-// TestServesDataOfPreviousRelease starts a node on releaseData, reads every kind of data
-// as clients do, and continues to write where the previous release stopped.
+// TestServesDataOfPreviousRelease starts a node on a data directory written by release 0.3. Clients must be
+// able to read every kind of data, and to continue writing to it.
 func TestServesDataOfPreviousRelease(t *testing.T) {
 	t.Parallel()
 	s := clustertest.New(t, 1, 1)

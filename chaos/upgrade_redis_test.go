@@ -24,9 +24,9 @@ import (
 // The Redis databases that the load uses, one for each way of ordering writes. A key's home is the replica
 // that orders its writes.
 const (
-	taggedDB = 0 // each key has its own home
-	plainDB  = 1 // a bucket without homes, until the test turns them on after the first upgrade
-	queueDB  = 8 // all keys form one group, with a single home
+	taggedDB = 0 // each key has its own home, the replica that orders its writes
+	plainDB  = 1 // no replica orders the writes, until the test makes the bucket linearizable after the first upgrade
+	queueDB  = 8 // one replica orders the writes of all keys, which can change together atomically
 
 	queueBucket = "redis-8~one"
 )
@@ -55,8 +55,8 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 	}
 	for range cycles {
 		restartAs(clustertest.Binary, founders-1)
-		// The clients are idle while the bucket gets homes, because a write that overlaps this change may
-		// have an unknown outcome.
+		// The clients are idle while the bucket is made linearizable, because a write that overlaps this
+		// change may have an unknown outcome.
 		s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
 		restartAs(previous, founders-1)
 	}
@@ -64,7 +64,7 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated, no stale read", l.acked.Load())
 }
 
-// redisLoad has one client per node, and a watcher of the keys in queueDB.
+// redisLoad has one Redis client per node, and a watcher that follows the changes in the database queueDB.
 type redisLoad struct {
 	t       *testing.T
 	clients []*mixedClient
@@ -80,7 +80,7 @@ type mixedClient struct {
 	name, url string
 	dbs       map[int]*redis.Client
 	rounds    int
-	watched   atomic.Int64 // the latest round that the watcher has received
+	watched   atomic.Int64 // number of this client's latest round of commands whose change the watcher has received
 }
 
 func (c *mixedClient) key(name string) string { return name + ":" + c.name }
@@ -97,7 +97,8 @@ func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 		}
 		l.clients = append(l.clients, c)
 	}
-	// The first command creates the bucket, with the properties that the watcher and the exclusive writes rely on.
+	// The first command creates the bucket, with the properties that the watcher and the create-only writes
+	// rely on.
 	if err := l.clients[0].expect(t.Context(), "OK", "SET", "total", 0); err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +115,8 @@ func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	return l
 }
 
-// watch records the round numbers that the clients' scripts store, and checks that they never decrease.
+// watch follows the iteration (round) numbers that the clients' scripts store, and checks that they never
+// decrease.
 func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
 	for event, err := range cl.Watch(ctx, queueBucket, client.Watch{Prefix: "round:"}) {
 		if err != nil {
@@ -142,8 +144,9 @@ func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
 	}
 }
 
-// run keeps the given clients busy while action runs, and for five more rounds each. It then waits until the watcher
-// has caught up. A failure ends the test, because the clients no longer know what their keys hold.
+// run keeps the given clients busy while action runs, and then for five more rounds of commands each. It then
+// waits until the watcher has caught up. A failure ends the test, because the clients no longer know what
+// their keys hold.
 func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
 	l.t.Helper()
 	var workers sync.WaitGroup
@@ -269,7 +272,8 @@ func (c *mixedClient) processJob(ctx context.Context, readers []*mixedClient) er
 	return nil
 }
 
-// setLargeValue writes 2 MB in every fifth round. Such a value is too large to be stored inside its record.
+// setLargeValue writes a 2 MB value in every fifth round of commands. Such a value is too large to be stored
+// inside its record.
 func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient) error {
 	if c.rounds%5 != 0 {
 		return nil
@@ -313,7 +317,8 @@ func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) er
 	return nil
 }
 
-// sendBatch sends one pipeline, or in every other round one transaction, and checks the replies.
+// sendBatch sends several commands and checks the replies. It alternates between a pipeline and a transaction
+// from round to round.
 func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
 	n, key := strconv.Itoa(c.rounds), func(name string) string { return c.name + name }
 	p := c.dbs[db].Pipeline()

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// previousRelease returns the path of the previous release's clustertest.Binary, and skips the test if there is none.
+// previousRelease returns the path of the previous release's binary, and skips the test if there is none.
 func previousRelease(t *testing.T) string {
 	t.Helper()
 	path := os.Getenv("CHAOS_LAST_RELEASE")
@@ -24,7 +24,7 @@ func previousRelease(t *testing.T) string {
 }
 
 // TestUpgrade upgrades a cluster from the previous release to this one, one node at a time, under load. No
-// put, counter increment or layout change may fail. CHAOS_LAST_RELEASE names the binary of the previous
+// put, counter increment or membership change may fail. CHAOS_LAST_RELEASE names the binary of the previous
 // release.
 func TestUpgrade(t *testing.T) {
 	previous := previousRelease(t)

@@ -28,7 +28,7 @@ import (
 const (
 	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
-	hotKeys       = 20       // the first keys are rewritten constantly, so that a replayed event would show an older value
+	hotKeys       = 20       // number of keys that are rewritten constantly, so that a replayed event would show an older value
 	otherKeys     = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
 	deleted       = math.MaxInt
 	watchTimeout  = 4 * time.Minute
@@ -37,8 +37,9 @@ const (
 // willBeDeleted reports whether the test eventually deletes the key with the given number.
 func willBeDeleted(key int) bool { return key >= hotKeys && key%10 == 0 }
 
-// TestEveryWayToWatch follows 10,000 keys through each public interface while nodes are killed. The watchers that have a
-// cursor also disconnect in the middle of a batch, and resume at any node.
+// TestEveryWayToWatch follows changes to 10,000 keys through each public watch interface while nodes are
+// killed. Every watcher must reach the current state. Those that can resume from a cursor also disconnect in
+// the middle of a batch, and resume at any node.
 func TestEveryWayToWatch(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, 5, 5)
@@ -69,7 +70,7 @@ func TestEveryWayToWatch(t *testing.T) {
 		})
 	}
 	awaitViews(t, views, func(v *watchView) bool { return v.events > 0 })
-	nodes[1].Kill() // while the watchers are still receiving the initial listing
+	nodes[1].Kill() // kill it while the watchers are still receiving the keys that existed when they started
 	awaitViews(t, views, func(v *watchView) bool { return slices.Equal(v.versions, w.versions) })
 	clustertest.StartAll(nodes[1])
 
@@ -102,8 +103,8 @@ type versionWriter struct {
 	versions []int
 }
 
-// write increments the versions of the keys in [from, to) in batches, and those of the hot keys in every
-// batch. If willBeDeleted selects a key, its second write is a delete.
+// write increments the versions of the keys in [from, to) in batches. Every batch also rewrites the first
+// hotKeys keys. If willBeDeleted selects a key, its second write is a delete.
 func (w *versionWriter) write(from, to int) {
 	w.t.Helper()
 	const batch = 100
@@ -159,7 +160,7 @@ type watchView struct {
 	events   int
 }
 
-// record checks that an event is valid and not stale, and applies it to the view.
+// record checks that an event is valid and not stale, and updates the key's version as this watcher knows it.
 func (v *watchView) record(name, value string, gone bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -181,7 +182,7 @@ func (v *watchView) record(name, value string, gone bool) {
 	}
 }
 
-// awaitViews waits until a condition holds for each view.
+// awaitViews waits until a condition holds for the state that each watcher has received.
 func awaitViews(t *testing.T, views []*watchView, condition func(*watchView) bool) {
 	t.Helper()
 	holds := func(v *watchView) bool {

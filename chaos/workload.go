@@ -45,7 +45,7 @@ type workload struct {
 	mu          sync.Mutex
 	lastName    int
 	keys        []*trackedKey
-	old         []*trackedKey // write-once keys that were acknowledged and are not chosen for deletion yet
+	old         []*trackedKey // keys that were written once and acknowledged, and have not been picked for deletion yet
 	registers   [256]*trackedKey
 	counters    [4]history.Counter
 	allocations []history.Allocation
@@ -94,8 +94,9 @@ func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 	})
 }
 
-// noIDSuffix marks the keys that are written without a write ID. Nodes keep a tombstone with a write ID for
-// four minutes, so in a short run only the tombstones of these keys are garbage-collected.
+// noIDSuffix marks the keys that are written without a write ID, by which nodes detect retries. Nodes keep a
+// tombstone with a write ID for four minutes, so in a short run only the tombstones of these keys are
+// garbage-collected.
 const noIDSuffix = "-bare"
 
 // workloadTransport removes the write ID from requests for keys with noIDSuffix. It also removes Retry-After
@@ -156,8 +157,8 @@ func (w *workload) randomHost() *host {
 	return w.t.hosts[order[0]]
 }
 
-// timeRequest calls request with a timeout, and records a sample for the report. Canceling ctx does not
-// interrupt the request.
+// timeRequest runs the function request with a timeout, and records its timing and result for the report.
+// Canceling ctx does not interrupt the request.
 func (w *workload) timeRequest(ctx context.Context, h *host, hash uint64, request func(context.Context) error) (history.Span, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), requestTimeout+time.Second)
 	defer cancel()
@@ -186,7 +187,8 @@ func partitionOf(hash uint64, partitions int) int {
 	return int(hash >> (64 - bits.TrailingZeros(uint(partitions))))
 }
 
-// runOperation runs one random operation on h. The cases give each operation's share in percent.
+// runOperation runs one random operation on the node h. The width of each case's range is that operation's
+// share in percent.
 func (w *workload) runOperation(ctx context.Context, h *host) {
 	switch n := rand.IntN(100); {
 	case n < 30:
@@ -292,8 +294,8 @@ func (w *workload) hashOf(k *trackedKey) uint64 {
 	return w.keyOf(k.Name).Hash()
 }
 
-// readKey reads a key with the options in r. If the read succeeds, it completes r and adds it to the key's
-// history.
+// readKey reads a key with the options in r. If the read succeeds, it fills in the result fields of r and
+// adds it to the key's history.
 func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r history.Read) (s readResult, err error) {
 	options := strictRead
 	options.Monotonic = r.Monotonic
@@ -322,8 +324,8 @@ func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r histor
 	return s, nil
 }
 
-// writeKey overwrites or deletes the values that the read s returned, and records the outcome in the key's
-// history. It does nothing if the history already has the maximum number of writes.
+// writeKey overwrites or deletes the values in s, the result of an earlier read, and records the outcome in
+// the key's history. It does nothing if the history already has the maximum number of writes.
 func (w *workload) writeKey(ctx context.Context, h *host, k *trackedKey, s readResult, remove bool) error {
 	w.mu.Lock()
 	id := len(k.Writes)
@@ -365,8 +367,8 @@ func (w *workload) writeNewKey(ctx context.Context, h *host, k *trackedKey) {
 	w.old = append(w.old, k)
 }
 
-// pickOld returns a random write-once key that was acknowledged, or nil if there is none. Half of the time it
-// picks a recent key. If take is set, the key is not returned again.
+// pickOld returns a random write-once key whose write was acknowledged, or nil if there is none. Half of the
+// time it picks a recent key. If the argument take is true, later calls do not return that key again.
 func (w *workload) pickOld(take bool) *trackedKey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -394,7 +396,7 @@ func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 func (w *workload) deleteOld(ctx context.Context, h *host) {
 	if k := w.pickOld(true); k != nil {
 		if s, err := w.readKey(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
-			_ = w.writeKey(ctx, h, k, s, true) // the outcome is recorded in the history
+			_ = w.writeKey(ctx, h, k, s, true) // ignore the error, because writeKey records it in the key's history
 		}
 	}
 }
@@ -407,8 +409,8 @@ func (w *workload) updateRegister(ctx context.Context, h *host) {
 		return
 	}
 	err = w.writeKey(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
-	// Inspect the replica's dots (write identifiers) right away. A value with a duplicate dot would be
-	// overwritten long before the final check.
+	// Check the replica's dots (write identifiers) for duplicates right away. The key is rewritten often, so
+	// a duplicate would be gone long before the final check.
 	if err == nil && h.admin != "" {
 		var held struct {
 			Record *kvjson.Record `json:"record"`
@@ -437,7 +439,7 @@ func recordName(r *kvjson.Record) string {
 }
 
 // incrementTimeout limits how long an increment is retried. It is well below the time for which nodes
-// remember a write ID.
+// remember a write ID, so a retry is never applied twice.
 const incrementTimeout = 30 * time.Second
 
 // incrementCounter adds a random amount to a counter. While the outcome is unknown, it retries on other nodes

@@ -13,8 +13,8 @@ import (
 
 // The conflict resolution policies of buckets.
 const (
-	PolicySiblings = "siblings" // concurrent writes are all kept until a later write replaces them
-	PolicyLWW      = "lww"      // last write wins; writes need no context
+	PolicySiblings = "siblings" // concurrent writes are all kept, as siblings, until a later write replaces them
+	PolicyLWW      = "lww"      // last write wins; writes need no causal context
 )
 
 // Properties are the defaults and limits for requests to a bucket. Options in a request override the
@@ -37,26 +37,26 @@ type Properties struct {
 	Home bool
 }
 
-// Bucket describes a bucket that has properties of its own.
+// Bucket describes a bucket whose properties were set explicitly, instead of using the cluster's defaults.
 type Bucket struct {
 	Properties
 
 	Name string
 	// Strict reports whether the bucket's default quorums guarantee that a read sees all earlier writes.
 	Strict bool
-	// NInUse lists the replication factors with which values may have been written, if there are several. A
-	// request that does not set N must then reach a quorum for each of them.
+	// NInUse lists the replication factors with which existing values may have been written, if there are
+	// several because N was changed. A request that does not set N must then reach a quorum for each of them.
 	NInUse []int
-	// NPending lists the nodes that have not yet migrated their values to the replication factor N. When it
-	// is empty, requests need a quorum only for N.
+	// NPending lists the nodes that have not yet migrated their values to the bucket's current replication
+	// factor N. When it is empty, requests need a quorum only for N.
 	NPending []string
 	Modified time.Time
-	// Unheard lists the nodes that have not received the change yet. It is set in the result of
-	// [Client.PutBucket].
+	// Unheard lists the nodes that have not received the bucket's new properties yet. It is set in the result
+	// of [Client.PutBucket].
 	Unheard []string
 }
 
-// Buckets returns the buckets that have properties of their own, sorted by name.
+// Buckets returns the buckets whose properties were set explicitly, sorted by name.
 func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
 	var result struct{ Buckets []bucketJSON }
 	err := c.doBucketRequest(ctx, request{op: "list buckets", method: http.MethodGet, path: "/buckets"}, &result)
@@ -67,8 +67,7 @@ func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
 	return all, err
 }
 
-// Bucket returns the properties of a bucket. If the bucket has none of its own, the error satisfies
-// [IsNotFound].
+// Bucket returns the properties of a bucket. If none were set for it, the error satisfies [IsNotFound].
 func (c *Client) Bucket(ctx context.Context, name string) (Bucket, error) {
 	var result bucketJSON
 	err := c.doBucketRequest(ctx, request{op: "get bucket", method: http.MethodGet, key: kv.Key{Bucket: name}}, &result)
@@ -112,8 +111,9 @@ const bucketTimeout = 15 * time.Second
 // codeNoRoute is the error code with which a node rejects a path that its release does not serve.
 const codeNoRoute kv.Code = "no_route"
 
-// doBucketRequest sends a request about buckets and decodes the JSON response. It needs no write id, because
-// a change states the desired properties and is therefore idempotent.
+// doBucketRequest sends a request that reads or changes bucket properties, and decodes the JSON response. It
+// needs no write id to make retries safe, because a change states the desired properties and is therefore
+// idempotent.
 func (c *Client) doBucketRequest(ctx context.Context, req request, into any) error {
 	if req.path == "" {
 		if err := (kv.Key{Bucket: req.key.Bucket, Name: "any"}).Validate(); err != nil {
@@ -169,7 +169,7 @@ func (n *numberJSON) UnmarshalJSON(b []byte) error {
 func (b bucketJSON) toBucket() Bucket {
 	ttl, err := time.ParseDuration(b.TTL)
 	if err != nil {
-		ttl = 0 // the bucket has no TTL
+		ttl = 0 // an empty or unparsable TTL means that the bucket has none
 	}
 	return Bucket{
 		Properties: Properties{

@@ -50,9 +50,10 @@ type Discovery string
 
 // The settings for [Config.Discovery].
 const (
-	// DiscoveryOn enables discovery even where it is off by default, such as with a [Config.Transport]. That
-	// transport must connect to the host named in the URL. The client verifies a discovered address before
-	// its first use, but only the client's own transport repeats the check for every connection.
+	// DiscoveryOn lets the client find and use other nodes even where that is off by default, such as with a
+	// [Config.Transport]. That transport must connect to the host named in the URL. The client verifies which
+	// node is at a discovered address before its first use, but only the client's own transport repeats the
+	// check for every connection.
 	DiscoveryOn Discovery = "on"
 	// DiscoveryOff restricts the client to the endpoints that it was given.
 	DiscoveryOff Discovery = "off"
@@ -102,7 +103,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	}
 	scheme := schemePlain
 	if slices.ContainsFunc(given, func(e *endpoint) bool { return e.base.Scheme == schemeSecure }) {
-		scheme = schemeSecure // a program that asks for HTTPS must not reach discovered nodes without it
+		scheme = schemeSecure // if any given endpoint uses HTTPS, discovered nodes must use it too
 	}
 	discover, err := c.discoveryEnabled(scheme)
 	if err != nil {
@@ -179,7 +180,7 @@ func newTransport(d *dialer) *http.Transport {
 		Proxy:               proxyFor,
 		DialContext:         d.DialContext,
 		DialTLSContext:      d.DialTLSContext,
-		TLSClientConfig:     d.tls, // used only for connections through a proxy
+		TLSClientConfig:     d.tls, // used only through a proxy; direct TLS connections use DialTLSContext
 		TLSHandshakeTimeout: dialTimeout,
 		IdleConnTimeout:     idleTimeout,
 		MaxIdleConnsPerHost: idlePerHost,

@@ -60,7 +60,7 @@ func (e expiryJSON) toTime() time.Time {
 	return *e.Expires
 }
 
-// Expire makes a key, with its value and all its items, expire after the given duration, and returns the
+// Expire makes a key, with its value and its collections, expire after the given duration, and returns the
 // expiry time. A duration of zero removes the expiry. If the key does not exist, the error satisfies
 // [IsNotFound].
 func (c *Client) Expire(ctx context.Context, key Key, after time.Duration, w Write) (time.Time, error) {

@@ -39,7 +39,7 @@ type dialer struct {
 // lookup is the cached DNS state of one host name.
 type lookup struct {
 	addresses []net.IPAddr // result of the last successful lookup
-	failed    time.Time    // time of the last failed lookup since then, or zero
+	failed    time.Time    // time of the last failed lookup; zero if one has succeeded since
 }
 
 func newDialer(roots *x509.CertPool, token *bearer.Token) *dialer {
@@ -67,7 +67,7 @@ func (d *dialer) connectTLS(ctx context.Context, network, address string) (net.C
 		return nil, err
 	}
 	cfg := d.tls.Clone()
-	cfg.ServerName, _, _ = net.SplitHostPort(address) // the address is valid, because the connection succeeded
+	cfg.ServerName, _, _ = net.SplitHostPort(address) // cannot fail: the address is valid, because the connection succeeded
 	secured := tls.Client(conn, cfg)
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -78,7 +78,8 @@ func (d *dialer) connectTLS(ctx context.Context, network, address string) (net.C
 	return secured, nil
 }
 
-// dialAndVerify connects with dial and, if ctx names an expected node, verifies the identity of the server.
+// dialAndVerify connects with the given dial function. If ctx names the node that is expected at the address,
+// it verifies the identity of the server.
 func (d *dialer) dialAndVerify(
 	ctx context.Context, network, address string, dial func(ctx context.Context, network, address string) (net.Conn, error),
 ) (net.Conn, error) {
@@ -130,7 +131,8 @@ func (d *dialer) lastLookup(host string) lookup {
 	return d.names[host]
 }
 
-// resolvesTo reports whether the last lookup of from, a host:port, included the address to.
+// resolvesTo reports whether the last DNS lookup of its first argument included the second. Both have the
+// form host:port.
 func (d *dialer) resolvesTo(from, to string) bool {
 	host, port, err := net.SplitHostPort(from)
 	return err == nil && slices.ContainsFunc(d.lastLookup(host).addresses, func(a net.IPAddr) bool {
@@ -154,7 +156,7 @@ func (d *dialer) recordLookup(host string, i httptrace.DNSDoneInfo) {
 type nodeKey struct{}
 
 // withExpectedNode returns the context for requests to e. A discovered address may since have been reused by
-// another server, so the context tells the dialer which node to insist on.
+// another server, so the context tells the dialer which node must be at that address.
 func (e *endpoint) withExpectedNode(ctx context.Context) context.Context {
 	if e.node == nil {
 		return ctx

@@ -41,7 +41,7 @@ func (n *fakeDNS) dial(context.Context, string, string) (net.Conn, error) {
 
 // lookupConn is a fake connection that responds to DNS queries in the TCP format.
 type lookupConn struct {
-	net.Conn // nil; only the methods defined below are called
+	net.Conn // left nil, because only the methods defined below are called
 
 	ip     net.IP
 	answer bytes.Buffer
@@ -74,7 +74,7 @@ func TestAddressChangeAndDNSFailure(t *testing.T) {
 	serve := func(address, says string) *httptest.Server {
 		l, err := net.Listen("tcp", address)
 		if err != nil {
-			t.Skip(err) // this system has only one loopback address
+			t.Skip(err) // skip the test on a system that has only one loopback address
 		}
 		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(says)) }))
 		_ = s.Listener.Close()
@@ -159,7 +159,7 @@ func TestReusedAddress(t *testing.T) {
 	const meant = `{"cluster_id":"c","node":"n1"}`
 	tests := []struct {
 		name   string
-		result string // the server's response to the identity check
+		result string // the server's response when the client asks which node it is
 		once   bool   // whether the server closes the connection after that response
 		served bool
 	}{
@@ -207,7 +207,8 @@ func TestReusedAddress(t *testing.T) {
 	}
 }
 
-// Both ordinary requests and identity checks carry the client's current token.
+// Ordinary requests, and those that verify a discovered node's identity, must both carry the client's current
+// access token.
 func TestToken(t *testing.T) {
 	var mu sync.Mutex
 	shown := map[string]string{}
@@ -249,8 +250,8 @@ func (remoteConn) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0
 
 func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
 
-// The identity check sends no token over plain HTTP to another machine, which may have taken over a node's
-// address.
+// When the client verifies a node's identity, it must not send its access token over plain HTTP to another
+// machine, which may have taken over the node's address.
 func TestNoTokenBeforeIdentityCheck(t *testing.T) {
 	here, there := net.Pipe()
 	defer here.Close()

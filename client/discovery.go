@@ -11,30 +11,32 @@ import (
 	"weak"
 )
 
-// The delay between rounds of discovery is maxRoundDelay while all endpoints work. After a failure it starts
-// at minRoundDelay and doubles. Jitter shortens each delay by up to half.
+// The delay between two searches for cluster members (rounds of discovery) is maxRoundDelay while all
+// endpoints work. After a failure it starts at minRoundDelay and doubles. Jitter shortens each delay by up to
+// half.
 const (
 	minRoundDelay = time.Second
 	maxRoundDelay = time.Minute
 )
 
-// Limits on one round of discovery.
+// Limits on one round of discovery, which fetches the member list and looks for nodes to replace failed
+// endpoints.
 const (
 	roundTimeout  = 10 * time.Second
 	rosterTimeout = 3 * time.Second // time limit for one node's response
-	maxProbes     = 16              // maximum number of failed endpoints to probe, and of candidates
-	maxSearches   = 4               // maximum number of candidates probed concurrently
+	maxProbes     = 16              // maximum number of failed endpoints to probe, and of possible replacements
+	maxSearches   = 4               // maximum number of possible replacement nodes that are probed concurrently
 )
 
-// discoveryState schedules the rounds of discovery, which find substitutes for failed endpoints. Between
-// rounds there is only a timer and no goroutine, so discovery also stops if a client is garbage-collected
-// without [Client.Close].
+// discoveryState schedules the periodic searches (rounds) for nodes that can replace failed endpoints.
+// Between rounds there is only a timer and no goroutine, so discovery also stops if a client is
+// garbage-collected without [Client.Close].
 type discoveryState struct {
 	mu      sync.Mutex
-	timer   *time.Timer        // starts the next round; nil if discovery is off or stopped
-	due     time.Time          // start time of the next round; zero if it is not scheduled yet
-	pause   time.Duration      // delay after the next round, if an endpoint is still failing
-	cancel  context.CancelFunc // cancels the running round; nil between rounds
+	timer   *time.Timer        // starts the next search for nodes; nil if discovery is off or stopped
+	due     time.Time          // start time of the next search for nodes; zero if it is not scheduled yet
+	pause   time.Duration      // delay between the next search for nodes and the one after it, if an endpoint is still failing
+	cancel  context.CancelFunc // cancels the running search for nodes; nil if none is running
 	running sync.WaitGroup
 
 	// lastRoster is the member list that was received last. Only lists from the cluster that responded first
@@ -42,7 +44,7 @@ type discoveryState struct {
 	lastRoster roster
 }
 
-// startDiscovery schedules the first round of discovery.
+// startDiscovery schedules the first search for other nodes of the cluster.
 func (c *Client) startDiscovery() {
 	d, self := &c.discovery, weak.Make(c)
 	wait := c.addJitter(minRoundDelay)
@@ -56,7 +58,8 @@ func (c *Client) startDiscovery() {
 	})
 }
 
-// stopDiscovery cancels future rounds and the running round, and waits for that round to finish.
+// stopDiscovery stops the periodic search for other nodes. If a search is running, it cancels it and waits
+// for it to finish.
 func (c *Client) stopDiscovery() {
 	d := &c.discovery
 	d.mu.Lock()
@@ -71,8 +74,8 @@ func (c *Client) stopDiscovery() {
 	d.running.Wait()
 }
 
-// onEndpointDown is called when an endpoint stops responding. It schedules a round of discovery soon, or
-// immediately if no other endpoint works.
+// onEndpointDown is called when an endpoint stops responding. It schedules a search for a replacement node
+// soon, or immediately if no other endpoint works.
 func (c *Client) onEndpointDown() {
 	wait := time.Duration(0)
 	if c.pool.hasHealthy() {
@@ -85,7 +88,8 @@ func (c *Client) onEndpointDown() {
 	d.scheduleRound(wait)
 }
 
-// scheduleRound schedules a round after wait, unless one is due earlier. The caller must hold d.mu.
+// scheduleRound schedules a search for nodes after the given delay, unless one is due earlier. The caller
+// must hold d.mu.
 func (d *discoveryState) scheduleRound(wait time.Duration) {
 	if at := time.Now().Add(wait); d.due.IsZero() || at.Before(d.due) {
 		d.due = at
@@ -160,7 +164,7 @@ func (c *Client) recheckEndpoint(ctx context.Context, e *endpoint) {
 	}
 }
 
-// refreshRoster fetches the member list from e, and drops the substitutes that have left the cluster.
+// refreshRoster fetches the member list from e, and stops using discovered nodes that have left the cluster.
 func (c *Client) refreshRoster(ctx context.Context, e *endpoint) {
 	res, err := c.fetchRoster(ctx, e)
 	r := parseRoster(res)
@@ -176,7 +180,7 @@ func (c *Client) refreshRoster(ctx context.Context, e *endpoint) {
 	}
 }
 
-// pickRandom returns up to limit random elements of all. It reorders all.
+// pickRandom returns up to limit random elements of the given slice, which it reorders.
 func pickRandom[T any](all []T, limit int, random func() uint64) []T {
 	limit = min(limit, len(all))
 	for i := range limit {
@@ -186,9 +190,9 @@ func pickRandom[T any](all []T, limit int, random func() uint64) []T {
 	return all[:limit]
 }
 
-// findSubstitutes probes candidates and uses them in place of failed endpoints, until no more are needed. It
-// verifies each candidate's identity, because an advertised address may be unreachable from the client, for
-// example behind a proxy, or may lead to another server.
+// findSubstitutes probes the candidate nodes and uses them in place of failed endpoints, until all of those
+// are replaced. It verifies each candidate's identity, because an advertised address may be unreachable from
+// the client, for example behind a proxy, or may lead to another server.
 func (c *Client) findSubstitutes(ctx context.Context, candidates <-chan node) {
 	for n := range candidates {
 		e := n.toEndpoint(c.scheme)
@@ -234,8 +238,8 @@ type rosterNode struct {
 // node identifies a member of a cluster, and the address at which it is expected.
 type node struct{ cluster, name, host string }
 
-// parseRoster parses a response from rosterPath. It returns an empty roster if the server is not a Starling
-// node.
+// parseRoster parses a node's response to a request for the member list. It returns an empty list if the
+// server is not a Starling node.
 func parseRoster(a response) roster {
 	var r roster
 	if !a.isJSON() || json.Unmarshal(a.body, &r) != nil {
@@ -256,10 +260,10 @@ func (r roster) listMembers(alive bool) []node {
 	return all
 }
 
-// isFrom reports whether n is the node that sent the roster.
+// isFrom reports whether n is the node that sent the member list.
 func (r roster) isFrom(n node) bool { return r.Cluster == n.cluster && r.Node == n.name }
 
-// isReady reports whether the node that sent the roster is ready to serve requests.
+// isReady reports whether the node that sent the member list is ready to serve requests.
 func (r roster) isReady() bool {
 	return !slices.ContainsFunc(r.Nodes, func(n rosterNode) bool { return n.Name == r.Node && len(n.Problems) > 0 })
 }

@@ -21,7 +21,7 @@ type network struct {
 	mu             sync.Mutex
 	hosts          map[string]*host
 	members        map[string]string // member list that the nodes report, as a map from address to name
-	keys           map[string]int    // number of key requests sent to each address
+	keys           map[string]int    // number of requests for keys, as opposed to the member list, sent to each address
 	rosterRequests int               // number of requests for the member list
 }
 
@@ -57,7 +57,7 @@ func (n *network) set(address string, h *host) {
 	n.hosts[address] = h
 }
 
-// addressesInUse sends key requests for a second, and returns the addresses that received them.
+// addressesInUse sends requests for a key for one second, and returns the addresses that received them.
 func (n *network) addressesInUse(t *testing.T, c *Client) string {
 	t.Helper()
 	n.mu.Lock()
@@ -191,7 +191,7 @@ func TestSubstitutes(t *testing.T) {
 	}
 }
 
-// Close does not wait for a round of discovery whose requests hang.
+// Close must not wait for background discovery requests that hang.
 func TestCloseDuringARound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork("a:1")

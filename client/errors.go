@@ -92,7 +92,8 @@ func isDialError(err error) bool {
 	return ok && op.Op == opDial
 }
 
-// attemptOutcome returns the outcome of one failed attempt at a write.
+// attemptOutcome tells from the status and error of one failed attempt at a write whether the write may have
+// been applied.
 func attemptOutcome(status int, err error) kv.Outcome {
 	e := kvError(err)
 	switch {
@@ -109,7 +110,7 @@ func attemptOutcome(status int, err error) kv.Outcome {
 }
 
 // isRetryable reports whether another attempt may succeed. Writes are as safe to retry as reads, because all
-// attempts use the same write id.
+// attempts carry the same write id, by which the cluster recognizes a retry.
 func isRetryable(write bool, status int, err error) bool {
 	switch {
 	case kvError(err) == nil:

@@ -53,8 +53,8 @@ func ExampleClient_Set() {
 	// tea
 }
 
-// This example uses an exclusive write as a lock. The lock has one holder until the holder releases it or its
-// TTL expires.
+// This example uses an exclusive (create-only) write as a lock. The lock has one holder until the holder
+// releases it or its TTL expires.
 func ExampleWrite_exclusive() {
 	ctx := context.Background()
 	c, err := client.New(nodes, client.Config{})
@@ -69,7 +69,7 @@ func ExampleWrite_exclusive() {
 	_, err = c.Put(ctx, lock, client.Value{Data: []byte("n2")}, client.Write{Exclusive: true, TTL: time.Minute})
 	fmt.Println("second:", client.CodeOf(err))
 
-	// Deleting with the context of the acquiring write releases only this holder's lock.
+	// Deleting with the causal context of the write that acquired the lock releases only this holder's lock.
 	_, err = c.Delete(ctx, lock, client.Write{Context: held.Context})
 	fmt.Println("released:", err == nil)
 	// Output:

@@ -33,7 +33,7 @@ func ExampleClient_Update() {
 	defer c.Close()
 
 	cart := client.Key{Bucket: "carts", Name: "bob"}
-	for _, item := range []string{"milk", "eggs"} { // blind writes simulate two clients that write concurrently
+	for _, item := range []string{"milk", "eggs"} { // writes without a causal context simulate two clients that write concurrently
 		if _, err := c.Put(ctx, cart, client.Value{Data: []byte(item)}, client.Write{Blind: true}); err != nil {
 			panic(err)
 		}

@@ -32,7 +32,7 @@ type Changed struct {
 	Values map[string]Number
 }
 
-// The first segment of the URL path for each data type, and for expiry.
+// The first segment of the URL path for each data type, and for requests about a key's expiry time.
 const (
 	kindCounter = "counter"
 	kindSet     = "set"
@@ -103,8 +103,8 @@ func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body
 	return out, err
 }
 
-// deleteKind deletes all data of one type under key. The default timeout is long, because a collection may be
-// large.
+// deleteKind deletes the data of one type, such as the set, under key. The default timeout is long, because a
+// collection may be large.
 func (c *Client) deleteKind(ctx context.Context, kind string, key Key, w Write) (removed int, err error) {
 	generated := w.WriteID.IsZero()
 	if w.Timeout == 0 {
@@ -140,7 +140,8 @@ func toTexts(items []string) []jsontext.Text {
 	return out
 }
 
-// toJSONMap converts a map to its JSON form. It encodes the names, and converts each value with as.
+// toJSONMap converts a map to its JSON form. It encodes the map's keys, and converts each value with the
+// given function.
 func toJSONMap[V, J any](values map[string]V, as func(V) J) map[string]J {
 	out := make(map[string]J, len(values))
 	for name, v := range values {
@@ -154,8 +155,8 @@ func identity[V any](v V) V { return v }
 // maxPage is the maximum number of items in one response.
 const maxPage = 1000
 
-// paginate iterates over the span s of a collection. The function load fetches one page, and returns its
-// items and the position at which the next page starts.
+// paginate iterates over the range s of a collection's items. The function load fetches one page, and returns
+// its items and the name at which the next page starts.
 func paginate[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		page, left := url.Values{}, s.Limit

@@ -36,7 +36,8 @@ func TestAttemptsAreCounted(t *testing.T) {
 	}
 }
 
-// An unparsable response gives a change the outcome unknown, and ends an iteration with a single error.
+// If a response cannot be parsed, a write must report an unknown outcome, and an iterator must yield one
+// error and stop.
 func TestUnparsableResponses(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) }))
 	defer server.Close()

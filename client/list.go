@@ -19,7 +19,7 @@ import (
 type List struct {
 	Prefix string // list only names with this prefix
 	After  string // list only names that sort after this one
-	// Siblings lists only keys that have more than one value.
+	// Siblings restricts the list to keys that have several concurrent values.
 	Siblings bool
 	// N, R and Timeout have the same meaning as in [Read].
 	N       int

@@ -10,7 +10,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(withCluster{m}) }
 
-// withCluster runs the tests with the examples' nodes pointing at an in-memory cluster.
+// withCluster starts an in-memory cluster, points the examples' variable nodes at it, and runs the tests.
 type withCluster struct{ *testing.M }
 
 // Run starts the cluster and runs the tests.

@@ -25,11 +25,11 @@ type Read struct {
 	Timeout time.Duration
 	// Hedge controls when the read is sent to more replicas than R requires. It is "auto", "off" or "all".
 	Hedge string
-	// Monotonic delays the response until enough replicas hold the result that every later read with the same
-	// R reflects it. It waits for the fewest replicas if R is "quorum".
+	// Monotonic guarantees that no later read with the same R returns an older state. It delays the response
+	// until enough replicas hold the result. That takes the fewest replicas if R is "quorum".
 	Monotonic bool
-	// Exact requests a linearizable read, which no later read contradicts. The key's home replica serves it,
-	// so the bucket must have [Properties.Home] set.
+	// Exact requests a linearizable read. The replica that orders the key's writes, its home, serves the
+	// read, so the bucket must have [Properties.Home] set.
 	Exact bool
 	// Context is a causal context from an earlier response for this key. The read reflects at least the
 	// writes that it covers.
@@ -51,11 +51,11 @@ type Write struct {
 	// Context is a causal context from an earlier response for this key. The write replaces the values that
 	// it covers. If it is empty, the client reads the key's current context first.
 	Context string
-	// R is the quorum for the read that fetches a missing context. It defaults to "local_quorum" if W is
-	// "local_quorum", so that the write needs no other zone.
+	// R is the read quorum for fetching the key's causal context if Context is empty. It defaults to
+	// "local_quorum" if W is "local_quorum", so that the write needs no other zone.
 	R string
-	// Blind writes without a context, so the value becomes a sibling of any existing values. The cluster
-	// rejects a blind delete.
+	// Blind sends the write without a causal context, so the value becomes a sibling of any existing values.
+	// The cluster rejects a blind delete.
 	Blind bool
 	// Overwrite replaces all values that the coordinating replica holds, without reading them first.
 	Overwrite bool
@@ -72,8 +72,8 @@ type Write struct {
 	// To build a lock, acquire it with an exclusive write that has a TTL, and release it with a delete that
 	// passes the context of that write.
 	Exclusive bool
-	// Items makes [Client.Delete] remove the whole key without reading it first: its value, and the items of
-	// all its collections.
+	// Items makes [Client.Delete] remove the whole key without reading it first: its value, and all elements
+	// of its set, hash and sorted set.
 	Items bool
 	// IfMatch and IfNoneMatch make the write conditional. Each is an ETag or "*", which the key's values must
 	// or must not match. These conditions make races less likely, but are not a lock.
@@ -93,7 +93,7 @@ const localQuorum = "local_quorum"
 
 const (
 	defaultTimeout = 5 * time.Second // the cluster's timeout for a request that sets none
-	longTimeout    = time.Minute     // for operations with many steps; the longest timeout that a cluster accepts
+	longTimeout    = time.Minute     // timeout for operations with many steps; the longest that a cluster accepts
 	grace          = 5 * time.Second
 )
 
@@ -106,7 +106,7 @@ func attemptTimeout(timeout time.Duration) time.Duration {
 	return defaultTimeout + grace
 }
 
-// readOptions returns the options for the read that fetches a context for w.
+// readOptions returns the options for the read that fetches the key's causal context before the write w.
 func (w Write) readOptions() Read {
 	r := Read{N: w.N, R: w.R, Sloppy: w.Sloppy, Timeout: w.Timeout}
 	if r.R == "" && w.W == localQuorum {

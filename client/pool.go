@@ -19,11 +19,12 @@ const (
 // endpoint is the address of one node, with its health.
 type endpoint struct {
 	base *url.URL
-	// node is the member expected at a discovered address. It is nil for an endpoint that the program gave.
+	// node is the cluster member that should be at this address, if the client discovered it. It is nil for
+	// an endpoint that was passed to New.
 	node *node
 
 	failures int       // number of consecutive failures
-	suspect  time.Time // other endpoints are preferred until this time
+	suspect  time.Time // after a failure, other endpoints are preferred until this time
 	busy     time.Time // the node has asked, with Retry-After, for no requests until this time
 }
 
@@ -31,7 +32,8 @@ type endpoint struct {
 type pool struct {
 	mu    sync.Mutex
 	given []*endpoint // the endpoints passed to New
-	// endpoints are the endpoints in use. Element i is either given[i] or a discovered substitute for it.
+	// endpoints are the endpoints in use. Element i is either given[i], or a discovered node that replaces it
+	// while it is failing.
 	endpoints []*endpoint
 	turn      int // index of the next endpoint in round-robin order
 }
@@ -39,8 +41,8 @@ type pool struct {
 func newPool(given []*endpoint) *pool { return &pool{given: given, endpoints: slices.Clone(given)} }
 
 // pick returns the endpoint for the next attempt of a request, and how long to wait before using it. The map
-// tried counts the request's earlier attempts by endpoint. Endpoints that are neither suspect nor busy come
-// first, then the least tried, and then the next in round-robin order.
+// tried counts the request's earlier attempts by endpoint. It prefers endpoints that have neither failed
+// recently nor asked for a delay, then the least tried, and then the next in round-robin order.
 func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -53,7 +55,8 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 	e := p.endpoints[best]
 	p.turn = (best + 1) % len(p.endpoints)
 	if e.failures > 0 {
-		e.suspect = now.Add(penaltyFor(e.failures)) // let this request probe the endpoint while other requests keep avoiding it
+		// this request retries the failed endpoint; make other requests avoid it in the meantime
+		e.suspect = now.Add(penaltyFor(e.failures))
 	}
 	return e, max(0, e.busy.Sub(now))
 }
@@ -67,7 +70,7 @@ func (p *pool) compare(i, j int, now time.Time, tried map[*endpoint]int) int {
 	)
 }
 
-// turnsAway returns how many positions endpoint i is behind the next one in round-robin order.
+// turnsAway returns how many other endpoints come before endpoint i in the round-robin order.
 func (p *pool) turnsAway(i int) int {
 	return (i - p.turn + len(p.endpoints)) % len(p.endpoints)
 }
@@ -109,8 +112,8 @@ func penaltyFor(failures int) time.Duration {
 	return min(maxPenalty, firstPenalty<<min(failures-1, 10))
 }
 
-// hasUntried reports whether there is an endpoint that is neither suspect nor busy, and that the request has
-// not tried.
+// hasUntried reports whether there is an endpoint that the request has not tried, and that has neither failed
+// recently nor asked for a delay.
 func (p *pool) hasUntried(now time.Time, tried map[*endpoint]int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -135,8 +138,8 @@ func (p *pool) pickHealthy(random uint64) *endpoint {
 	return working[random%uint64(len(working))]
 }
 
-// failedEndpoints returns the endpoints in use that did not respond to their last request, and the given
-// endpoints that a substitute has replaced.
+// failedEndpoints returns the endpoints in use that did not respond to their last request, and the configured
+// endpoints that a discovered node has replaced.
 func (p *pool) failedEndpoints() []*endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -159,10 +162,10 @@ func (p *pool) needsSubstitute() bool {
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures > 0 })
 }
 
-// markRecovered records that e responds again, as a node of the given cluster if that is not empty. A given
-// endpoint takes its place back from its substitute. The exception is an IP address that now reports a
-// different cluster while the substitute works, because the address may have been reassigned. Host names are
-// trusted to lead to the right cluster.
+// markRecovered records that e responds again, and that it belongs to the given cluster if that is not empty.
+// If e was passed to New, it is used again instead of the discovered node that replaced it. The exception is
+// an IP address that now reports a different cluster while the replacement works, because the address may
+// have been reassigned. Host names are trusted to lead to the right cluster.
 func (p *pool) markRecovered(e *endpoint, cluster string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -186,7 +189,8 @@ func (p *pool) addSubstitute(e *endpoint) {
 	}
 }
 
-// retainSubstitutes replaces each substitute that is not in nodes with the given endpoint that it stood for.
+// retainSubstitutes stops using each discovered endpoint that is not in nodes, and restores the configured
+// endpoint that it had replaced.
 func (p *pool) retainSubstitutes(nodes []node) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -112,13 +112,13 @@ func discoveredEndpoint(host string) *endpoint {
 	return node{cluster: "c", name: "n", host: host}.toEndpoint(schemePlain)
 }
 
-// A recovered endpoint takes its place back from its substitute, unless the substitute works and the address
-// may now belong to another cluster.
+// A recovered endpoint must be used again instead of the discovered node that replaced it, unless that node
+// works and the recovered address may now belong to another cluster.
 func TestMarkRecovered(t *testing.T) {
 	tests := []struct {
 		name, given string
 		cluster     string // cluster id that the recovered endpoint reports
-		failures    int    // consecutive failures of the substitute
+		failures    int    // consecutive failures of the discovered node that replaced the endpoint
 		back        bool
 	}{
 		{"the same cluster", "10.0.0.1:1", "c", 0, true},
@@ -147,7 +147,7 @@ func TestMarkRecovered(t *testing.T) {
 	}
 }
 
-// A node is a candidate substitute only if no endpoint already points to it, by address or by name.
+// A node may replace a failed endpoint only if no endpoint already points to it, by address or by name.
 func TestUnusedNodes(t *testing.T) {
 	p := poolOf(t, "abc")
 	p.markFailed(p.named("b"), time.Unix(0, 0))
@@ -156,13 +156,14 @@ func TestUnusedNodes(t *testing.T) {
 	names := map[string]string{"a": "10.0.0.1:1", "c": "10.0.0.3:1"}
 	leads := func(host, address string) bool { return names[host] == address }
 	nodes := []node{{host: "10.0.0.1:1"}, {host: "b"}, {host: "10.0.0.3:1"}, {host: "10.0.0.9:1"}, {host: "10.0.0.10:1"}}
-	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}} // c is failing, so its name may resolve to another address by now
+	// 10.0.0.3 counts as unused: endpoint c is failing, so its name may resolve elsewhere by now
+	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}}
 	if got := p.unusedNodes(nodes, leads); !slices.Equal(got, want) {
 		t.Errorf("unused nodes are %v, want %v", got, want)
 	}
 }
 
-// A substitute whose node has left the cluster is replaced by the original endpoint.
+// If a discovered node leaves the cluster, the endpoint that it replaced must be used again.
 func TestRetainSubstitutes(t *testing.T) {
 	p := poolOf(t, "ab")
 	substitutes := []*endpoint{discoveredEndpoint("10.0.0.1:1"), discoveredEndpoint("10.0.0.2:1")}

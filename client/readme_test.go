@@ -17,7 +17,7 @@ func addToCart(ctx context.Context, c *client.Client, user, item string) error {
 	key := client.Key{Bucket: "carts", Name: user}
 	_, err := c.Update(ctx, key, func(cart client.Object) (client.Value, error) {
 		items := []string{item}
-		for _, sibling := range cart.Siblings { // none for a new key, several after concurrent writes
+		for _, sibling := range cart.Siblings { // no siblings for a new key, several after concurrent writes
 			items = append(items, strings.Fields(string(sibling.Data))...)
 		}
 		slices.Sort(items)

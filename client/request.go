@@ -42,7 +42,7 @@ type request struct {
 	header      http.Header
 	body        []byte
 	timeout     time.Duration // time limit for one attempt
-	writeID     kv.WriteID    // zero if the request is a read
+	writeID     kv.WriteID    // identifies a write across its retries; zero if the request is a read
 	sendAttempt bool          // whether to send the attempt number in a header
 }
 
@@ -107,7 +107,7 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 
 // explainHeadFailure repeats a failed HEAD as a GET at e, because a HEAD response has no body that could
 // explain the error. If the GET succeeds, its response also serves for the HEAD. For other requests it
-// returns the error failed unchanged.
+// returns the given error unchanged.
 func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req request, failed error) (response, error) {
 	nodeErr := kvError(failed)
 	if req.method != http.MethodHead || nodeErr == nil {
@@ -141,7 +141,7 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 	}
 	retryAfter := min(failure.RetryAfter, maxRetryAfter)
 	switch {
-	case req.op == opList: // a node that cannot list its keys yet still serves all other requests
+	case req.op == opList: // do not avoid the node: even if it cannot list keys yet, it serves all other requests
 		c.pool.markResponded(e, c.cfg.Now(), 0)
 	case failure.Code != kv.CodeNotReady:
 		c.pool.markResponded(e, c.cfg.Now(), retryAfter)
@@ -157,7 +157,7 @@ func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) 
 	limited, cancel := context.WithTimeoutCause(e.withExpectedNode(ctx), req.timeout, timeoutErr)
 	defer cancel()
 	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
-	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap it, because its text repeats the method and the URL
+	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap the url.Error, because its text repeats the method and the URL
 		err = wrapped.Err
 	}
 	if err != nil && limited.Err() != nil {
@@ -240,7 +240,8 @@ func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err err
 	}
 }
 
-// abortError returns the error for a request that cannot be retried because of the context error err.
+// abortError returns the error for a request that its context has ended. It combines the context error err
+// with the error of the last attempt, if there was one.
 func (r *attemptLog) abortError(err error) error {
 	if r.last == nil {
 		return err

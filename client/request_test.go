@@ -342,7 +342,8 @@ func TestEscape(t *testing.T) {
 	}
 }
 
-// An escaped name decodes to the original name, and has no segments that path normalization would change.
+// An escaped key name must decode to the original, and have no segments that URL path normalization would
+// change.
 func TestEscapeIsFaithful(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		name := string(rapid.SliceOfN(rapid.OneOf(rapid.Byte(), rapid.SampledFrom([]byte("./%"))), 1, 64).Draw(t, "name"))

@@ -34,7 +34,7 @@ func (v Value) Reader() *bytes.Reader { return bytes.NewReader(v.Data) }
 type Sibling struct {
 	Value
 
-	Dot      string    // identifies the write that stored the value; empty if the key has a single value
+	Dot      string    // identifies the write that stored this sibling; empty if the key has a single value
 	Checksum string    // checksum of Data, in the form xxh64:<16 hexadecimal digits>
 	Modified time.Time // time of the write, by the coordinating replica's clock; zero if not reported
 	Expires  time.Time // expiry time; zero if the value never expires or the time was not reported
@@ -67,7 +67,8 @@ type Summary struct {
 
 // Written is the result of a successful write.
 type Written struct {
-	// Context covers this write and the values that it replaced. Pass it to the next read or write of the key.
+	// Context is the causal context that covers this write and the values that it replaced. Pass it to the
+	// next read or write of the key.
 	Context string
 	// Siblings is the number of values that the key has now. More than one after a put, or any after a
 	// delete, means that another client wrote concurrently.
@@ -93,7 +94,7 @@ func (c *Client) Get(ctx context.Context, key kv.Key, r Read) (Object, error) {
 	return o, nil
 }
 
-// Head returns the metadata and context of key, without the data. If the key has no value, the error
+// Head returns the metadata and causal context of key, without the data. If the key has no value, the error
 // satisfies [IsNotFound].
 func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) {
 	res, err := c.do(ctx, newReadRequest("head", http.MethodHead, key, r))
@@ -105,7 +106,7 @@ func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) 
 
 func newReadRequest(op, method string, key kv.Key, r Read) request {
 	header := http.Header{}
-	setHeader(header, "Accept", typeJSON) // applies only to a list of siblings; a single value is returned as stored
+	setHeader(header, "Accept", typeJSON) // affects only responses with several siblings; a single value is returned as stored
 	setHeader(header, headerContext, r.Context)
 	return request{op: op, method: method, key: key, query: r.queryParams(), header: header, timeout: attemptTimeout(r.Timeout)}
 }
@@ -149,7 +150,7 @@ func ReadValue(r io.Reader) (Value, error) {
 	return Value{Data: data}, nil
 }
 
-// maxUpdateRounds limits how often [Client.Update] repeats its read and write.
+// maxUpdateRounds limits how many times [Client.Update] reads and writes again after a concurrent change.
 const maxUpdateRounds = 16
 
 // Put stores v under key. Without w.Context it overwrites the key: it reads the key
@@ -224,8 +225,8 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 }
 
 // withContext returns w with a causal context, which it reads from the cluster if w needs one. If the key has
-// no value, it returns the context of the missing key along with the not-found error. Errors name the
-// operation op.
+// no value, it returns the context of the missing key along with the not-found error. The argument op names
+// the operation in errors.
 func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write) (Write, error) {
 	if w.Context != "" || w.Blind || w.Overwrite || w.Exclusive || w.Items {
 		return w, nil
@@ -236,14 +237,15 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 		return w, nil
 	}
 	w.Context = ContextOf(err)
-	if failed, ok := errors.AsType[*Error](err); ok { // report the failed read as a write that was never sent
+	// the caller asked for a write, so report the failed read as a write that was not applied
+	if failed, ok := errors.AsType[*Error](err); ok {
 		failed.Op, failed.Outcome, failed.WriteID = op, kv.NotApplied, w.WriteID
 	}
 	return w, err
 }
 
-// newWriteRequest builds the request for a write. It generates a write id unless w has one, and all attempts
-// use that id.
+// newWriteRequest builds the request for a write. Unless w has a write id, it generates one. All attempts use
+// that id, so that the cluster recognizes retries.
 func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request {
 	generated := w.WriteID.IsZero()
 	if generated {

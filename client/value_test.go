@@ -138,7 +138,7 @@ func TestQueries(t *testing.T) {
 	}
 }
 
-// A write without a context first reads the key and uses the context of that read.
+// A write without a causal context must first read the key, and then use the context of that read.
 func TestWriteReadsItsContext(t *testing.T) {
 	put := func(c *Client, w Write) (Written, error) { return c.Put(t.Context(), key, Value{}, w) }
 	del := func(c *Client, w Write) (Written, error) { return c.Delete(t.Context(), key, w) }

@@ -33,7 +33,7 @@ type Event struct {
 	Key Key
 	// Holds lists the types of the collections under the key, such as "set".
 	Holds []string
-	// Deleted reports that the key has neither a value nor items left.
+	// Deleted reports that the key no longer has a value or any collection.
 	Deleted bool
 	// Expired is set together with Deleted if the key is gone because its TTL ran out.
 	Expired bool
@@ -88,7 +88,7 @@ const (
 	pollTimeout = 30 * time.Second // how long a node may hold a request while it waits for a change
 )
 
-// changesJSON is one page of events, with the cursor that follows them.
+// changesJSON is one page of watch events, with the cursor from which to request the next page.
 type changesJSON struct {
 	Events []eventJSON `json:"events"`
 	Cursor string      `json:"cursor"`
@@ -161,8 +161,8 @@ func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []e
 	return kept, nil
 }
 
-// getMonotonic reads a key so that no later event shows an older value. It falls back to an ordinary read if
-// the key was written with too few replicas for a monotonic read.
+// getMonotonic reads a key with [Read.Monotonic], so that no later watch event shows an older value. It falls
+// back to an ordinary read if the key was written with too few replicas for a monotonic read.
 func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object, error) {
 	o, err := c.Get(ctx, key, Read{Context: seen, R: "quorum", Monotonic: true})
 	if e := kvError(err); e != nil && e.Code == kv.CodeStale {
@@ -171,8 +171,8 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 	return o, err
 }
 
-// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get
-// before, the cursor that preceded the page.
+// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get the
+// previous page's cursor, which is the argument before.
 func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	in := p.Events[i]
 	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}

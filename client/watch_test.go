@@ -49,7 +49,8 @@ func expectEvent(t *testing.T, c *client.Client, w client.Watch, name string, da
 	return ""
 }
 
-// A watch delivers keys that fill many pages, both in the initial listing and as missed changes.
+// A watch must deliver all keys even if they fill many pages, both when it lists the existing keys and when
+// it catches up on missed changes.
 func TestWatchManyKeys(t *testing.T) {
 	const keys = 1500
 	c, cursor := clienttest.New(t).Client, ""
@@ -72,7 +73,7 @@ func TestWatchManyKeys(t *testing.T) {
 	}
 }
 
-// A watch reports keys that expire between two of the client's requests.
+// A watch must report keys that expire between two of the client's polling requests.
 func TestWatchReportsExpiry(t *testing.T) {
 	cluster := clienttest.New(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)

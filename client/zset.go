@@ -93,7 +93,8 @@ func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, e
 	return paginate(Span{Limit: s.Limit}, z.pageLoader(ctx, chosen, r))
 }
 
-// pageLoader returns a function that loads one page of items, with the query parameters in chosen.
+// pageLoader returns a function that loads one page of the sorted set's items, using the given query
+// parameters.
 func (z ZSet) pageLoader(ctx context.Context, chosen url.Values, r Read) func(url.Values) ([]Scored, jsontext.Text, error) {
 	return func(page url.Values) ([]Scored, jsontext.Text, error) {
 		maps.Copy(page, chosen)

@@ -31,7 +31,7 @@ const (
 
 var clusterSecret = secret.Set{[]byte("a secret for nodes of one process")}
 
-// cluster is three node cores with a fixed layout.
+// cluster is three in-process nodes whose ring layout never changes.
 type cluster struct {
 	tb    testing.TB
 	dir   string
@@ -44,7 +44,8 @@ type member struct {
 	tcp *transport.TCP
 	ln  net.Listener
 	dir *datadir.Dir
-	// generation numbers the node's data directories. Incrementing it gives the node an empty one.
+	// generation is part of the name of the node's data directory. Incrementing it gives the node an empty
+	// directory.
 	generation int
 }
 
@@ -183,11 +184,11 @@ func (c *cluster) baselineRate(keys int) float64 {
 	return rate
 }
 
-// firstSalt marks the values of the initial fill.
+// firstSalt is mixed into the values that are written first, to distinguish them from later overwrites.
 const firstSalt = "first"
 
-// fill stores the same 100-byte records on the given nodes, as a coordinator would, and returns the records
-// per second of the slowest node.
+// fill stores the same 100-byte records on each of the given nodes, as a coordinator would. It returns the
+// write rate of the slowest node, in records per second.
 func (c *cluster) fill(from, to int, salt string, into ...int) float64 {
 	c.tb.Helper()
 	stores := make([]*storage.Store, len(into))
@@ -232,7 +233,7 @@ func (c *cluster) storeRecords(from, to int, salt string, stores []*storage.Stor
 	return float64(to-from) / time.Since(begun).Seconds()
 }
 
-// recordOf returns the record of key k after a write that supersedes before.
+// recordOf returns the record of key k after a new write has replaced the values in the record before.
 func recordOf(k int, salt string, before kv.Record) kv.Record {
 	value := make([]byte, 100)
 	copy(value, fmt.Sprintf("%s value %d", salt, k))

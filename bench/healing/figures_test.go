@@ -13,7 +13,8 @@ import (
 
 var keys = flag.Int("healing.keys", 0, "number of keys to measure with; 0 skips the measurement")
 
-// TestFigures prints the cost of repairs. It checks that they work, but not how fast they are.
+// TestFigures prints the cost of anti-entropy repairs. It fails if a repair does not work, but not if it is
+// slow.
 func TestFigures(t *testing.T) {
 	if *keys == 0 {
 		t.Skip("takes minutes: run make healing")

@@ -38,17 +38,18 @@ Example:
   starling bench change --keys 1000000 --duration 60s --set durability=async --json change.json`
 }
 
-// Targets for a join: the p99 latency relative to that before, the seconds for which two layouts are active,
-// and the records moved relative to the minimum.
+// Upper limits that a join should meet. changeP99 is the p99 latency as a multiple of that before the join.
+// changeBoth is the seconds for which the old and the new ring layout are both active. changeMoved is the
+// records moved as a multiple of the minimum.
 const (
 	changeP99, changeBoth, changeMoved = 2.0, 10.0, 1.1
 )
 
-// ChangePart holds the results of one join.
+// ChangePart holds the measurements for one node joining the cluster.
 type ChangePart struct {
 	Peak    bench.Phase `json:"peak"`
 	Before  bench.Phase `json:"before"`
-	Load    bench.Phase `json:"load"` // the phase of the join with the highest p99
+	Load    bench.Phase `json:"load"` // the measurement period during the join that had the highest p99 latency
 	Seconds float64     `json:"seconds"`
 	Both    float64     `json:"both_layouts_seconds"`
 	Moved   float64     `json:"moved_over_least,omitempty"`
@@ -94,7 +95,7 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 			return err
 		},
 		inParallel(
-			func(ctx context.Context) error { // measure phase after phase until the join is complete
+			func(ctx context.Context) error { // measure the load in consecutive periods until the join is complete
 				for {
 					var load bench.Phase
 					if err := t.phaseStep(&load, name, func(cfg *bench.Config) {
@@ -130,7 +131,7 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 				return err
 			}),
 		func(ctx context.Context) (err error) {
-			if !kill { // a restart resets the node's count of fetched records
+			if !kill { // skipped after a kill, because the restart resets the node's count of fetched records
 				part.Moved, err = t.movedRatio(ctx, newNode)
 			}
 			t.base.PIDs = append(t.base.PIDs, newNode.PID) // count the new node's CPU time from now on
@@ -150,7 +151,8 @@ func (c *Change) killWhileCopying(t *trial, newNode devcluster.Status) step {
 		t.opStep(devcluster.OpRestart, newNode.Name))
 }
 
-// awaitChange waits until rebalancing is complete, and records for how long two layouts were active.
+// awaitChange waits until rebalancing is complete, and records for how long the old and the new ring layout
+// were both active.
 func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 	last := time.Now()
 	return waitUntil(c.Patience, "rebalancing has not finished", func(ctx context.Context) (bool, error) {
@@ -172,8 +174,8 @@ func fetchedRecords(ctx context.Context, newNode devcluster.Status) (float64, er
 	return m.Sum("starling_antientropy_streamed_records_total") + m.Sum("starling_antientropy_keys_healed_total"), err
 }
 
-// movedRatio returns the number of records that the first new node fetched, including those that other nodes
-// told it to fetch, divided by the number that it holds.
+// movedRatio returns the number of records that the new node fetched, divided by the number that it holds.
+// The fetched records include those that other nodes told it to pull.
 func (t *trial) movedRatio(ctx context.Context, newNode devcluster.Status) (float64, error) {
 	own, err := fetchedRecords(ctx, newNode)
 	if err != nil {

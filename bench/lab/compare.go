@@ -197,11 +197,11 @@ func comparisonTable(r *bench.Report) (t Table) {
 	return t
 }
 
-// peerPorts is the offset from the port base at which the ports of other stores begin.
+// peerPorts is the offset from the first port at which the ports of etcd, Redis and NATS begin.
 const peerPorts = 500
 
-// allSystems returns every system of the comparison in the order of measurement, on ports above base. memory
-// is a directory on an in-memory file system, or empty if there is none.
+// allSystems returns all systems to compare, in the order of measurement. They use the ports from base
+// upward. The argument memory is a directory on an in-memory file system, or empty if there is none.
 func (p *Program) allSystems(ctx context.Context, base int, dir, memory string) []bench.System {
 	at := func(name string) peers.Location {
 		return peers.Location{Dir: filepath.Join(dir, name), Port: base + peerPorts}
@@ -248,7 +248,8 @@ func echoNode(_ devcluster.Workspace, n devcluster.Node) []string {
 	return []string{"bench", bench.Echo, exitWithParent, "--listen=" + n.Listen, "--admin=" + n.Admin}
 }
 
-// builtinSystem returns a system that this binary runs, with a sync and an async variant.
+// builtinSystem returns a system whose servers are run by this binary. It has one variant with synced writes
+// and one without.
 func (p *Program) builtinSystem(name, dir string, plan devcluster.Plan, args Args, setting string) bench.System {
 	return bench.System{
 		Name: name, Version: buildRevision(), Setting: setting, Tokens: name == bench.Starling,
@@ -264,14 +265,15 @@ func (p *Program) builtinSystem(name, dir string, plan devcluster.Plan, args Arg
 	}
 }
 
-// instance is a running built-in system. It implements [bench.Instance].
+// instance is a running cluster of Starling or of a reference server. It implements [bench.Instance].
 type instance struct {
 	*Cluster
 
 	secretFile string // file with the cluster secret; set only if clients use HTTPS
 }
 
-// Dial selects the variant's durability with a query parameter. A preload never waits for the disk.
+// Dial returns connections whose query parameter selects synced or unsynced writes, as v requires. Writes
+// that fill the store before a measurement are never synced.
 func (i instance) Dial(v bench.Variant, preload bool) bench.Dial {
 	link := bench.HTTP{
 		Endpoints: i.Endpoints(), Bucket: skeleton.Bucket, Timeout: Timeout,

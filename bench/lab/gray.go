@@ -47,11 +47,12 @@ Examples:
   starling bench gray --faults stalled --duration 5s`
 }
 
-// graySlice is the timeline interval, and thus the resolution of the detection time.
+// graySlice is the length of the intervals in which latency is summarized, and thus the resolution of the
+// measured time to detect a fault.
 const graySlice = 250 * time.Millisecond
 
-// Targets during a fault: the p99 and p99.9 latencies relative to the healthy ones, and the fraction of extra
-// calls.
+// Upper limits during a fault: the p99 and p99.9 latencies as multiples of the healthy ones, and the fraction
+// of calls between nodes that are hedges or probes.
 const (
 	grayP99, grayP999, grayExtra = 1.5, 2.0, 0.05
 )
@@ -80,7 +81,7 @@ type GrayFault struct {
 	Return bench.Phase `json:"return"`
 	After  bench.Phase `json:"after"`
 
-	// Latencies during the fault, divided by the median of the healthy phases.
+	// Latencies during the fault, divided by their median over the periods without a fault.
 	ReadsP99   float64 `json:"reads_p99_over_healthy"`
 	ReadsP999  float64 `json:"reads_p99_9_over_healthy"`
 	WritesP99  float64 `json:"writes_p99_over_healthy"`
@@ -121,7 +122,7 @@ func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error)
 			begin, end := c.faultSteps(name, front, t)
 			faulty := inSequence(begin, t.phaseStep(&f.Onset, name+": onset", onset), t.phaseStep(&f.During, name, load))
 			steps = append(steps,
-				// always end the fault: a stopped process cannot exit
+				// end the fault even after an error, because a suspended process could not shut down
 				func(ctx context.Context) error { return errors.Join(faulty(ctx), end(ctx)) },
 				t.phaseStep(&f.Return, name+": return", onset),
 				t.phaseStep(&f.After, name+": after", load))
@@ -147,7 +148,7 @@ func (c *Gray) nodeArgs(p *Program, plan devcluster.Plan) Args {
 
 // withHost returns address with its host replaced.
 func withHost(host, address string) string {
-	_, port, _ := net.SplitHostPort(address) // addresses from a plan are well-formed
+	_, port, _ := net.SplitHostPort(address) // cannot fail, because the cluster plan generates valid addresses
 	return net.JoinHostPort(host, port)
 }
 
@@ -170,8 +171,8 @@ func (c *Gray) faultSteps(name string, front *proxy.Proxy, t *trial) (begin, end
 }
 
 func (r *GrayReport) checkGoals(t *Table) {
-	// Compare with the median of all healthy phases. A stall in a single baseline would make any fault look
-	// harmless.
+	// Use the median of all fault-free periods as the baseline. With a single period, one stall in it would
+	// make any fault look harmless.
 	healthy := Series{Rounds: []bench.Phase{r.Healthy}}
 	for i := range r.Faults {
 		healthy.Rounds = append(healthy.Rounds, r.Faults[i].After)

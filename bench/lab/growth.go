@@ -41,7 +41,8 @@ Examples:
   starling bench growth --of nodes --overwrites 2 --set durability=async --json growth.json`
 }
 
-// Targets for the CPU time of a request relative to the first row, as keys and as nodes are added.
+// Upper limits for how much the CPU time per request may grow as keys are added, and as nodes are added. Each
+// is a multiple of the time in the first cluster measured.
 const (
 	growthKeys, growthNodes = 1.6, 1.2
 )
@@ -57,10 +58,11 @@ type GrowthReport struct {
 type GrowthRow struct {
 	Series
 
-	Of     string  `json:"of"` // the dimension that grows: "keys", "nodes" or "nodes, routed"
-	Nodes  int     `json:"nodes"`
-	Keys   int64   `json:"keys"`
-	Growth float64 `json:"over_first"` // CPU time relative to the first row of the same dimension, compared round by round
+	Of    string `json:"of"` // the dimension that grows: "keys", "nodes" or "nodes, routed"
+	Nodes int    `json:"nodes"`
+	Keys  int64  `json:"keys"`
+	// CPU time per request relative to the first cluster in this series, comparing runs of the same round
+	Growth float64 `json:"over_first"`
 	Calls  float64 `json:"peer_calls_per_request"`
 	Idle   float64 `json:"idle_cores"`
 
@@ -102,7 +104,8 @@ func (c *Growth) clusterSizes(of string) (all []clusterSize) {
 	return all
 }
 
-// measureDimension starts a cluster of each size, and measures them in turn while all are running.
+// measureDimension starts clusters with different numbers of keys or nodes, and measures them in turn while
+// all are running.
 func (c *Growth) measureDimension(ctx context.Context, p *Program, of string) (rows []GrowthRow, err error) {
 	var clusters []*trial
 	defer func() {
@@ -146,7 +149,7 @@ func (c *Growth) measureDimension(ctx context.Context, p *Program, of string) (r
 func (c *Growth) measureIdle(ctx context.Context, rows []GrowthRow) error {
 	var begun time.Time
 	used := make([]time.Duration, len(rows))
-	sample := func(context.Context) (err error) { // the first call only sets the baseline
+	sample := func(context.Context) (err error) { // the first call only records the starting CPU time
 		for i := range rows {
 			now, errOf := bench.CPUOf(rows[i].trial.PIDs())
 			rows[i].Idle, used[i] = (now-used[i]).Seconds()/time.Since(begun).Seconds(), now
@@ -158,8 +161,8 @@ func (c *Growth) measureIdle(ctx context.Context, rows []GrowthRow) error {
 	return inSequence(sample, sleepStep(c.Idle), sample)(ctx)
 }
 
-// measureRound loads one cluster while the others are idle. The CPU time of the idle clusters is not counted
-// as noise from other processes.
+// measureRound puts one cluster under load while the others are idle. It subtracts the idle clusters' CPU
+// time from the time reported for unrelated processes.
 func (r *GrowthRow) measureRound(ctx context.Context, clusters []*trial) error {
 	var resting []int
 	for _, t := range clusters {

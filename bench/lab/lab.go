@@ -22,15 +22,16 @@ import (
 // Program gives the experiments access to the starling binary: its command lines, its client and its progress
 // output.
 type Program struct {
-	// Serve returns the command lines for nodes with the given settings of starling serve.
+	// Serve returns a function that builds each node's "starling serve" command line, with the given
+	// settings.
 	Serve func(plan devcluster.Plan, settings map[string]string) Args
 	Env   []string // environment of the node processes
 	// Request sends a request without a body to a node, and decodes the JSON response.
 	Request func(ctx context.Context, method, target string, into any) error
 	// Replicas compares all replicas of all keys, as starling status --replicas does.
 	Replicas func(ctx context.Context, endpoint string) (json.RawMessage, error)
-	// Logf prints a progress message. Progress starts a progress display for a number of writes: done
-	// advances it and may be called concurrently, and end closes it.
+	// Logf prints a progress message. Progress starts a progress display for a number of writes, and returns
+	// two functions: done advances the display and may be called concurrently, and end closes it.
 	Logf     func(format string, args ...any)
 	Progress func(what string, writes int64) (done func(more int), end func())
 }
@@ -147,7 +148,7 @@ func (c *Cluster) sendOp(ctx context.Context, op devcluster.Op, node string) ([]
 	return devcluster.Send(ctx, c.socket, op, node)
 }
 
-// Fill runs a preload and shows its progress.
+// Fill writes the initial keys of a store and shows the progress.
 func (p *Program) Fill(ctx context.Context, what string, fill bench.Preload) error {
 	done, end := p.Progress(what, fill.Total())
 	defer end()

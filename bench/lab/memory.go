@@ -51,8 +51,8 @@ type MemoryReport struct {
 	KeySize   int          `json:"key_bytes"`
 	ValueSize int          `json:"value_bytes"`
 	Looks     []MemoryLine `json:"looks"`
-	// PerKey is the growth of the live heap per key, in bytes. Extrapolated is an estimate of the live heap
-	// with the target's number of keys.
+	// PerKey is the growth of the live heap per key, in bytes. Extrapolated is the estimated live heap of a
+	// node with memoryKeys keys.
 	PerKey       float64 `json:"bytes_per_key"`
 	Extrapolated float64 `json:"extrapolated_live_heap"`
 	Met          bool    `json:"goal_met"`
@@ -68,13 +68,13 @@ type MemoryLine struct {
 	Live float64 `json:"live_heap"`
 }
 
-// memoryTrial is a one-node trial with the memory samples taken so far.
+// memoryTrial is a running single-node cluster, with the memory samples taken so far.
 type memoryTrial struct {
 	*trial
 
 	report *MemoryReport
 
-	mu   sync.Mutex // guards most and report.Looks
+	mu   sync.Mutex // guards peak and report.Looks
 	peak int64      // highest anonymous memory since the last sample
 }
 
@@ -94,7 +94,7 @@ func (c *Memory) Measure(ctx context.Context, p *Program) (Outcome, error) {
 			sample("loaded", c.Keys),
 			sleepStep(c.Settle),
 			sample("after a rest", c.Keys),
-			// the name is a built-in one
+			// ParseWorkload cannot fail for the name of a built-in workload
 			t.phaseStep(&reads, "reads", func(cfg *bench.Config) { cfg.Workload, _ = bench.ParseWorkload("reads") }),
 			sample("after reads", c.Keys),
 		)

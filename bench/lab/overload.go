@@ -38,12 +38,13 @@ Example:
 
 // Targets under overload.
 const (
-	overloadGoodput = 0.9 // successful requests, as a fraction of the peak
-	overloadP99     = 5.0 // p99 latency, as a multiple of that under normal load
-	overloadReturn  = 2.0 // seconds until latency recovers
+	overloadGoodput = 0.9 // minimum rate of successful requests, as a fraction of the peak throughput
+	overloadP99     = 5.0 // maximum p99 latency, as a multiple of that under normal load
+	overloadReturn  = 2.0 // maximum seconds until latency recovers after the overload ends
 )
 
-// overloadSlice is the timeline interval, and thus the resolution of the recovery time.
+// overloadSlice is the length of the intervals in which latency is summarized, and thus the resolution of the
+// measured recovery time.
 const overloadSlice = 100 * time.Millisecond
 
 // OverloadReport is the JSON report of [Overload].

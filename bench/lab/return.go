@@ -32,7 +32,8 @@ Example:
   starling bench return --set durability=async --json return.json`
 }
 
-// Targets for catching up: the p99 latency relative to the healthy one, and the time that it takes.
+// Upper limits for a restarted node's catch-up: the p99 latency as a multiple of that in a healthy cluster,
+// and the duration in seconds.
 const (
 	returnP99     = 2.0
 	returnSeconds = 10.0
@@ -40,7 +41,7 @@ const (
 
 const (
 	faultyNode = "n3" // the node that suffers the fault
-	returnSet  = 'm'  // first letter of the keys that the node misses
+	returnSet  = 'm'  // first letter of the keys that are written while the node is down
 )
 
 // ReturnReport is the JSON report of [Return].
@@ -50,7 +51,7 @@ type ReturnReport struct {
 	Missed    int64           `json:"missed_writes"`
 	Peak      bench.Phase     `json:"peak"`
 	Healthy   bench.Phase     `json:"healthy"`
-	Return    bench.Phase     `json:"return"` // the phase that begins when the node is restarted
+	Return    bench.Phase     `json:"return"` // the measurement period that begins when the node is restarted
 	After     bench.Phase     `json:"after"`
 	Ready     float64         `json:"ready_seconds"`
 	Converged float64         `json:"converged_seconds"`
@@ -75,7 +76,7 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		half := func(cfg *bench.Config) { cfg.Rate = r.Peak.Throughput * c.Share }
 		back := func(cfg *bench.Config) {
 			half(cfg)
-			cfg.PIDs = nil // the restarted node has a new process ID
+			cfg.PIDs = nil // do not measure CPU time, because the restarted node has a new process ID
 		}
 		missed := c.Preload(t.link, nil)
 		missed.Keys, missed.Set, missed.Overwrites = c.Missed, returnSet, 0

@@ -45,7 +45,8 @@ func (l *Load) Validate() error {
 	return nil
 }
 
-// Config returns the load as a closed loop whose writes carry context tokens.
+// Config returns the configuration for this load. Each connection sends its requests back to back (a closed
+// loop), and writes carry causal context tokens.
 func (l *Load) Config(length time.Duration) (bench.Config, error) {
 	load, err := bench.ParseWorkload(l.Workload)
 	if errors.Is(err, bench.ErrScans) {
@@ -65,13 +66,14 @@ func (l *Load) Config(length time.Duration) (bench.Config, error) {
 	return c, nil
 }
 
-// yes is the true value of settings and query parameters.
+// yes is the text that turns on a boolean setting or query parameter.
 const yes = "true"
 
 // Overwriting returns the query for writes that replace any existing value and do not wait for the disk.
 func Overwriting() url.Values { return url.Values{"overwrite": {yes}, "sync": {"false"}} }
 
-// Preload returns a preload that writes all keys and stores their context tokens in tokens.
+// Preload returns the job that writes all keys before a measurement. It stores each key's causal context
+// token in tokens.
 func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 	link.WriteQuery = Overwriting()
 	return bench.Preload{
@@ -103,7 +105,7 @@ func (s *Setup) nodeSettings() map[string]string {
 	return set
 }
 
-// trial is a running cluster on which an experiment measures a sequence of phases.
+// trial is a running cluster on which an experiment measures a sequence of loads.
 type trial struct {
 	*Setup
 	*Program
@@ -116,8 +118,8 @@ type trial struct {
 	phases    []bench.Phase
 }
 
-// startTrial starts a cluster. If args is nil, the command lines come from the flags. The caller must close
-// the trial.
+// startTrial starts a cluster for an experiment. If args is nil, the nodes' command lines are built from the
+// flags in s. The caller must close the returned trial.
 func (s *Setup) startTrial(ctx context.Context, p *Program, nodes int, args Args) (t *trial, err error) {
 	t = &trial{Setup: s, Program: p}
 	if t.base, err = s.Config(s.Duration); err != nil {
@@ -151,8 +153,8 @@ func (t *trial) excludeNode(node string) {
 	t.base.Dial = t.link.Dial
 }
 
-// runTrial starts a cluster, runs the steps that fill in the report, and stops the cluster. The function
-// steps returns those steps, and a function that builds the final table.
+// runTrial starts a cluster, runs an experiment on it, and stops the cluster. The callback steps returns the
+// experiment's steps, which fill in the report, and a function that builds the final table.
 func (s *Setup) runTrial(
 	ctx context.Context, p *Program, nodes int, args Args, report any, steps func(*trial) ([]step, func() Table),
 ) (out Outcome, err error) {
@@ -207,8 +209,8 @@ func sleepStep(d time.Duration) step {
 // pollInterval is the pause between two checks of waitUntil.
 const pollInterval = 100 * time.Millisecond
 
-// waitUntil returns a step that polls check until it returns true. After the timeout, it fails with an error
-// that begins with problem.
+// waitUntil returns a step that polls check until it returns true. After the timeout, the step fails with an
+// error that begins with the text in problem.
 func waitUntil(timeout time.Duration, problem string, check func(context.Context) (bool, error)) step {
 	return func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -230,7 +232,7 @@ func (t *trial) preloadKeys(ctx context.Context) error {
 	return t.Fill(ctx, "preload", t.Preload(t.link, t.base.Tokens))
 }
 
-// opStep returns a step that sends a command for one node to the supervisor.
+// opStep returns a step that asks the process supervisor to apply op, such as a kill, to one node.
 func (t *trial) opStep(op devcluster.Op, node string) step {
 	return func(ctx context.Context) error {
 		_, err := t.Cluster.sendOp(ctx, op, node)
@@ -238,8 +240,8 @@ func (t *trial) opStep(op devcluster.Op, node string) step {
 	}
 }
 
-// phaseStep returns a step that runs the trial's load and stores the result in into. change, if not nil,
-// adjusts the load first.
+// phaseStep returns a step that puts the cluster under load and stores the measurements in *into. If the
+// function change is not nil, it adjusts the load first.
 func (t *trial) phaseStep(into *bench.Phase, name string, change func(*bench.Config)) step {
 	return func(ctx context.Context) error {
 		c := t.base
@@ -266,21 +268,21 @@ func (t *trial) phaseStep(into *bench.Phase, name string, change func(*bench.Con
 	}
 }
 
-// Recovery says when latency returned to normal.
+// Recovery says when latency returned to normal after a fault or an overload.
 type Recovery struct {
 	Seconds float64 `json:"seconds"`
-	OK      bool    `json:"ok"`       // false if latency had not recovered when the phase ended
-	WorstMS float64 `json:"worst_ms"` // highest p99 of any interval of the phase
+	OK      bool    `json:"ok"`       // false if latency had not recovered when the measurement ended
+	WorstMS float64 `json:"worst_ms"` // highest p99 latency of any interval of the measurement
 }
 
-// findRecovery returns the time from which the p99 of p stayed at or below that of the worst interval of the
-// healthy phase.
+// findRecovery returns when latency recovered during p. From then on, the p99 latency stayed at or below its
+// highest value in the healthy period.
 func findRecovery(p, healthy *bench.Phase) Recovery {
 	at, ok := bench.RecoveryTime(p.Timeline, bench.WorstP99(healthy.Timeline))
 	return Recovery{at, ok, bench.WorstP99(p.Timeline)}
 }
 
-// String returns the recovery time, or says that the phase ended first.
+// String returns the recovery time, or says that the measurement ended before latency recovered.
 func (r Recovery) String() string {
 	if !r.OK {
 		return "not in " + formatFloat(r.Seconds) + " s"
@@ -295,7 +297,7 @@ func (s *Setup) addHeading(t *Table, m bench.Machine, nodes string) {
 		humanize.Comma(s.Keys), s.KeySize, s.Overwrites, s.ValueSize, s.Connections)
 }
 
-// buildTable returns a table of the phases, followed by the rows that addResults adds.
+// buildTable returns a table with one row per measurement period, followed by the rows that addResults adds.
 func (t *trial) buildTable(m bench.Machine, addResults func(*Table)) (all Table) {
 	t.addHeading(&all, m, fmt.Sprintf("%d nodes", len(t.Nodes)))
 	all.addLinef("CALLS is the number of calls to other nodes per request. EXTRA is the share of them that were made because another call")
@@ -346,7 +348,7 @@ func formatFloat(v float64) string { return strconv.FormatFloat(v, 'f', 2, 64) }
 
 func formatCount[N int | int64 | uint64 | float64](n N) string { return humanize.Comma(int64(n)) }
 
-// Series holds the rounds of one repeated measurement, and their medians.
+// Series holds the results of each repetition (round) of one measurement, and their medians.
 type Series struct {
 	CPU        float64       `json:"cpu_per_100k"` // CPU seconds of all nodes per 100,000 requests
 	Throughput float64       `json:"throughput"`
@@ -354,7 +356,7 @@ type Series struct {
 	Rounds     []bench.Phase `json:"rounds"`
 }
 
-// addRound measures one more round.
+// addRound repeats the measurement once and adds the result to the series.
 func (s *Series) addRound(ctx context.Context, t *trial, name string, change func(*bench.Config)) error {
 	var p bench.Phase
 	err := t.phaseStep(&p, fmt.Sprintf("%s, round %d", name, len(s.Rounds)+1), change)(ctx)
@@ -362,7 +364,8 @@ func (s *Series) addRound(ctx context.Context, t *trial, name string, change fun
 	return err
 }
 
-// medianOf returns the median over all rounds of the value that figure extracts.
+// medianOf calls the function figure for each repetition of the measurement, and returns the median of the
+// results.
 func (s *Series) medianOf(figure func(i int, p *bench.Phase) float64) float64 {
 	values := make([]float64, len(s.Rounds))
 	for i := range s.Rounds {
@@ -377,7 +380,8 @@ func (s *Series) computeMedians() {
 	s.P99 = s.medianOf(func(_ int, p *bench.Phase) float64 { return p.Latency.P99 })
 }
 
-// cpuRatio returns the median ratio of the CPU time of s to that of o, compared round by round.
+// cpuRatio divides the CPU time of each repetition in s by that of the corresponding one in o, and returns
+// the median ratio.
 func (s *Series) cpuRatio(o *Series) float64 {
 	return s.medianOf(func(i int, p *bench.Phase) float64 { return bench.Ratio(cpuOf(p), cpuOf(&o.Rounds[i])) })
 }
@@ -396,7 +400,7 @@ func cpuOf(p *bench.Phase) float64 {
 	return p.CPU.Per100k
 }
 
-// RoundsFlag is the --rounds flag of the experiments that compare series.
+// RoundsFlag is the --rounds flag, which sets how often an experiment repeats each measurement.
 type RoundsFlag struct {
 	Rounds int `default:"5" help:"Number of times that each row is measured."`
 }

@@ -32,9 +32,9 @@ type TypesRow struct {
 	Series
 
 	Name string  `json:"name"`
-	Than string  `json:"than,omitempty"` // name of the baseline row
-	Over float64 `json:"over,omitempty"` // CPU time relative to the baseline row
-	Goal float64 `json:"goal,omitempty"` // target for Over, as an upper bound
+	Than string  `json:"than,omitempty"` // name of the kind of request that serves as the baseline for this one
+	Over float64 `json:"over,omitempty"` // CPU time as a multiple of that of the baseline request
+	Goal float64 `json:"goal,omitempty"` // highest value of Over that meets the goal
 
 	reads   bool
 	fill    bool // send the request once for every key before measuring
@@ -52,7 +52,7 @@ const (
 	rowPut    = "put"
 	rowAdd    = "add to sets of 100"
 	rowGet    = "get 1 KiB"
-	setsOf100 = 3 // trailing key digits that select a set: 100,000 keys make 1,000 sets of 100
+	setsOf100 = 3 // the last 3 digits of a key name its set, so 100,000 keys form 1,000 sets of 100 members
 )
 
 func typesRows() []TypesRow {
@@ -99,11 +99,11 @@ func (r *TypesRow) measureRound(ctx context.Context, t *trial) error {
 	}
 	return r.addRound(ctx, t, r.Name, func(c *bench.Config) {
 		c.Dial, c.Tokens = t.dialRow(r), nil
-		c.Workload, _ = bench.ParseWorkload(workload) // the name is a built-in one
+		c.Workload, _ = bench.ParseWorkload(workload) // cannot fail for the name of a built-in workload
 	})
 }
 
-// dialRow returns a dial function whose connections send the requests of a row.
+// dialRow returns a dial function whose connections send the kind of request that r describes.
 func (t *trial) dialRow(r *TypesRow) bench.Dial {
 	link := t.link
 	if r.request == nil {
@@ -114,7 +114,7 @@ func (t *trial) dialRow(r *TypesRow) bench.Dial {
 	return typed.Dial
 }
 
-// fillTypes returns a step that creates the data that the rows read or add to.
+// fillTypes returns a step that creates the data which the measured requests read or add to.
 func (t *trial) fillTypes(rows []TypesRow) step {
 	var steps []step
 	for i := range rows {
@@ -134,7 +134,7 @@ func (t *trial) fillTypes(rows []TypesRow) step {
 		t.writeOnce(&TypesRow{request: func(string) (string, string) { return "/hash/bench/ten", body }}, "", 0))...)
 }
 
-// writeOnce returns a step that sends a single write request of a row.
+// writeOnce returns a step that sends one write of the kind that r describes.
 func (t *trial) writeOnce(r *TypesRow, key string, size int) step {
 	return func(ctx context.Context) error {
 		conn, err := t.dialRow(r)(ctx, 0)

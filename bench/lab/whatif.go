@@ -39,7 +39,7 @@ Examples:
   starling bench whatif --set durability=async`
 }
 
-// WhatIfRow holds the results for one choice of w and r.
+// WhatIfRow holds the results for one combination of write quorum w and read quorum r.
 type WhatIfRow struct {
 	W      int    `json:"w"`
 	R      int    `json:"r"`
@@ -47,7 +47,7 @@ type WhatIfRow struct {
 	Writes uint64 `json:"writes"`
 	// Missed counts the reads that lacked a write acknowledged before the read was sent. MissedByAnswer
 	// counts those that lacked a write acknowledged before the response arrived. The node served the read
-	// between those two times, so the estimate for a client next to the node should lie between the two
+	// between those two times, so the stale reads that "starling whatif" estimates should lie between the two
 	// counts.
 	Missed         uint64 `json:"missed"`
 	MissedByAnswer uint64 `json:"missed_by_answer"`
@@ -96,7 +96,8 @@ func (c *WhatIf) runClients(ctx context.Context, link bench.HTTP, length time.Du
 	return l, inParallel(clients...)(ctx)
 }
 
-// measureRow loads a bucket of its own with the row's w and r, and then fetches the estimate for that bucket.
+// measureRow puts a new bucket under load with the quorums w and r of row. It then fetches the cluster's
+// estimate of stale reads for that bucket.
 func (c *WhatIf) measureRow(ctx context.Context, t *trial, row *WhatIfRow) error {
 	link := t.link
 	link.Bucket = fmt.Sprintf("w%d-r%d", row.W, row.R)
@@ -126,7 +127,7 @@ func (r *WhatIfRow) fractionOfReads(reads uint64) float64 {
 // countingLoad writes rising numbers to each key, and counts the reads that return an outdated one.
 type countingLoad struct {
 	link  bench.HTTP
-	acked []atomic.Uint64 // last acknowledged number for each key
+	acked []atomic.Uint64 // for each key, the last value whose write was acknowledged
 	pause time.Duration
 	end   time.Time
 

@@ -20,8 +20,8 @@ import (
 const etcdQuota int64 = 8 << 30
 
 // Etcd returns a three-node etcd cluster with linearizable reads, in which a majority syncs every write. If
-// unsafe is set, etcd runs with --unsafe-no-fsync instead. A version without that flag then keeps its data in
-// memory, which names a directory on an in-memory file system.
+// unsafe is set, etcd runs with --unsafe-no-fsync instead. An etcd version without that flag then keeps its
+// data in the directory named by the argument memory, which is on an in-memory file system.
 func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.System {
 	program, version, missing := findProgram(ctx, "etcd", "--version", "etcd Version", "etcd-server")
 	name, setting := "etcd", "3 nodes, linearizable reads, every write synced by a majority"
@@ -136,8 +136,8 @@ func (c *etcdConn) Put(key, value, _ []byte) (bench.Reply, error) {
 	return bench.Reply{Found: true}, err
 }
 
-// etcdBatch groups the writes of a preload into transactions, because etcd accepts only about 5,000 single
-// writes per second and a preload has millions. The keys within one transaction must be distinct.
+// etcdBatch groups the writes that fill the store into transactions, because there are millions of them and
+// etcd accepts only about 5,000 single writes per second. The keys within one transaction must be distinct.
 type etcdBatch struct {
 	*etcdConn
 
@@ -149,7 +149,7 @@ type etcdBatch struct {
 const (
 	fieldSuccess = 2
 	fieldPut     = 2
-	maxBatchPuts = 100 // etcd allows 128 operations per transaction
+	maxBatchPuts = 100 // etcd allows at most 128 operations per transaction
 )
 
 // Put buffers a write, after flushing the batch if it is full. If Put returns an error, it has not buffered
@@ -230,7 +230,7 @@ func hasField(message []byte, number uint64) (bool, error) {
 			return true, nil
 		case tag&7 == typeBytes && size <= uint64(len(message)-n-m):
 			message = message[n+m+int(size):]
-		case tag&7 == 0: // a varint field, whose value was read as size
+		case tag&7 == 0: // skip a varint field; the variable size already holds its value
 			message = message[n+m:]
 		default:
 			return false, errProto

@@ -27,8 +27,8 @@ const (
 )
 
 // NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Like the official
-// clients, it uses direct reads, which any replica may serve. If always is set, every write is synced, which
-// needs version 2.10 or newer.
+// clients, it uses direct reads, which any replica may serve. If the argument always is true, every write is
+// synced, which needs version 2.10 or newer.
 func NATS(ctx context.Context, at Location, always bool) bench.System {
 	program, version, missing := findProgram(ctx, "nats-server", "--version", "nats-server", "nats-server")
 	name, setting := "nats", "JetStream key-value bucket, R3, synced every 2 minutes, direct reads of any replica"
@@ -190,8 +190,8 @@ func (c *natsConn) extendDeadline() (err error) {
 	return err
 }
 
-// sendRequest publishes payload to the concatenation of subject and rest. It returns the reply and the status
-// in its header, if any.
+// sendRequest publishes payload to the NATS subject formed by appending rest to subject. It returns the reply
+// and the status in its header, if any.
 func (c *natsConn) sendRequest(subject string, rest, payload []byte) (body []byte, status string, err error) {
 	c.out = append(append(append(c.out[:0], "PUB "...), subject...), rest...)
 	c.out = append(append(append(c.out, ' '), c.inbox...), ' ')
@@ -216,13 +216,13 @@ func (c *natsConn) sendRequest(subject string, rest, payload []byte) (body []byt
 			}
 		case "-ERR":
 			return nil, "", fmt.Errorf("nats: %s", rest)
-		default: // INFO, PONG, +OK
+		default: // ignore other protocol lines, such as INFO, PONG and +OK
 		}
 	}
 }
 
-// readMessage reads the body of a message. The last of fields is the total length, preceded by the header's
-// length if the message has a header.
+// readMessage reads the body of a NATS message, given the fields of its first line. The last field is the
+// total length. If the message has a header, the field before it is the header's length.
 func (c *natsConn) readMessage(fields [][]byte, hasHeader bool) (body []byte, status string, err error) {
 	if len(fields) < 3 {
 		return nil, "", errReply

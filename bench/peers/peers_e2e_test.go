@@ -35,7 +35,8 @@ func arePortsFree(first int) bool {
 	return true
 }
 
-// Every installed store starts, accepts a write, still has it after a restart, and stops.
+// Each store to compare with that is installed here must start, accept a write, still have it after a
+// restart, and stop.
 func TestStores(t *testing.T) {
 	dir := t.TempDir()
 	at := func(name string) Location { return Location{Dir: filepath.Join(dir, name), Port: freePorts(t)} }

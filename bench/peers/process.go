@@ -90,7 +90,7 @@ func (p *process) stop() error {
 type cluster struct {
 	processes []*process
 	dial      bench.Dial
-	fill      bench.Dial // used for preloads; nil means dial
+	fill      bench.Dial // opens the connections that fill the store; if nil, dial is used
 }
 
 func (c *cluster) Dial(_ bench.Variant, preload bool) bench.Dial {
@@ -154,8 +154,9 @@ func startCluster(n int, one func(i int) (*process, error)) (*cluster, error) {
 	return c, nil
 }
 
-// findProgram locates a program and returns its version, which is the first line containing word that it
-// prints for flag. If the program is unavailable, missing says why.
+// findProgram locates a program and returns its version. To get the version, it runs the program with flag
+// and takes the first output line that contains word. If the program is unavailable, the result missing says
+// why.
 func findProgram(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
 	path, err := exec.LookPath(program)
 	if err != nil {

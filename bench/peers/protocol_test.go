@@ -61,7 +61,7 @@ func TestRedis(t *testing.T) {
 		conn := scriptedServer(t, lines, tt.response)
 		c := &redisConn{conn: conn, in: bufio.NewReader(conn)}
 		if tt.err == "closed" {
-			go conn.Close() // close before or during the response
+			go conn.Close() // close the connection before or during the response
 		}
 		var a bench.Reply
 		var err error

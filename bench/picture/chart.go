@@ -49,7 +49,8 @@ func (s *svg) drawChart(title string, x, y axis, curves []curve) {
 	s.drawLegend(curves)
 }
 
-// drawBottomAxis draws the horizontal axis of a chart whose left edge is at from.
+// drawBottomAxis draws the horizontal axis of a chart. The argument from is the position of the chart's left
+// edge.
 func (s *svg) drawBottomAxis(a *axis, from float64) {
 	for _, t := range a.ticks {
 		at := from + a.fraction(t.value)*(right-from)
@@ -108,7 +109,7 @@ func (a *axis) fraction(v float64) float64 {
 	return (v - a.least) / (a.most - a.least)
 }
 
-// linearAxis returns an axis from zero to most, with ticks at round numbers.
+// linearAxis returns an axis from zero to the given maximum, with ticks at round numbers.
 func linearAxis(label string, most float64) axis {
 	if most <= 0 {
 		most = 1
@@ -147,7 +148,7 @@ func latencyAxis(least, most float64) axis {
 	return a
 }
 
-// percentileAxis returns an axis on which each additional nine takes the same space. Percentile p has the
+// percentileAxis returns an axis on which p90, p99, p99.9 and so on are evenly spaced. Percentile p has the
 // value 100/(100-p), so 10 is p90 and 100 is p99.
 func percentileAxis(least, most float64) axis {
 	if least >= most {

@@ -19,7 +19,7 @@ func Run(r bench.Result) []byte {
 		all = append(all, curve{kind, i + 1, latenciesOf(r.ByKind[kind].Curve)})
 	}
 	if len(all) == 2 {
-		all = all[:1] // with one kind of operation, both curves are equal
+		all = all[:1] // with only one kind of operation, its curve would repeat the overall curve
 	}
 	s := newSVG(2, 1)
 	s.inCell(0, 0, func() {
@@ -63,11 +63,11 @@ func (s *svg) drawThroughput(seconds []bench.Interval) {
 	s.drawChart("throughput", linearAxis("time (s)", most.x), linearAxis("requests a second", 1.1*most.y), []curve{{points: done}})
 }
 
-// Comparison draws two charts for each row of a report: the throughput of all variants as bars, and their
-// latencies by percentile.
+// Comparison draws two charts for each workload in a report: the throughput of all measured systems as bars,
+// and their latencies by percentile.
 func Comparison(r *bench.Report) ([]byte, error) {
 	var rows []bench.ReportRow
-	colors := map[string]int{} // each variant has the same color in all rows
+	colors := map[string]int{} // each measured system has the same color in all charts
 	for _, row := range r.Rows {
 		if len(row.Cells) > 0 {
 			rows = append(rows, row)
@@ -99,7 +99,7 @@ const (
 	valueSpace   = 64 // space for the number after the longest bar
 )
 
-// drawBars draws the throughput of each variant as a bar with its name and value.
+// drawBars draws the throughput of each measured system as a bar with its name and value.
 func (s *svg) drawBars(row bench.ReportRow, colors map[string]int) {
 	s.drawTitle(fmt.Sprintf("%s: values of %d bytes, %d connections", row.Name, row.ValueSize, row.Connections))
 	from, most := float64(left), 0.0

@@ -16,7 +16,7 @@ type Step struct {
 	Median, P99  float64 // latency of the successful requests; 0 if there were none
 }
 
-// Fault holds the times at which a fault was injected, was removed, and the cluster had recovered.
+// Fault holds the times at which a fault was injected and removed, and at which the cluster had recovered.
 type Fault struct {
 	Name                     string
 	Begun, Healed, Recovered float64

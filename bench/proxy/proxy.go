@@ -14,7 +14,8 @@ import (
 type Fault struct {
 	// Drop is the probability, in [0, 1], that a frame is silently dropped.
 	Drop float64
-	// Slow, if above 1, delays every reply until the call has taken Slow times as long as the node needed.
+	// Slow, if above 1, is the factor by which the node appears slower. The proxy delays every reply until
+	// the call has taken that multiple of its real duration.
 	Slow float64
 }
 

@@ -164,7 +164,8 @@ func TestProtocolError(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := nc.Write([]byte{2, 0, 0, 0, 0, 0, 1, 9}); err != nil { // a proof message, then a frame that is too short
+	// the dialer's last handshake message, then a frame that is too short
+	if _, err := nc.Write([]byte{2, 0, 0, 0, 0, 0, 1, 9}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := bytes.NewBuffer(nil).ReadFrom(nc); err != nil && !errors.Is(err, net.ErrClosed) {

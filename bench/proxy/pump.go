@@ -119,7 +119,7 @@ type pair struct {
 
 	mu           sync.Mutex
 	replies      *bufio.Writer        // writes to the dialer
-	requestTimes map[uint64]time.Time // forwarding time of each request whose reply will be delayed, by ID
+	requestTimes map[uint64]time.Time // when each request was forwarded, by request ID; kept only if its reply will be delayed
 	delayed      sync.WaitGroup       // counts the replies that are being delayed
 }
 

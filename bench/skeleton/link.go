@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// readBuffer is the size of a link's read buffer, and thus of the largest frame.
+// readBuffer is the size of a connection's read buffer, and thus of the largest frame.
 const readBuffer = 64 << 10
 
 // link is a connection between two nodes. The dialing node sends requests, and the other one replies.

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// replicas, writeQuorum and readQuorum are n, w and r.
+	// These are Dynamo's n, w and r: the replication factor and the write and read quorums.
 	replicas    = 3
 	writeQuorum = 2
 	readQuorum  = 2
@@ -35,7 +35,7 @@ type Config struct {
 	Dir    string   // data directory; existing data is kept
 }
 
-// Node is one of the skeleton's three nodes.
+// Node is one of the three nodes of the benchmark's minimal reference store.
 type Node struct {
 	cfg      Config
 	store    *store
@@ -134,7 +134,7 @@ func (n *Node) onRequest(from *link, f frame) error {
 	return fmt.Errorf("%w: expected a request", errFrame)
 }
 
-// Bucket is the only bucket that the skeleton serves.
+// Bucket is the only bucket that this minimal store serves.
 const Bucket = "bench"
 
 const (
@@ -153,7 +153,7 @@ func (n *Node) serveClients(ctx context.Context) error {
 	err := server.Serve(n.cfg.Client)
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 	defer cancel()
-	_ = server.ShutdownWithContext(closing) // reports an error because the listener is already closed
+	_ = server.ShutdownWithContext(closing) // always returns an error here, because the listener is already closed
 	return err
 }
 
@@ -177,7 +177,7 @@ func (n *Node) handleRequest(ctx context.Context, c *fasthttp.RequestCtx) {
 func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status int) {
 	var stamp [stampSize]byte
 	binary.BigEndian.PutUint64(stamp[:], uint64(time.Now().UnixNano()))
-	buf := slices.Concat(key, stamp[:], value) // copy, because the third replica may outlast the request
+	buf := slices.Concat(key, stamp[:], value) // copy the data, because the write to the third replica may outlast the HTTP request
 	request := frame{kind: kindPut, key: buf[:len(key)], value: buf[len(key):]}
 	if sync {
 		request.kind = kindPutSync
@@ -201,7 +201,8 @@ func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status in
 	}
 }
 
-// get reads from this replica and one other, chosen round-robin, and returns the later value.
+// get reads from this replica and one other, chosen round-robin, and returns the value with the later
+// timestamp.
 func (n *Node) get(ctx context.Context, key []byte) (status int, value []byte) {
 	reply := make(chan []byte, readQuorum-1)
 	other := n.peers[n.nextPeer.Add(1)%uint32(len(n.peers))]

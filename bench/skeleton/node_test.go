@@ -142,7 +142,7 @@ func TestThreeNodes(t *testing.T) {
 	}
 }
 
-// A read returns the later of two values, whichever replica holds it.
+// A read must return the value with the later timestamp, whichever replica holds it.
 func TestReadsTakeTheLatest(t *testing.T) {
 	c := startCluster(t)
 	defer c.close(t)

@@ -15,9 +15,9 @@ import (
 const (
 	memTable  = 64 << 20
 	memTables = 2 // in addition to the active memtable
-	// maxUpdates is the number of updates in one transaction, which badger limits to 15% of a memtable. To
-	// stay below that, a value has at most maxValue bytes, and a key at most the 4 KiB of an HTTP request
-	// header.
+	// maxUpdates is the maximum number of updates in one transaction, whose size badger limits to 15% of a
+	// memtable. To stay below that size, a value has at most maxValue bytes, and a key at most the 4 KiB of
+	// an HTTP request header.
 	maxUpdates = 1024
 	maxValue   = 4 << 10
 )
@@ -140,7 +140,7 @@ func (q *queue[T]) add(fill func([]T) []T) {
 }
 
 // takeBatch waits until the queue is not empty, yields so that runnable producers can add more, and returns
-// all items. It reuses the previous batch, before, as the new buffer.
+// all items. The argument before is the previous batch, which it reuses as the new buffer.
 func (q *queue[T]) takeBatch(ctx context.Context, before []T) ([]T, error) {
 	select {
 	case <-q.filled:

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// More maximum-size values than fit into one transaction survive a reopening of the store.
+// The store must keep all values across a reopen, even if they are too large together for one transaction.
 func TestStoreSurvivesReopen(t *testing.T) {
 	dir := t.TempDir()
 	const count = 2*maxUpdates + 1

@@ -44,7 +44,7 @@ type campaign struct {
 
 	inputs []int64 // number of inputs tried, for each target that passed
 	failed []string
-	hours  float64 // estimated time for all targets to reach the goal, at the observed rates
+	hours  float64 // estimated time for all fuzz targets to reach the desired number of inputs, at the observed rates
 }
 
 // suite is a package with its fuzz targets.
@@ -81,8 +81,8 @@ func (c *campaign) run(ctx context.Context) error {
 	return err
 }
 
-// findSuites returns the packages with fuzz targets that match only. It scans the source files, because go
-// test -list would link every test binary of the module.
+// findSuites returns the packages that have fuzz targets, filtered by the given regular expression. It scans
+// the source files, because go test -list would link every test binary of the module.
 func findSuites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
 	listed, err := exec.CommandContext(ctx, "go", "list", "-f", "{{.ImportPath}} {{.Dir}}", "./...").Output()
 	if err != nil {

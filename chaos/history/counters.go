@@ -8,9 +8,11 @@ import (
 
 // Counter is the history of a counter. All attempts at one increment must use the same write ID.
 type Counter struct {
-	Name                  string
-	Increments            int
-	Acknowledged, Unknown int64 // sums of the increments with each outcome; all increments are positive
+	Name       string
+	Increments int
+	// sums of the acknowledged increments, and of those that may or may not have been applied; all are
+	// positive
+	Acknowledged, Unknown int64
 	Final                 int64
 }
 
@@ -47,9 +49,10 @@ type Contest struct {
 	Home         bool // whether the bucket is linearizable; in other buckets all clients may lose
 }
 
-// CheckHomes checks that linearizable buckets (those with homes) behave like a single server. Every number
-// must be allocated at most once and in real-time order, and only requests with an unknown outcome may leave
-// gaps. No contest may have two winners, and a contest in such a bucket must not have only losers.
+// CheckHomes checks that linearizable buckets, in which one replica (the home) orders each key's writes,
+// behave like a single server. A counter must hand out every number at most once and in real-time order, and
+// only requests with an unknown outcome may leave gaps. When clients compete for a lock or a job, at most one
+// may win, and in a linearizable bucket they must not all lose.
 func CheckHomes(allocations []Allocation, contests []Contest) Verdict {
 	v := Verdict{Checker: "homes and locks", Unit: "numbers and contests", Checked: len(contests)}
 	for _, c := range contests {

@@ -48,7 +48,7 @@ type Read struct {
 
 	Returned  IDs
 	Corrupt   bool // a returned value is not byte-for-byte equal to any written value
-	Monotonic bool // the client requested that no later read returns an older state
+	Monotonic bool // the client requested that no later read return an older state than this one
 	Final     bool // the read was made after the last fault had healed and the load had stopped
 }
 
@@ -116,7 +116,7 @@ func (k *Key) causalPasts() []IDs {
 	return past
 }
 
-// expectation classifies the writes to a key from the point of view of one read.
+// expectation sorts the writes to a key by whether one particular read may, must or must not return them.
 type expectation struct {
 	possible IDs // puts that may have taken effect before the read ended
 	required IDs // puts that were acknowledged before the read began
@@ -176,8 +176,8 @@ func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation)
 	}
 }
 
-// returnedBefore returns the writes that earlier monotonic reads returned, and the writes that any earlier
-// read returned. A read is earlier if it ended before r started.
+// returnedBefore returns two sets of writes that were seen by reads which ended before r started: those that
+// monotonic reads returned, and those that any read returned.
 func (k *Key) returnedBefore(r Read) (monotonic, all IDs) {
 	for _, earlier := range k.Reads {
 		if earlier.End < r.Start {

@@ -32,7 +32,8 @@ func key(i int) string { return fmt.Sprintf("b/key-%07d", i) }
 
 func get(i int) batchRequest { return batchRequest{Get: key(i)} }
 
-// sendBatches sends the request of(i) for each i below keys, in batches, and returns the results in order.
+// sendBatches sends one request per key, in batches, and returns the results in order. The function "of"
+// builds the request for each index in [0, keys).
 func (n *node) sendBatches(keys int, query string, of func(i int) batchRequest) (all []batchResult) {
 	n.T.Helper()
 	const together = 250

@@ -82,8 +82,9 @@ func (n *node) measureP99(during time.Duration) time.Duration {
 	return all[len(all)*99/100]
 }
 
-// TestSlowClients opens -size connections that stall in the request headers, in the request body, or without
-// reading the response. It measures the node's memory and the latency for other clients.
+// TestSlowClients opens as many connections as the -size flag says. They stall in the request headers, in the
+// request body, or without reading the response. The test measures the node's memory and the latency for
+// other clients.
 func TestSlowClients(t *testing.T) {
 	const phase = 4 * time.Second // shorter than the node's timeout for reading request headers
 	n := startNodes(newCluster(t, 1))[0]
@@ -138,9 +139,9 @@ func hostileTargets(count int) []string {
 	return all
 }
 
-// TestHostileKeys writes -size keys without a causal context, so that two colliding keys would show up as
-// siblings. It then restarts the node, so that reads come from the disk, and reads the keys with slashes and
-// dots percent-encoded.
+// TestHostileKeys checks that keys with unusual characters stay distinct. It writes as many keys as the -size
+// flag says, without a causal context, so that two colliding keys would show up as siblings. It then restarts
+// the node, so that reads come from the disk, and reads the keys with slashes and dots percent-encoded.
 func TestHostileKeys(t *testing.T) {
 	n := startNodes(newCluster(t, 1), "--durability=async")[0]
 	names := hostileTargets(*size)

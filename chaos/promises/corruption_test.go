@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// versionedValue returns the value of key i in the given round. Some values are large enough that nodes store
-// them outside their records.
+// versionedValue returns the value that key i gets in the given round of writes. Some values are large enough
+// that nodes store them outside their records.
 func versionedValue(i, round int) string {
 	value := fmt.Sprintf("key %d, version %d;", i, round)
 	if i%20 == 0 {
@@ -71,9 +71,9 @@ func overwrite(t *testing.T, path string, at int, b ...byte) {
 	}
 }
 
-// TestFlippedBits runs -size rounds, each of which stops or kills a node and flips one bit in its files. A
-// last round deletes MANIFEST. The node may refuse to start, in which case the test follows the advice in its
-// error message. The node must never return wrong data.
+// TestFlippedBits repeatedly stops or kills a node and flips one bit in its files, as often as the -size flag
+// says. Finally it deletes the file MANIFEST. The node may refuse to start, in which case the test follows
+// the advice in its error message. The node must never return wrong data.
 func TestFlippedBits(t *testing.T) {
 	const keys, rewritten = 2000, 200
 	all := startNodes(newCluster(t, 3))
@@ -143,8 +143,8 @@ func (n *node) rejoinEmpty(after string) {
 	}
 }
 
-// TestScrub corrupts an SSTable of a running node that holds -size keys. No client reads the keys, so only
-// the background scrub can find the damage.
+// TestScrub corrupts an SSTable of a running node, and checks that the background scrub finds the damage
+// although no client reads the keys. The -size flag sets the number of keys.
 func TestScrub(t *testing.T) {
 	const cycle, spots, usualCycle = 20 * time.Second, 8, 24 * time.Hour
 	all := startNodes(newCluster(t, 3))

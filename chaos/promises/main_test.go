@@ -17,13 +17,15 @@ import (
 
 var size = flag.Int("size", 0, "how much work a test does, in the test's own unit; 0: skip")
 
-// TestMain builds the binary before it prints anything, because the scorecard times a row from its first output.
+// TestMain builds the binary before it prints anything, because chaos/scorecard measures a test's duration
+// from its first output.
 func TestMain(m *testing.M) {
 	if flag.Parse(); *size == 0 {
 		_, _ = fmt.Fprintln(os.Stdout, "skipped: these tests are rows of the scorecard; run them with make chaos ROW=n")
 		return
 	}
-	// The timeout is far above every goal, so that a slow machine misses a goal but does not fail a test.
+	// The timeout is far above every performance goal, so that a slow machine only misses a goal and does not
+	// fail the test.
 	clustertest.Timeout = 5 * time.Minute
 	os.Exit(clustertest.Main(m, "../.."))
 }
@@ -31,7 +33,7 @@ func TestMain(m *testing.M) {
 // node adds the requests and measurements of these tests to a node of a test cluster.
 type node struct{ *clustertest.Node }
 
-// newCluster returns a cluster whose only gossip seed is its first node. It has one spare slot.
+// newCluster returns a cluster whose only gossip seed is its first node. It has room for one additional node.
 func newCluster(t *testing.T, members int) *clustertest.Cluster {
 	t.Helper()
 	c := clustertest.New(t, members, members+1)
@@ -63,7 +65,8 @@ func (n *node) metric(name string) (sum float64) {
 	return sum
 }
 
-// checkGoalf prints a "missed" line for the scorecard unless met is true. It does not fail the test.
+// checkGoalf reports a missed performance goal if met is false, by printing a "missed" line that
+// chaos/scorecard reads. It does not fail the test.
 func checkGoalf(t *testing.T, met bool, format string, args ...any) {
 	t.Helper()
 	if !met {

@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestOverload runs starling bench overload with phases of -size seconds.
+// TestOverload runs the command "starling bench overload". The -size flag sets the length of each load phase
+// in seconds.
 func TestOverload(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "overload.json")
 	out, failure := exec.Command(clustertest.Binary, "bench", "overload", fmt.Sprintf("--duration=%ds", *size), "--json="+file,

@@ -86,7 +86,7 @@ func sendAndReadLine(c net.Conn, sent string) (line string, took time.Duration) 
 	var sending sync.WaitGroup
 	defer sending.Wait()
 	defer c.Close()
-	request := []byte(sent) // copy up to 65 MB before the timing starts
+	request := []byte(sent) // convert now, so that copying up to 65 MB is not included in the measured time
 	start := time.Now()
 	sending.Go(func() { _, _ = c.Write(request) })
 	line, err := bufio.NewReader(c).ReadString('\n')
@@ -104,8 +104,8 @@ func redisCommand(args ...string) string {
 	return string(text)
 }
 
-// TestOversized sends each oversized request -size times to a freshly started node, and measures the node's
-// memory and the time until it replies.
+// TestOversized sends oversized requests to a freshly started node, and measures the node's memory and the
+// time until it replies. The -size flag sets how often each request is sent.
 func TestOversized(t *testing.T) {
 	n := startNodes(newCluster(t, 1))[0]
 	large := strings.Repeat("x", 4<<20)
@@ -137,8 +137,8 @@ func TestOversized(t *testing.T) {
 	}
 }
 
-// measureRejection restarts the node and sends it r -size times. It returns the largest growth of memory in
-// megabytes, and the median time until the reply.
+// measureRejection restarts the node and sends it the request r as often as the -size flag says. It returns
+// the largest growth of memory in megabytes, and the median time until the reply.
 func (n *node) measureRejection(address string, r oversizedRequest) (grown float64, took time.Duration) {
 	n.T.Helper()
 	n.Restart() // so that this request cannot reuse memory that the previous one allocated

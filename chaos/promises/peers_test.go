@@ -35,9 +35,9 @@ func foreignCertificate(t *testing.T) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private}
 }
 
-// TestUntrustedPeers sends -size random messages to each of a node's gossip and peer ports, while a node with
-// another secret tries to join. Replayed handshakes and frames are tested in node/transport, because they
-// require a recording of two nodes.
+// TestUntrustedPeers sends random messages to a node's gossip and peer ports, while a node with another
+// secret tries to join. The -size flag sets the number of messages per port. Replayed handshakes and frames
+// are tested in node/transport, because they require a recording of two nodes.
 func TestUntrustedPeers(t *testing.T) {
 	cluster := newCluster(t, 3)
 	all := startNodes(cluster)

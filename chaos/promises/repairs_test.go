@@ -19,8 +19,9 @@ func putValue(value string) func(int) batchRequest {
 	return func(i int) batchRequest { return batchRequest{Put: key(i), Value: &value} }
 }
 
-// TestConvergence writes -size keys to one node while the other two are down, and then the other way round,
-// so that every replica lacks one value of every key. It measures how long the replicas take to converge.
+// TestConvergence writes keys to one node while the other two are down, and then the other way round, so that
+// every replica lacks one value of every key. It measures how long the replicas take to converge. The -size
+// flag sets the number of keys.
 func TestConvergence(t *testing.T) {
 	all := startNodes(newCluster(t, 3))
 	all[0].Kill()
@@ -40,8 +41,8 @@ func TestConvergence(t *testing.T) {
 	checkGoalf(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
 }
 
-// TestAbsentNode deletes -size keys while one of their replicas is down for five times the tombstone
-// lifetime. No key may reappear when that node returns.
+// TestAbsentNode deletes keys while one of their replicas is down for five times the tombstone lifetime. No
+// key may reappear when that node returns. The -size flag sets the number of keys.
 func TestAbsentNode(t *testing.T) {
 	const lifetime = 2 * time.Second
 	all := startNodes(newCluster(t, 3), "--reap-after="+lifetime.String(), "--reap-every=1s")

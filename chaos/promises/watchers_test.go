@@ -31,9 +31,9 @@ const (
 	watchedKeys = 20_000
 )
 
-// TestWatchers makes -size writes while random nodes of a five-node cluster are killed and a sixth node
-// joins. Each watcher reconnects to another node every few seconds, and must end up with the last value of
-// every key.
+// TestWatchers makes as many writes as the -size flag says, while random nodes of a five-node cluster are
+// killed and a sixth node joins. Each watcher reconnects to another node every few seconds, and must end up
+// with the last value of every key.
 func TestWatchers(t *testing.T) {
 	cluster := newCluster(t, 5)
 	all := startNodes(cluster)
@@ -74,12 +74,12 @@ func TestWatchers(t *testing.T) {
 // to a key increase.
 type writeLog struct {
 	next  atomic.Int64
-	acked []atomic.Int64 // time of each write's acknowledgement in Unix nanoseconds, indexed by its number
-	last  []atomic.Int64 // number of the last acknowledged write, indexed by key
+	acked []atomic.Int64 // time of each write's acknowledgement in Unix nanoseconds, indexed by the write's sequence number
+	last  []atomic.Int64 // sequence number of the last acknowledged write, indexed by key
 }
 
-// runWithFaults makes all writes while it kills and restarts nodes, and adds the node spare halfway through.
-// It returns the number of kills.
+// runWithFaults makes all writes while it kills and restarts nodes. Halfway through, it adds the spare node
+// to the cluster. It returns the number of kills.
 func (w *writeLog) runWithFaults(t *testing.T, all []*node, spare *clustertest.Node) (kills int) {
 	t.Helper()
 	c, err := client.New([]string{all[0].Listen, all[1].Listen}, client.Config{})
@@ -140,7 +140,7 @@ func (w *writeLog) write(ctx context.Context, c *client.Client, writer int) {
 type watcher struct {
 	*writeLog
 
-	latest      []atomic.Int64 // number of the last write received, indexed by key
+	latest      []atomic.Int64 // sequence number of the last write received, indexed by key
 	cursor      atomic.Pointer[string]
 	connections int
 	delays      []time.Duration
@@ -216,7 +216,7 @@ func (v *watcher) applyEvent(data string) {
 	if v.latest[e.Key].Swap(n) == n {
 		return
 	}
-	delay := time.Duration(0) // stays 0 if the event arrived before the acknowledgement
+	delay := time.Duration(0) // stays 0 if the watcher received the event before the write was acknowledged
 	if at := v.acked[n].Load(); at != 0 {
 		delay = time.Since(time.Unix(0, at))
 	}

@@ -84,7 +84,8 @@ func (g Group) Close() error {
 		return nil
 	}
 	for pid := range strings.FieldsSeq(string(pids)) {
-		// The process may have exited. After any other failure, Remove returns an error.
+		// Ignore the error, because the process may have exited. If a process stays in the group, removing
+		// the directory fails below.
 		_ = Group{dir: g.parent}.Set(processesFile, pid)
 	}
 	return os.Remove(g.dir)

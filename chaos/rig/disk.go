@@ -31,8 +31,8 @@ type Disk struct {
 	frozen bool
 }
 
-// CheckMount returns nil if an isolated process can create a [Disk] with the given file system, and otherwise
-// an error that says what is missing.
+// CheckMount returns nil if a process started by [RunIsolated] can create a [Disk] with the given file
+// system, and otherwise an error that says what is missing.
 func CheckMount(filesystem string) error {
 	if _, err := os.Stat("/dev/loop-control"); err != nil {
 		return fmt.Errorf("needs loop devices: %w", err)

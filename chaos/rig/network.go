@@ -21,7 +21,7 @@ const (
 	reorderDelay = 10 * time.Millisecond
 )
 
-// Harness is the host number of the calling process in a [Network].
+// Harness is the host number that stands for the calling process itself in a virtual [Network].
 const Harness = -1
 
 // Noise describes how the switch disturbs packets between hosts. It does not apply to packets from or to
@@ -61,8 +61,8 @@ type delayedPacket struct {
 	packet []byte
 }
 
-// CheckNetwork returns nil if an isolated process can create a [Network], and otherwise an error that says
-// what is missing.
+// CheckNetwork returns nil if a process started by [RunIsolated] can create a [Network], and otherwise an
+// error that says what is missing.
 func CheckNetwork() error {
 	device, err := os.OpenFile(tunnelDevice, os.O_RDWR, 0)
 	if err != nil {
@@ -118,8 +118,8 @@ func (n *Network) CommandPrefix(host int) []string {
 	return []string{"nsenter", fmt.Sprintf("--net=/proc/%d/fd/%d", os.Getpid(), n.ports[host+1].namespace.Fd())}
 }
 
-// RunOn calls do on a thread that is in the host's network namespace. The sockets that do opens belong to
-// that host.
+// RunOn runs the given function on a thread in the host's network namespace. The sockets that the function
+// opens belong to that host.
 func (n *Network) RunOn(host int, do func() error) error {
 	return inNamespace(n.ports[host+1].namespace, do)
 }
@@ -209,7 +209,7 @@ func (n *Network) forwardWithNoise(to *port, packet []byte, rng *rand.Rand) {
 	}
 }
 
-func (p *port) deliverPacket(packet []byte) { _, _ = p.tunnel.Write(packet) } // an error is just a lost packet
+func (p *port) deliverPacket(packet []byte) { _, _ = p.tunnel.Write(packet) } // ignore errors, which amount to a lost packet
 
 func (p *port) deliverDelayed(ctx context.Context, queue <-chan delayedPacket) {
 	for {

@@ -18,7 +18,8 @@ import (
 	"syscall"
 )
 
-// isolatedVariable is the environment variable that passes the working directory to an isolated process.
+// isolatedVariable is the environment variable that passes the working directory to a process started by
+// [RunIsolated].
 const isolatedVariable = "CHAOS_ISOLATED_IN"
 
 var errNotIsolated = errors.New("this process does not have its own network and mount namespaces")
@@ -65,7 +66,8 @@ func Isolated() (dir string, ok bool) {
 	return os.LookupEnv(isolatedVariable)
 }
 
-// EnableLoopback brings up the loopback interface of an isolated process.
+// EnableLoopback brings up the loopback interface in the network namespace of a process started by
+// [RunIsolated].
 func EnableLoopback() error {
 	if _, ok := Isolated(); !ok {
 		return errNotIsolated

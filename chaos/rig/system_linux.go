@@ -38,8 +38,8 @@ func LimitFiles(pid int, files uint64) (previous uint64, err error) {
 
 const threadNamespace = "/proc/thread-self/ns/net"
 
-// inNewNamespace creates a network namespace and calls setup in it. The namespace exists as long as the
-// returned file is open.
+// inNewNamespace creates a network namespace and runs the function setup in it. The namespace exists as long
+// as the returned file is open.
 func inNewNamespace(setup func() error) (namespace *os.File, err error) {
 	unshare := func() error { return os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET)) }
 	err = switchNamespace(unshare, func() (err error) {
@@ -51,7 +51,7 @@ func inNewNamespace(setup func() error) (namespace *os.File, err error) {
 	return namespace, err
 }
 
-// inNamespace calls do in an existing network namespace.
+// inNamespace runs the given function in an existing network namespace.
 func inNamespace(namespace *os.File, do func() error) error {
 	return switchNamespace(func() error { return enterNamespace(namespace) }, do)
 }
@@ -60,7 +60,8 @@ func enterNamespace(namespace *os.File) error {
 	return os.NewSyscallError("setns", unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET))
 }
 
-// switchNamespace moves this thread to another network namespace with enter, calls do, and moves the thread back.
+// switchNamespace runs the function do in another network namespace. It calls the function enter to move this
+// thread there, and moves the thread back afterwards.
 func switchNamespace(enter, do func() error) error {
 	runtime.LockOSThread()
 	original, err := os.Open(threadNamespace)

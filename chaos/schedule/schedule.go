@@ -44,8 +44,8 @@ const (
 var (
 	partitionKinds = []Kind{Cut, OneWay, Bridge, Flap}
 	noiseKinds     = []Kind{Delay, Loss, Duplicate, Corrupt}
-	// exclusiveKinds can be combined only with packet noise, because the cluster guarantees nothing if it
-	// loses a disk while other nodes are unreachable.
+	// exclusiveKinds are the faults that can be combined only with delayed, lost, duplicated or corrupted
+	// packets. The cluster guarantees nothing if it loses a disk while other nodes are unreachable.
 	exclusiveKinds = []Kind{KillAll, PowerCut, RestartEmpty, RestartOld}
 )
 
@@ -112,17 +112,17 @@ func DefaultMixes() []Mix {
 	return mixes
 }
 
-// Schedule generates faults in rounds. Each round contains every mix once, in random order, so that a short
-// run does not miss a kind by chance.
+// Schedule generates faults in rounds. Each round contains every configured combination of faults once, in
+// random order, so that a short run does not miss one by chance.
 type Schedule struct {
 	Seed  uint64
 	Mixes []Mix
-	// Holds lists the durations of the faults; each round uses the next one. If it is empty, each fault lasts
-	// a random 2 to 8 s.
+	// Holds lists how long faults last. Each pass (round) through the configured faults uses the next entry.
+	// If it is empty, each fault lasts a random 2 to 8 s.
 	Holds []time.Duration
 }
 
-// Fault is one entry of a schedule: a mix and its duration.
+// Fault is one entry of a schedule: a combination of faults and its duration.
 type Fault struct {
 	Mix   Mix
 	Parts []Part // one part for each kind in Mix
@@ -140,7 +140,8 @@ type Part struct {
 	shift int
 }
 
-// Faults returns the infinite sequence of faults. The sequence is empty if the schedule has no mixes.
+// Faults returns the infinite sequence of faults. The sequence is empty if the schedule has no faults
+// configured.
 func (s Schedule) Faults() iter.Seq[Fault] {
 	return func(yield func(Fault) bool) {
 		rng, counts := rand.New(rand.NewPCG(s.Seed, 0)), make(map[Kind]int)
@@ -171,8 +172,9 @@ func partsOf(m Mix, seed uint64, counts map[Kind]int, firstVariant int) []Part {
 	return parts
 }
 
-// VictimOrder returns a permutation of the member indexes whose first element is this part's victim. The
-// parts of one fault have different victims, except for packet noise, which has no victim.
+// VictimOrder returns a permutation of the member indexes, starting with the member that this part of the
+// fault hits. The parts of a combined fault hit different members, except for packet noise, which affects all
+// links.
 func (p Part) VictimOrder(members int) []int {
 	order := rand.New(rand.NewPCG(p.seed, 0)).Perm(members)
 	return slices.Concat(order[p.shift%members:], order[:p.shift%members])
@@ -208,8 +210,8 @@ func (l Partition) Blocked(from, to int) bool {
 		l.BlockInbound && slices.Contains(l.Majority, from) && slices.Contains(l.Minority, to)
 }
 
-// HasQuorum reports whether the member and two of a key's three replicas (owners) can all reach each other in
-// both directions.
+// HasQuorum reports whether, during this network partition, the member and two of a key's three replicas
+// (owners) can all reach each other in both directions.
 func (l Partition) HasQuorum(member int, owners []int) bool {
 	connected := func(a, b int) bool { return !l.Blocked(a, b) && !l.Blocked(b, a) }
 	for i, a := range owners {

@@ -52,8 +52,8 @@ func main() {
 	}
 }
 
-// runRows runs the selected rows one at a time, and writes each result to the table as soon as the row
-// finishes.
+// runRows runs the selected scorecard tests one at a time, and writes each result to the table in
+// chaos/README.md as soon as it is known.
 func runRows(ctx context.Context, chosen, size string, out io.Writer) error {
 	if size != "short" && size != "full" {
 		return fmt.Errorf("size %q: use short or full", size)

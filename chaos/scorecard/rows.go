@@ -10,10 +10,10 @@ import (
 // row is one row of the scorecard: a guarantee, and the commands that test it.
 type row struct {
 	number     int
-	scenario   string // the fault or the invalid input that the row applies
+	scenario   string // the fault or the invalid input that the row's test applies
 	promise    string
 	short      string  // shell command that takes 30 to 60 s; empty if the row has no command
-	full       string  // shell command for the full size; empty if the short command already has that size
+	full       string  // shell command for the full-length test; empty if the short command is already the full test
 	fullFactor float64 // amount of work of the full command, as a multiple of the short one
 }
 
@@ -52,12 +52,13 @@ func goTestMatching(pkg, pattern string) string {
 	return fmt.Sprintf("go test -tags e2e %s -v -count=1 -timeout=0 -run '%s'", pkg, pattern)
 }
 
-// promiseTest returns the command that runs a test of package promises at the given size.
+// promiseTest returns the command that runs a test in chaos/promises, with the given value for its -size
+// flag.
 func promiseTest(name string, size int) string {
 	return fmt.Sprintf("%s -size=%d", goTest("./chaos/promises", "Test"+name), size)
 }
 
-// simulationRows run the deterministic simulation, in virtual time.
+// simulationRows are the scorecard's tests that run the deterministic simulation, in virtual time.
 var simulationRows = []row{
 	{
 		number:   1,
@@ -81,7 +82,7 @@ var simulationRows = []row{
 	},
 }
 
-// smallCluster holds the flags that reduce the cluster size and the load, for short runs whose figures depend
+// smallCluster holds the flags that reduce the cluster size and the load, for short runs whose results depend
 // on neither.
 const smallCluster = " --nodes 3 --rate 50 --set partitions=64"
 
@@ -101,7 +102,7 @@ func powerCutCommands(count int, load string) string {
 	return cuts + " && " + cuts + " --filesystem xfs"
 }
 
-// faultRows inject faults into clusters of real processes.
+// faultRows are the scorecard's tests that inject faults into clusters of real processes.
 var faultRows = []row{
 	{
 		number:     3,
@@ -234,7 +235,7 @@ var faultRows = []row{
 	},
 }
 
-// repairRows test how real processes repair, upgrade and recover.
+// repairRows are the scorecard's tests of how real processes repair, upgrade and recover.
 var repairRows = []row{
 	{
 		number:     8,
@@ -289,7 +290,7 @@ func upgradeCommand(cycles int) string {
 		cycles, goTest("./chaos", "TestUpgradeAndBack|TestUpgradeWithRedisClients"))
 }
 
-// inputRows send invalid input to servers that the tests start themselves.
+// inputRows are the scorecard's tests that send invalid input to servers which they start themselves.
 var inputRows = []row{
 	{
 		number:   24,

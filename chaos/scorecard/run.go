@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	rowTimeout     = 2 * time.Hour    // maximum duration of one row
+	rowTimeout     = 2 * time.Hour    // maximum duration of one scorecard test
 	interruptGrace = 30 * time.Second // time that an interrupted command gets to stop its nodes
 )
 
-// runRow runs the short or the full command of a row, and copies its output to out.
+// runRow runs the short or the full-length command of one scorecard test, and copies its output to out.
 func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	res := result{row: r, command: r.short, partial: r.full != ""}
 	if full && res.partial {
@@ -54,8 +54,9 @@ func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 // pattern lists complete test names.
 var runFlag = regexp.MustCompile(`-run '(\^\()?(.+?)(?:\)\$)?'`)
 
-// checkTestsRan returns an error unless the output shows a test for every alternative of the command's -run patterns.
-// go test succeeds when -run matches nothing, so a renamed test would silently drop out of its row.
+// checkTestsRan returns an error unless the output shows a test for every alternative of the command's -run
+// patterns. go test succeeds when -run matches nothing, so a renamed test would otherwise silently stop being
+// run.
 func checkTestsRan(command, output string) error {
 	for _, match := range runFlag.FindAllStringSubmatch(command, -1) {
 		for name := range strings.SplitSeq(match[2], "|") {
@@ -88,11 +89,11 @@ func (t *transcript) Write(p []byte) (int, error) {
 	return t.text.Write(p)
 }
 
-// result is the outcome of running one row.
+// result is the outcome of running the command of one scorecard row.
 type result struct {
 	row     row
 	command string
-	partial bool // whether the run was smaller than the row's full size
+	partial bool // whether only a shortened version of the test ran
 	output  string
 	err     error
 	took    time.Duration
@@ -111,7 +112,7 @@ func (r result) reportedLines(prefix string) string {
 	return strings.Join(texts, "; ")
 }
 
-// hasFailed reports whether the command failed, or reported neither a figure nor a reason for skipping.
+// hasFailed reports whether the command failed, or printed neither a measurement nor a reason for skipping.
 func (r result) hasFailed() bool {
 	return r.err != nil || r.reportedLines("figure") == "" && r.reportedLines("skipped") == ""
 }
@@ -143,8 +144,8 @@ func (r result) formatVerdict() string {
 	return fmt.Sprintf("%s; a full run of %s", verdict, formatDuration(r.took))
 }
 
-// failureCause returns the command's "broken" lines. If there are none, it returns the last output line that
-// is not a status line of go test or make.
+// failureCause returns the output lines that the command marked with "broken:". If there are none, it returns
+// the last output line that is not a status line of go test or make.
 func (r result) failureCause() string {
 	if broken := r.reportedLines("broken"); broken != "" {
 		return broken

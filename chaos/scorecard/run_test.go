@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// TestRowFailsIfItsTestIsMissing runs the real go test, because the check relies on the wording of its output.
+// TestRowFailsIfItsTestIsMissing checks that a scorecard row fails if it names a test that does not exist. It
+// runs the real go test, because the detection relies on the wording of its output.
 func TestRowFailsIfItsTestIsMissing(t *testing.T) {
 	for command, want := range map[string]string{
 		goTest(".", "TestChoose"):             "reached",

@@ -13,15 +13,15 @@ const (
 	tableHeader = "| row | scenario | promise | command | result | commit | verdict |\n|---|---|---|---|---|---|---|\n"
 )
 
-// rewriteTable returns page with the given lines, indexed by row number, in its table. Other rows keep their
-// results, and a row without a result is marked as never run.
+// rewriteTable returns the Markdown page with the given lines, indexed by row number, in its scorecard table.
+// Other rows keep their results, and a row without a result is marked as never run.
 func rewriteTable(page string, all []row, lines map[int]string) (string, error) {
 	before, rest, opened := strings.Cut(page, startMarker)
 	table, after, closed := strings.Cut(rest, endMarker)
 	if !opened || !closed {
 		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", startMarker, endMarker)
 	}
-	kept := make(map[int]string) // the cells after the promise, by row number
+	kept := make(map[int]string) // the existing result cells of each table row, by row number
 	for line := range strings.Lines(table) {
 		cells := strings.SplitN(strings.TrimPrefix(line, "| "), " | ", 4)
 		if number, err := strconv.Atoi(cells[0]); err == nil && len(cells) == 4 {

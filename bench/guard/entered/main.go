@@ -98,7 +98,8 @@ func startNodes(dir string) ([]*node.Node, error) {
 	return nodes, nil
 }
 
-// freeAddress returns an unused address for gossip, which other nodes must know before the node listens.
+// freeAddress returns an unused local address for a node's gossip port. It is chosen in advance, because the
+// other nodes must know it before the node starts.
 func freeAddress() (string, error) {
 	l, err := net.Listen("tcp", anyPort) //nolint:noctx // returns at once
 	if err != nil {

@@ -28,7 +28,7 @@ type load struct {
 	fill           bool
 	size           int
 	values         []byte   // random bytes from which values are sliced
-	contexts       []string // context token from each key's last response; nil if writes overwrite instead
+	contexts       []string // causal context token from each key's last response; nil if writes overwrite without a token
 	next, failed   atomic.Int64
 }
 
@@ -89,7 +89,8 @@ func (l *load) run(nodes []string) {
 	workers.Wait()
 }
 
-// runConnection sends requests over connection w until the total is reached.
+// runConnection sends requests over the connection with index w, until all connections together have sent the
+// requested number.
 func (l *load) runConnection(address string, w int64) error {
 	c, err := net.Dial("tcp", address) //nolint:noctx // the load ends with its process
 	if err != nil {
@@ -113,8 +114,8 @@ func (l *load) runConnection(address string, w int64) error {
 	return nil
 }
 
-// chooseKey draws a key for connection w. With context tokens, each key belongs to one connection, because
-// concurrent writes would create siblings.
+// chooseKey picks a random key for the connection with index w. If writes carry context tokens, each key is
+// used by only one connection, because concurrent writes would create siblings.
 func (l *load) chooseKey(w int64) int64 {
 	key := rand.Int64N(l.keys)
 	if l.contexts == nil {
