@@ -37,7 +37,7 @@ func TestSecret(t *testing.T) {
 		{"none", "", "", "openssl rand -hex 32"},
 		{"both", "/s", testSecret, "keep one"},
 		{"world-readable file", secretFile(testSecret, 0o444), "", ""},
-		{"short", "", testSecret[:62], "31 bytes: use 32 or more"},
+		{"short", "", testSecret[:62], "31 bytes but needs at least 32"},
 		{"empty", secretFile("\n", 0o600), "", "there is no secret"},
 		{"neither", "", "correct horse battery staple", "neither hex nor base64"},
 		{"no file", "/no/such/secret", "", "/no/such/secret"},
