@@ -176,14 +176,15 @@ var (
 // run again.
 var ErrChanged = message.ErrChanged
 
-// EntryOf returns the value that a client sees in the record r. Versions that were written before the
-// timestamp in the argument over count as expired. See [read.EntryOf].
+// EntryOf returns the value that a client sees in the record r. The argument over is the expiry cutoff:
+// versions written before it count as expired. See [read.EntryOf].
 func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Entry, last kv.Version) {
 	return read.EntryOf(name, r, policy, over)
 }
 
 // VisibleValues returns the values that a client sees in the record r at the given time, and whether r holds
-// a tombstone. If r holds a counter, its total is the first value, under a synthetic dot (write version).
+// a tombstone. If r holds a counter, the counter's total is returned as the first value, with a made-up
+// version.
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	return read.Visible(policy, r, now)
 }

@@ -44,8 +44,8 @@ type batch struct {
 	unbatched sync.WaitGroup
 }
 
-// Batch runs up to 1024 new requests concurrently, with the same results as Query and Mutate. The longest of
-// their timeouts applies to all.
+// Batch runs up to 1024 requests concurrently, with the same results as Query and Mutate. None may have been
+// run before. The longest of their timeouts applies to all.
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
@@ -71,7 +71,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	b.unbatched.Wait()
 }
 
-// runUnbatched runs a request from the start on the ordinary path, in its own goroutine.
+// runUnbatched runs a request outside the batch: it calls Query or Mutate in a new goroutine.
 func (b *batch) runUnbatched(r *Request) {
 	b.SpawnOrRun(&b.unbatched, func() {
 		if r.IsMutation {
@@ -184,7 +184,7 @@ func (b *batch) fetchAll() {
 	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
-		if len(calls.Results) > 0 { // the local reply usually arrives first; other replicas can then omit records that equal it
+		if len(calls.Results) > 0 { // if the local reply has arrived, handle it first, so that other replicas can omit equal records
 			calls.Open--
 			b.handleReplies(<-calls.Results, 0)
 		}

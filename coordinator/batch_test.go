@@ -110,7 +110,7 @@ func TestBatchHedgesSlowNode(t *testing.T) {
 			w.checkWithin(50*time.Millisecond, "a batch of queries", errs, begun)
 			n.setFault(nodeFault{})
 			w.sleep(time.Minute)
-			for range 10 { // earn back the budget for hedged reads before the next iteration
+			for range 10 { // ordinary reads refill the budget for hedged reads before the next iteration
 				queryEach(w.nodes[0], keys)
 			}
 		}
@@ -274,8 +274,8 @@ func TestBatchWithSilentHome(t *testing.T) {
 	})
 }
 
-// If the store of a home (a key's leader replica) is stuck, the next replicas take over the mutations that
-// other nodes forwarded to it.
+// If the store of a home (a key's leader replica) is stuck, the mutations that were forwarded to it fail over
+// to the next replica in the preference list.
 func TestBatchWithStuckHomeStore(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

@@ -149,7 +149,7 @@ func TestReadsAfterANewN(t *testing.T) {
 func TestWritesAfterANewN(t *testing.T) {
 	for _, c := range []struct {
 		before, since int
-		first, end    int // the replicas from the index first up to, but excluding, the index end are unreachable
+		first, end    int // the unreachable replicas, as the half-open index range [first, end)
 	}{{3, 5, 0, 2}, {5, 3, 2, 5}} {
 		runWorld(t, 5, func(w *world) {
 			w.createBucket(bucket.Change{Properties: bucket.Properties{N: c.before}}, bucket.Change{Properties: bucket.Properties{N: c.since}})

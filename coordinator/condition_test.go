@@ -256,8 +256,8 @@ func TestWriteIDForgotten(t *testing.T) {
 	})
 }
 
-// A client reads its own write, and then retries it with the context of that read. The retry must not replace
-// the first attempt, although the context covers it.
+// A client reads its own write, and then retries the write with the context of that read. The retry must be
+// recognized as a duplicate, not stored as a new value that replaces the first attempt.
 func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {

@@ -55,8 +55,8 @@ func refuseConnections(nodes []*node) {
 	}
 }
 
-// If the only holder of a replaced write is unreachable, a late retry of that write appears as a sibling
-// until the holder replies again.
+// A write is replaced while the only replica that stores it is unreachable. A late retry of the replaced
+// write is then not recognized, and shows as a sibling until that replica is reachable again.
 func TestContextSeenBySilentOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

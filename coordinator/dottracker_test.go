@@ -91,7 +91,8 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 			continue
 		}
 		name := w.names[k.id]
-		if _, before := w.covered[name]; before { // an earlier write replaced this version, and the node may only have merged the result
+		// already replaced by an earlier write; this node may just have merged that write's result
+		if _, before := w.covered[name]; before {
 			continue
 		}
 		reachable := func(h holder) bool {
@@ -106,9 +107,9 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 	}
 }
 
-// wasReachable reports whether the node h could have told a coordinator a write's id. It must have been
-// reachable for a whole request, and have known the id before the coordinator's search, which takes at most
-// [fanout.MaxRescueDelay].
+// wasReachable reports whether a coordinator could have learned a write's id from the node h. The node must
+// have been reachable for over a second, and have known the id for longer than a coordinator's search for it
+// takes ([fanout.MaxRescueDelay]).
 func (w *dotTracker) wasReachable(h holder) bool {
 	now := w.reachability[h.node]
 	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay

@@ -116,7 +116,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 }
 
 // checkFailover makes a key's home (leader replica) fail under load, and checks the latency of all requests.
-// The fault outlasts the time for which nodes avoid a failed home, so they also try it again.
+// The fault lasts longer than nodes avoid a failed home, so the test also covers their attempts to return to
+// it.
 func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool) {
 	w.hasHomes, w.procedures = true, addTenProcedures
 	senders := w.owners(cart)
@@ -162,8 +163,8 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	})
 }
 
-// A home (a key's leader replica) replies to probes, but one request hangs there. It must be replaced only
-// after it stops serving other requests too.
+// A home (a key's leader replica) replies to probes, but one request hangs there. The home must be kept while
+// it completes other requests, and replaced once it completes none.
 func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

@@ -88,7 +88,7 @@ type nodeFault struct {
 
 	queue  time.Duration // delay before the store starts an update
 	disk   time.Duration // duration of each commit
-	hangs  bool          // the delays in queue and disk look like a hanging store, not like a busy one
+	hangs  bool          // the store reports the delays in the fields queue and disk as a hang, not as load
 	commit error         // returned by every commit
 	reject error         // returned by the store instead of accepting an update
 
@@ -337,7 +337,7 @@ func (n *node) Assign(req message.AssignRequest) error {
 	}
 	runAfter(f.queue, func() {
 		seq, err := n.decide(req, f)
-		if err != nil && f.hangs { // like a real store, report a refused update without waiting for the disk
+		if err != nil && f.hangs { // a real store reports a refused update without waiting for the disk, so do the same
 			req.Done(err)
 			return
 		}
@@ -349,8 +349,8 @@ func (n *node) Assign(req message.AssignRequest) error {
 	return nil
 }
 
-// commit makes the write with the given sequence number visible to reads. It includes all earlier writes,
-// because a disk commits in order.
+// commit makes the write with the given sequence number, and all earlier writes, visible to reads, because a
+// disk commits in order.
 func (n *node) commit(seq int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -61,8 +61,8 @@ func TestForwardLost(t *testing.T) {
 	})
 }
 
-// A slow write is not given to a second coordinator under a different write id, because it would then result
-// in two values.
+// A slow write is not sent to a second coordinator under a different write id, because both attempts would
+// then be stored, as two siblings.
 func TestSlowWriteStaysOneValue(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -153,9 +153,9 @@ func TestFloor(t *testing.T) {
 	})
 }
 
-// A read does not wait for a write that the client's token covers if that write may have been
-// garbage-collected since, and all replicas reply and are in sync. If no garbage collection has run since the
-// token was issued, the read must still wait.
+// A client's token covers a write that no replica has. The read does not wait for that write if garbage
+// collection has run since the token was issued, and all replicas reply and are in sync. If no garbage
+// collection has run, the read must wait.
 func TestFloorMayHaveBeenReaped(t *testing.T) {
 	gone := vclock.Clock{{Actor: 77, Counter: 7}}
 	reaped := func(w *world, number uint64) []*node {

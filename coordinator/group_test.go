@@ -77,9 +77,9 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// An atomic change of two keys reaches only the disk of their home (leader replica). That node returns after
-// another home has written. No part of the uncommitted change may become visible, and later replies must
-// remain valid.
+// An atomic change of two keys reaches only the disk of their home (leader replica), which then fails. It
+// rejoins after another home has written. No part of the uncommitted change may become visible, and later
+// replies must remain valid.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		runWorld(t, 3, func(w *world) {
@@ -185,10 +185,10 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		if _, err := owners[1].Mutate(context.Background(), Mutation{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
-		w.sleep(time.Minute) // until the write has left the log record, where the takeover would find it
+		w.sleep(time.Minute) // wait until the write is trimmed from the commit log, so that the new leader cannot find it there
 		owners[0].setFault(nodeFault{})
-		// Make the node the leader of these keys first. If that happened later, the script would run again,
-		// which would hide a stale read.
+		// Make the node the leader of these keys now. Becoming leader during the script would rerun the
+		// script, and so hide a stale read.
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
 			t.Fatal(err)
 		}

@@ -19,8 +19,8 @@ import (
 
 func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
 
-// commitWithoutApply runs a write that is committed but not applied: its commit log record reaches two
-// replicas, but its data reaches only the home (leader replica). The home then dies.
+// commitWithoutApply runs a write that is committed but not applied: two replicas store it in their commit
+// log, but only the home (leader replica) updates the data. The home then dies.
 func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
 	w := owners[0].world
@@ -76,8 +76,9 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 	})
 }
 
-// A write is acknowledged after one replication round trip if all reads that must see it also check the
-// commit log record. Otherwise it takes two.
+// A write is acknowledged as soon as it is in the commit log, after one replication round trip, if every read
+// that must see it also checks that log. Otherwise it takes a second round trip, which applies it to the
+// data.
 func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
@@ -150,8 +151,9 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	})
 }
 
-// One replication round both applies an atomic change and commits the next. Its commit log record must still
-// list the writes being applied, because a repair can copy that record before a quorum has them.
+// One replication round both applies an atomic change to the data and commits the next change. The commit log
+// must keep the first change during that round, because a repair could spread a log without it before a
+// quorum has applied it.
 func TestAppliedWritesStayListed(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -202,8 +204,8 @@ func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	}
 }
 
-// A plain read never returns only one of two fields that changed atomically, even if a quorum agrees on that
-// state.
+// If two fields change atomically, an ordinary quorum read never shows the change of only one, even if a
+// quorum of replicas is in that half-applied state.
 func TestPlainReadShowsWholeSteps(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -252,7 +254,8 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 }
 
 // Two successive homes (leader replicas) have each left an uncommitted value on their own disk. Once a read
-// has returned the older value, the other must not replace it, although it has the higher version.
+// has returned the first home's value, the second home's must never replace it, although it has the higher
+// version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -282,9 +285,9 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A new home (leader replica) has missed a write. While it compares its collection items with the other
-// replicas, it is still recovering from data loss, so its own reply does not count. It must copy the missing
-// items even if it is marked as in sync right afterwards.
+// A new home (leader replica) has missed a write, and is recovering from data loss while it compares its
+// collection items with the other replicas'. Its own reply therefore does not count in that comparison. It
+// must copy the missing items even if its recovery ends right after the comparison.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -387,8 +390,8 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 }
 
 // On slow nodes, one replication round of a large atomic change may outlast the timeout, and the disk of the
-// home (leader replica) may lag behind the others. The home must continue, because a successor would start
-// again and fail in the same way.
+// home (leader replica) may lag behind the others. The home must not give up, because a successor would redo
+// the whole change and fail in the same way.
 func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	const items = 3000
 	for _, slow := range []struct{ home, others nodeFault }{
@@ -467,7 +470,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 				}
 				synctest.Wait()
 				merged, receipts = merged.Merge(n.record(key)), append(receipts, n.record(receipt))
-				for _, other := range owners { // hide this attempt from the next replica
+				for _, other := range owners { // erase this attempt everywhere, so that the next replica applies the increment too
 					clear(other.slots)
 				}
 			}
@@ -564,8 +567,8 @@ func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, 
 }
 
 // A large atomic change keeps the store of its home (leader replica) busy for seconds, which looks like a
-// hanging disk. Requests that arrive meanwhile must not cause a failover, because the next home would start
-// the change again and be replaced in turn.
+// hanging disk. Requests that arrive meanwhile must not cause a failover, because the next home would redo
+// the whole change and be replaced in turn.
 func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	for name, c := range map[string]struct {
 		key    kv.Key
@@ -610,8 +613,8 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	}
 }
 
-// By the time a large atomic change is acknowledged, a quorum has removed its writes from the commit log
-// record, so that a later leader need not apply them again.
+// By the time a large atomic change is acknowledged, a quorum has applied it and trimmed it from the commit
+// log, so that a later leader need not apply it a second time.
 func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

@@ -32,7 +32,7 @@ import (
 type clientOp struct {
 	kind      string        // put, delete, overwrite, create, get, or repeat (retry the last failed write)
 	via       int           // the index of the node that receives the request
-	n, count  int           // count is the request's r or w
+	n, count  int           // n is the request's replication factor, and count is its r or w
 	context   bool          // send the client's context token
 	pause     time.Duration // delay before the request
 	anonymous bool          // send no write id
@@ -280,8 +280,8 @@ func (h *history) check() []string {
 			if !mustReflect {
 				continue
 			}
-			// A tombstone holds no value, so a concurrent write may drop it. The values that the delete
-			// replaced must still stay replaced.
+			// A concurrent write may drop a tombstone, so a read need not show a delete. The values that the
+			// delete removed must still be absent.
 			if !w.put.Tombstone && !h.isReflected(name, r, map[string]bool{}) {
 				h.addViolationf("read %d (n=%d, r=%d, %v, deleted %v) does not reflect %s (n=%d, w=%d, shown %v), own %v",
 					i, r.n, r.r, r.values, r.deleted, name, w.n, w.w, slices.Sorted(maps.Keys(w.mayCover)), r.own)

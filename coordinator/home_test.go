@@ -366,8 +366,8 @@ func TestHomeWritesInOneRound(t *testing.T) {
 	})
 }
 
-// A key expires while a script increments it. The script must run again, or the old number would live on
-// without an expiry.
+// A key expires while a script increments it. The script must be rerun. Otherwise it would store the expired
+// number plus the increment, without an expiry.
 func TestKeyExpiresDuringProcedure(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -398,7 +398,7 @@ func TestKeyExpiresDuringProcedure(t *testing.T) {
 	})
 }
 
-// If a command changed nothing, a late retry of it returns the same reply and changes nothing either.
+// If a command changed nothing, a late retry of it returns the same reply and also changes nothing.
 func TestLateAttemptKeepsItsReply(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -420,8 +420,8 @@ func TestLateAttemptKeepsItsReply(t *testing.T) {
 	})
 }
 
-// If a key's new home (leader replica) finds collection items on only one replica, it replicates them again,
-// even if the key has nothing but those items.
+// If a key's new home (leader replica) finds collection items that only one replica has, it copies them to a
+// quorum, even if the key has no other data.
 func TestNewHomeLearnsItems(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -452,8 +452,8 @@ func hasRecord(n *node, key kv.Key) bool {
 	return false
 }
 
-// A change of several fields reaches only the disk of the home (leader replica), and that node returns later.
-// The writes that another home has acknowledged in the meantime must survive.
+// A change of several fields reaches only the disk of the home (leader replica), which then fails and later
+// rejoins. The writes that another home has acknowledged in the meantime must survive.
 func TestLateChangeOfSeveralFields(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -487,8 +487,9 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
-// A change of two fields is in the commit log record of a quorum, but applied only on the home (leader
-// replica). The next home must apply it, or one field could later reappear without the other.
+// A quorum has a change of two fields in its commit log, but only the home (leader replica) has applied it to
+// the fields. The next home must apply it too, or a later read could show one changed field without the
+// other.
 func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	for next := 1; next <= 2; next++ {
 		runWorld(t, 3, func(w *world) {
@@ -522,9 +523,9 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	}
 }
 
-// A script's change of a field, and the reply that is stored to deduplicate retries, have reached only one
-// replica. A repair copies just one of the two records. A retry must take effect exactly once: the reply
-// without the field would lose the change, and the field without the reply would apply it twice.
+// A script writes two records: a field, and its own reply, which deduplicates retries. Both reach only one
+// replica, and a repair then copies just one of them. A retry must still take effect exactly once. Finding
+// only the reply could lose the change, and finding only the field could apply it twice.
 func TestReplyAndItemAreAtomic(t *testing.T) {
 	field := Item{Kind: kv.ItemHash, Name: "a"}
 	for _, c := range []struct {
@@ -586,7 +587,7 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		w.sleep(time.Minute)
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], set(item("new"), ""))
-		w.sleep(5 * time.Second) // the write leaves the log record, and is still among the recent items
+		w.sleep(5 * time.Second) // long enough to trim the write from the commit log, but it still counts as recently stored
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})
@@ -594,14 +595,14 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		if got := mustMutate(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
 			t.Error("the home has not caught up with the new member")
 		}
-		if took := time.Since(begun); took > 170*time.Millisecond { // the pages alone take 90 ms
+		if took := time.Since(begun); took > 170*time.Millisecond { // reading every page of the collection would add 90 ms
 			t.Errorf("catching up took %v, as if it read every page of members", took)
 		}
 	})
 }
 
-// A large reply that a key stores for retries is dropped after a while, even if its sender, which may have
-// been killed, never confirms it.
+// A key's record stores replies to deduplicate retries. A large one is dropped after a while, even if the
+// requesting node was killed and so never reports that the request has ended.
 func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -666,9 +667,9 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
-// A node that has taken over as a key's home (leader) from a live replica earlier in the preference list must
-// yield once that replica deposes it. Otherwise the two would keep deposing each other, and other requests
-// would give up on the first replica too.
+// A node has taken over as a key's home (leader) from a replica that is still alive and precedes it in the
+// preference list. If that replica takes the leadership back, the node must yield. Otherwise the two would
+// keep deposing each other, and other requests would fail over too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -718,8 +719,8 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 	r.Replicas.Forward(ctx, to, req, done)
 }
 
-// A paused home (leader replica) receives a command long after another home has executed it and many others.
-// The command must not be executed again.
+// A retried command reaches a paused home (leader replica) long after another home has executed that command
+// and many later ones. It must not be executed a second time.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true

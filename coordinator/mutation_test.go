@@ -148,8 +148,8 @@ func TestConcurrentAddSurvivesRemove(t *testing.T) {
 	})
 }
 
-// If only one replica stored the first attempt at a mutation, a retry must not succeed merely because it
-// finds that attempt there.
+// If only one replica stored the first attempt at a mutation, a retry that finds the attempt there must still
+// reach a quorum to succeed.
 func TestRetriedMutationNeedsAQuorum(t *testing.T) {
 	for what, op := range map[string]Op{
 		"set": set(item("tea"), ""), "add": add(Item{}, 5), "remove": remove(item("milk")), "expire": {Verb: VerbExpire, Ends: math.MaxInt64},

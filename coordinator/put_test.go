@@ -166,8 +166,8 @@ func TestPutOnN(t *testing.T) {
 	})
 }
 
-// A key that was once written with a larger n is still sent to all those replicas, but only the first n of
-// the request count toward w.
+// A write with a small n is still sent to all replicas of the largest n that the key was ever written with.
+// Only the request's first n replicas count toward w.
 func TestPutSendsWiderThanItCounts(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -321,8 +321,8 @@ func TestTokensChain(t *testing.T) {
 		}
 		w.nodes[0].mustPut(p)
 		w.nodes[0].checkRead("4")
-		// Chained tokens also create no siblings next to a tombstone that the client never saw, because a
-		// tombstone has no data to lose.
+		// Passing each write's token to the next write also creates no siblings if the key has a tombstone
+		// that the client never saw. The token may cover that tombstone, because it has no data to lose.
 		other := kv.Key{Bucket: "b", Name: "other"}
 		w.nodes[0].mustPut(Put{Key: other, Tombstone: true})
 		one := w.nodes[1].mustPut(Put{Key: other, Value: []byte("1")})

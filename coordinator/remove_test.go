@@ -100,8 +100,8 @@ func TestClear(t *testing.T) {
 	})
 }
 
-// A client whose clock is behind can remove an item that it has just added, if it marks the request as a
-// first attempt.
+// A client whose clock is behind sends a removal whose write id looks older than the item. The removal takes
+// effect only if the client marks it as a first attempt, not a retry.
 func TestFirstAttemptsNeedNoClock(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		for _, first := range []bool{false, true} {

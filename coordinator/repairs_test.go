@@ -53,8 +53,8 @@ func TestMissed(t *testing.T) {
 	}
 }
 
-// A failed write also reports the replicas that it did not reach, unless it was refused before anything was
-// stored.
+// A failed write also reports, for hinted handoff, the replicas that it did not reach, unless it was refused
+// before anything was stored.
 func TestMissedByFailures(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -98,8 +98,8 @@ func TestMissedAfterTheCommit(t *testing.T) {
 	})
 }
 
-// A fallback node that coordinates a write does not report the replica that it substitutes for, because it
-// hands that copy over itself.
+// A fallback node that coordinates a write creates no hint for the replica that it substitutes for, because
+// it delivers its own copy to that replica later.
 func TestMissedByFallbackCoordinator(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

@@ -75,7 +75,8 @@ func TestFallbackCoordinates(t *testing.T) {
 	}
 }
 
-// A sloppy request replaces both unresponsive replicas and unresponsive fallback nodes.
+// A sloppy request uses a fallback node for an unresponsive replica, and the next fallback node if that one
+// is unresponsive too.
 func TestFallbackForSilentNodes(t *testing.T) {
 	runWorld(t, 6, func(w *world) {
 		owners := w.owners(key)

@@ -80,8 +80,8 @@ func sortedNames(nodes ...*node) []string {
 	return nodeNames(nodes...)
 }
 
-// While one replica refuses connections, a monotonic read keeps retrying the reachable replica until it can
-// store the result.
+// While one replica refuses connections, a monotonic read needs the other one to store its result, and keeps
+// retrying until that succeeds.
 func TestMonotonicRetriesReachableReplica(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

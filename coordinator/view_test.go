@@ -46,8 +46,8 @@ func (n *node) mustLearn(v ring.View) {
 func TestViewsThatDiffer(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		// knows reports whether the i-th node of the preference list knows the new ring layout at the start.
-		// Node 4 receives the client's first request.
+		// knows reports whether the i-th node of the preference list knows the new ring layout when the test
+		// begins. Node 4 receives the client's first request.
 		knows func(i int) bool
 	}{
 		{"the contacted node is behind", func(i int) bool { return i != 4 }},

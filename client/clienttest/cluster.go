@@ -102,7 +102,7 @@ func (c *Cluster) Advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	to := time.Duration(c.ahead.Load()) + d
-	c.node.clock.Agree(-to, nil) // offset the jump, so that write ids are still checked against the system clock that clients use
+	c.node.clock.Agree(-to, nil) // write ids carry the client's system time, so check them against a clock without the jump
 	c.ahead.Store(int64(to))
 }
 

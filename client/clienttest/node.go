@@ -83,7 +83,7 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 
 // serve starts the HTTP API on a loopback port.
 func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err error) {
-	type repairs = admin.Repairs // the alias renames the embedded field, which would otherwise hide the method Repairs
+	type repairs = admin.Repairs // a field named Repairs would hide the method Repairs, so embed the interface under this alias
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
 		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the test cluster's clock, which Advance moves
@@ -93,7 +93,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 			Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
 			Admin: func(string) bool { return false }, Now: time.Now,
 		}),
-		// These are used only by the admin port, which this node does not have.
+		// Stubs: only the admin port uses these, and this node has none.
 		Repairs: struct{ repairs }{}, Rebalancer: struct{ admin.Rebalancer }{}, Backups: struct{ admin.Backups }{},
 		Access:   struct{ admin.Access }{},
 		Overview: struct{ admin.Overview }{},
@@ -124,8 +124,8 @@ func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
 
 func (inspector) Checks() []schema.Check { return nil }
 
-// singleMember is a fixed membership state: the cluster has one node, which never lacks data. It implements
-// [message.Cluster], [peer.Views] and [replica.SyncTracker].
+// singleMember describes a cluster of one node that is always in sync. It implements [message.Cluster],
+// [peer.Views] and [replica.SyncTracker].
 type singleMember struct{ view ring.View }
 
 func (a singleMember) View() ring.View { return a.view }

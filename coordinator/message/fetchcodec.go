@@ -78,7 +78,7 @@ func DecodeConditionalFetch(b []byte) (ConditionalFetch, error) {
 // Flag bits in the first byte of an encoded [FetchReply]. The lowest bit is InSync.
 const (
 	replyItems = 2 // the reply includes an ItemResult
-	replySame  = 4 // the record is omitted because the sender already has it
+	replySame  = 4 // the record is omitted because the requesting node already has it
 )
 
 // Append appends the encoding of r.

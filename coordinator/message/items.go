@@ -50,16 +50,17 @@ type Range struct {
 	From  string // the inclusive lower bound of the names
 	To    string // the exclusive upper bound of the names; empty for no bound
 	Limit int    // the maximum number of records to return
-	// RandomStart, if not 0, makes the range start at a random item, which each replica derives from this
-	// number. Replicas that hold different items may start at different names. The result may then be stale,
-	// and the caller must read the items by name.
+	// RandomStart, if not 0, makes the listing begin at a random item, whose index each replica derives from
+	// this number. Replicas that hold different items may begin at different names. The merged result may
+	// then be stale, so the caller must reread the listed items by name.
 	RandomStart uint32
 	// Digest, if not 0, is a checksum of the sender's own copy of the collection. A replica with the same
 	// checksum sets [Page.DigestMatch] and lists no items.
 	Digest uint64
 }
 
-// StartIndex returns the index at which a listing of the range starts, given the number of items in it.
+// StartIndex returns the index of the first item to list, given the number of items in the range. It is 0
+// unless RandomStart is set.
 func (r *Range) StartIndex(items int) int {
 	if r.RandomStart == 0 || items == 0 {
 		return 0
@@ -105,8 +106,8 @@ func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	return &t
 }
 
-// ForNode returns the query to send to a node. If self is set, the node is the sender itself, which must list
-// its items. The result then omits the checksums that let a replica skip the list.
+// ForNode returns the query to send to a node. If self is set, that node is the sender itself. The returned
+// query then has no checksums, because a matching checksum would make the node omit its items.
 func (u *ItemQuery) ForNode(self bool) *ItemQuery {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u

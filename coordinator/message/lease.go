@@ -21,8 +21,8 @@ type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
 	ID    uint64 // identifies the lease; random, and never zero
-	// Holder identifies the requesting process. A process never uses two leases on a key at once, so it may
-	// get a new lease while its release of the previous one is still in flight.
+	// Holder identifies the requesting process. A process never uses two leases on a key at once, so a
+	// replica may grant it a new lease before the message that releases the previous one has arrived.
 	Holder  uint64
 	Release bool // release the lease instead of acquiring it
 }
@@ -44,8 +44,8 @@ type LeaseTable struct {
 type grant struct {
 	id, holder uint64 // both are zero if nobody holds the lease
 	until      time.Time
-	// next is the process that was refused the lease most recently, at the time refusedAt. It gets the next
-	// lease before the current holder can.
+	// next is the process that was refused the lease most recently, at the time refusedAt. It has priority
+	// over the current holder for the next lease.
 	next      uint64
 	refusedAt time.Time
 }

@@ -110,8 +110,8 @@ type ItemRead struct {
 // MaxItemReads limits the number of items in a [ReadSet] that are compared by name.
 const MaxItemReads = MaxOps
 
-// ItemsRead returns the collection items in s.Reads, leaving out a read of the key's plain value. s may be
-// nil.
+// ItemsRead returns the collection items in s.Reads. It leaves out the entry for the key's own value, which
+// is not an item. s may be nil.
 func (s *ReadSet) ItemsRead() (names []Item) {
 	if s == nil {
 		return nil

@@ -78,7 +78,8 @@ type Local interface {
 	// RaiseHomeEpoch durably raises it, so that the node refuses requests from earlier leaders.
 	HomeEpoch(partition uint16) uint64
 	RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error
-	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
+	// Stalled returns by how much time the store's current commit or sync is overdue. It is 0 while the store
+	// is idle.
 	Stalled() time.Duration
 }
 
@@ -102,7 +103,7 @@ type AssignRequest struct {
 // Decide.
 type SlotState struct {
 	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order
-	Session uint64      // identifies this run of the store; new version vector actors belong to it
+	Session uint64      // identifies this run of the store; new writer ids in version vectors are tied to it
 	// Reap is the partition's tombstone garbage collection round at the time of the snapshot. Data that was
 	// read in an earlier round must not be merged into the records, because it could bring back deleted
 	// values. Requests that replicate the records must carry this number.
@@ -138,6 +139,6 @@ type RecordChange struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	Dot     vclock.Dot // the write's version in this record, if any; a retried set-if-absent may reuse an earlier one
+	Dot     vclock.Dot // the write's version in this record, if any; a retried set-if-absent may keep its first attempt's
 	Claim   vclock.Dot // identifies this attempt at a set-if-absent write; see [kv.Author.Claim]
 }

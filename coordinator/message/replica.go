@@ -57,8 +57,8 @@ type FetchRequest struct {
 	// home. The replica refuses earlier epochs from then on.
 	Epoch uint64
 	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record sets
-	// Same in its reply and omits the record. If ItemQuery is set, the sender's record must have a visible
-	// value.
+	// Same in its reply and omits the record. A request with an ItemQuery may set it only if the sender's
+	// record has a visible value.
 	KnownDigest uint64
 }
 
@@ -88,7 +88,7 @@ func (r FetchReply) HasExternalValues() bool {
 }
 
 // WantsLogSummary reports whether a replica in a linearizable bucket adds a [kv.LogSummary] to its reply,
-// which tells the reader whether an atomic change is in flight. It does not if the request has no item query,
+// which tells the reader whether an atomic change is in flight. It is false if the request has no item query,
 // comes from the key's leader, or reads only the record that holds the commit log itself.
 func (r FetchRequest) WantsLogSummary() bool {
 	u := r.ItemQuery
@@ -169,7 +169,7 @@ type ForwardRequest struct {
 // RetryInfo tells a key's home (leader replica) about the sender's earlier attempts at a request.
 type RetryInfo struct {
 	MayHaveRun bool // another replica may have executed the request
-	NoRedirect bool // the sender has tried the replicas that precede the receiver, so do not forward to them
+	NoRedirect bool // the receiver must not forward to replicas earlier in the preference list; the sender tried them
 	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
 	EndedBefore kv.WriteID
 }

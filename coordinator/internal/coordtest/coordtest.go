@@ -34,7 +34,7 @@ func Members(n int) []ring.Member {
 	return members
 }
 
-// Layout returns a ring layout of 16 partitions that succeeds prev, which may be nil.
+// Layout returns a ring layout with 16 partitions. prev is the preceding layout, or nil.
 func Layout(tb rapid.TB, version uint64, prev *ring.Layout, members ...ring.Member) *ring.Layout {
 	tb.Helper()
 	l, err := ring.Compute(ring.ClusterID{7}, version, members, 16, prev)

@@ -69,9 +69,10 @@ func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 	}
 }
 
-// AwaitTally counts the results of the calls until the tally t has its quorum, all calls have ended, or ctx
-// ends. If the quorum becomes impossible, it waits briefly for the remaining calls, so that an error can name
-// every node that failed. It returns an error only if a node knows newer ring layouts.
+// AwaitTally adds the results of the calls to the tally t until it has a quorum, all calls have ended, or ctx
+// ends. If the quorum becomes impossible, it waits briefly for the remaining calls, so that the caller can
+// name every node that failed. A missed quorum is not an error: AwaitTally fails only if a node knows newer
+// ring layouts.
 func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
@@ -98,7 +99,7 @@ func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{
 	return nil
 }
 
-// Call is [CallAsync] for a blocking call.
+// Call is the blocking form of [CallAsync].
 func Call[R any](pl quorum.Plan, call func(message.Fence) (R, error)) (R, error) {
 	return Await(func(done func(R, error)) {
 		CallAsync(pl, func(f message.Fence, done func(R, error)) { done(call(f)) }, done)
@@ -126,9 +127,8 @@ func (p *Pool) StoreRecord(
 	return p.RetryStore(ctx, pl, to, req, p.StoreOnce(ctx, to, req), value)
 }
 
-// RetryStore continues a store call that has ended with err. If the replica lacked the cluster view, or
-// external values (large values stored outside the record), RetryStore sends the record again with the
-// missing data.
+// RetryStore retries a store call that has failed with err because the replica lacked the cluster view, or
+// large values that are stored outside the record. It resends the record with the missing data.
 func (p *Pool) RetryStore(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error, value func(vclock.Dot) ([]byte, error),
 ) error {

@@ -20,8 +20,8 @@ const (
 	HedgeCap   = 25 * time.Millisecond
 	// initialEstimate is the latency estimate for a node that has never replied.
 	initialEstimate = 2 * time.Millisecond
-	// minEstimate and maxEstimate bound a latency estimate. A node that is slower than the maximum is avoided
-	// all the same, and the bound lets its estimate recover sooner.
+	// minEstimate and maxEstimate bound a latency estimate. A higher estimate would change nothing, since
+	// reads already avoid such a node, and it would take longer to fall once the node recovers.
 	minEstimate = 10 * time.Microsecond
 	maxEstimate = 4 * HedgeCap
 	// skipDecay is the fraction by which a node's latency estimate shrinks whenever a read prefers faster
@@ -33,12 +33,10 @@ const (
 	// lateMemory / 50.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery is how many reads skip a slow node between two probes of its latency.
-	//
-	// Reads use the node again after ProbationProbes fast probes in a row. A probe is fast if it takes at
-	// most probeTolerance times the latency estimate of the nodes used instead. The node's count of late
-	// calls then starts at lateAfterProbation. A node that loses one call in ten passes about once in 1500
-	// probes.
+	// ProbeEvery is how many reads skip a slow node between two probes of its latency. A probe is fast if it
+	// takes at most probeTolerance times the latency estimate of the nodes used instead. After
+	// ProbationProbes fast probes in a row, reads use the node again, and its count of late replies is set to
+	// lateAfterProbation. A node that loses one call in ten achieves such a run about once in 1500 probes.
 	ProbeEvery         = 32
 	ProbationProbes    = 48
 	lateAfterProbation = 2.5
@@ -109,9 +107,9 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has skipped this node in favor of others, and reports whether the node is
-// due for a latency probe. slowest is the highest latency estimate among the others. If only its zone caused
-// the skip, the node's own estimate does not decay.
+// noteSkipped records that a read has chosen other nodes over this one, and reports whether this one is due
+// for a latency probe. slowest is the highest latency estimate among the chosen nodes. The estimate of a node
+// that was skipped only for being in another zone does not decay.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {

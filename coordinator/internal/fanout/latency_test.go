@@ -60,7 +60,7 @@ func TestEstimateIsBounded(t *testing.T) {
 	}
 }
 
-// A canceled call shows only that the reply would have taken longer than the call lasted.
+// A canceled call gives only a lower bound on the latency. It may raise the estimate, but must not lower it.
 func TestEstimateOfCancelledCalls(t *testing.T) {
 	l := newLatencies()
 	before := l.estimateOf(1).p98
@@ -175,13 +175,13 @@ func TestLossyNodesAreAvoided(t *testing.T) {
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
-	if asked > 10_000 { // a tenth of these calls is lost, so the limit allows one late read in 500
+	if asked > 10_000 { // the node loses a tenth of its calls, so this limit allows one of 500 reads to be late
 		t.Errorf("%d of 500,000 reads called the node", asked)
 	}
 }
 
-// Reads stay in their own zone while its nodes are healthy, even if another zone is slightly faster. They
-// leave the zone while its nodes are silent or much slower, and return afterwards.
+// Reads use replicas in the coordinator's zone while those are healthy, even if another zone is slightly
+// faster. They use another zone only for as long as the local replicas are silent or much slower.
 func TestReadsPreferTheirZone(t *testing.T) {
 	random := rand.New(rand.NewPCG(5, 6))
 	const near, far = 1, 2
@@ -193,7 +193,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		near, far       time.Duration
 		silent          bool
 		reads           int
-		atLeast, atMost int // bounds on the number of reads that leave the zone
+		atLeast, atMost int // bounds on the number of reads that go to another zone
 	}{
 		{"equally fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
 		{"suddenly a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 50 * ProbeEvery},

@@ -36,9 +36,9 @@ const (
 	AvoidTime = 5 * time.Second
 )
 
-// TickCredit returns how much of a monitor's tick counts as silence of the monitored node. A late tick counts
-// for less than it took, because it shows that this node lacks processor time. The other node probably does
-// too, and its reply may be waiting here unread.
+// TickCredit returns how much time to add to a monitored node's silence after a tick that lasted took. A late
+// tick adds less than a punctual one, because it shows that this node is short of CPU. The monitored node
+// probably is too, and its reply may be waiting here unread.
 func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
@@ -59,7 +59,7 @@ func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 // liveness is a monitor's knowledge of the node that it watches. Its durations are sums of [TickCredit].
 type liveness struct {
 	waiting    int           // number of requests that wait for the node
-	stuckLimit time.Duration // how long the node may complete nothing: a third of the longest timeout that a waiting request had left
+	stuckLimit time.Duration // limit for the field stuck: a third of the longest timeout that a waiting request had left
 	probing    bool          // a probe is in flight
 	progress   uint64        // progress counter in the node's last reply to a probe
 
@@ -229,10 +229,9 @@ func (p *Pool) IsDiskHung() bool {
 	return avoided && p.StoreStall() >= WatchDelay
 }
 
-// StoreStall returns for how long the local store has completed nothing. A large step (an atomic change of
-// many records) occupies the store for seconds at a time, and a failover would only start the step again on
-// another node. During such a step, a stall therefore counts only once it is longer than any request may
-// wait.
+// StoreStall returns for how long the local store has completed nothing. During a large step (an atomic
+// change of many records), it ignores stalls shorter than the longest request timeout. Such a step occupies
+// the store for seconds at a time, and a failover would only restart it on another node.
 func (p *Pool) StoreStall() time.Duration {
 	stall := p.Local.Stalled()
 	if stall < message.MaxTimeout && p.LargeSteps.Load() > 0 {

@@ -48,8 +48,8 @@ type Config struct {
 	// the remedy.
 	RequireLists func(context.Context) error
 	// RequireUpgrade returns nil if all members run release 0.4 or later, and otherwise an error that names
-	// the remedy. It guards long item names, atomic changes of more than [kv.MaxPendingWritesOld] records,
-	// and replies after one round of replication.
+	// the remedy. Three features need that release: long item names, atomic changes of more than
+	// [kv.MaxPendingWritesOld] records, and acknowledging a change after one round of replication.
 	RequireUpgrade func(context.Context) error
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
@@ -123,8 +123,8 @@ func (p *Pool) BeginWork() bool {
 // EndWork ends work that [Pool.BeginWork] has registered.
 func (p *Pool) EndWork() { p.running.Done() }
 
-// Resume runs fn in a goroutine, even during Close. The caller must already have called [Pool.BeginWork] for
-// it.
+// Resume runs fn in a goroutine, even during Close. The caller must already have registered fn's work with
+// [Pool.BeginWork].
 func (p *Pool) Resume(fn func()) { p.workers.Do(fn) }
 
 // Spawn runs fn in a goroutine that Close waits for. After Close, it returns false and does not run fn.
@@ -166,10 +166,9 @@ func (p *Pool) Sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// WithTimeout returns a context that ends with ctx, after the timeout, or on Close.
-//
-// The context allocates its timer when Done is first called. A request therefore waits for replies and for its own
-// pooled timer first, and calls Done only after that timer has fired. By then nearly all requests have ended.
+// WithTimeout returns a context that ends with ctx, after the timeout, or on Close. The context allocates a
+// timer only when Done is first called. To avoid that allocation, a request first waits with a pooled timer,
+// and calls Done only if that timer fires, which is rare.
 func (p *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	at := time.Now().Add(timeout)
 	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {

@@ -21,9 +21,9 @@ import (
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // shared by all attempts; outside linearizable buckets, zero until a second node is tried
+	id      kv.WriteID // request id of all attempts; outside linearizable buckets, zero until a second node is tried
 	delay   func(context.Context) time.Duration
-	isFirst bool // the client chose the id, and says that this is its first attempt
+	isFirst bool // the client chose the request id, and says that it has not sent the request before
 	homed   bool // the bucket is linearizable: one replica, the home, orders each key's writes
 	// send starts an attempt at a replica. It blocks only if the replica is this node.
 	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.RetryInfo, done func(T, error))
@@ -200,8 +200,9 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	// Skip the first pauses if the request may have run at a leader that was then deposed. The retry must
-	// find the stored reply, and a busy key keeps only the last [kv.MaxAnswers] replies.
+	// Retry without a pause in the first passes if the request may have run at a leader that was then
+	// deposed. The retry must find the stored reply, and a busy key keeps only the last [kv.MaxAnswers]
+	// replies.
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
 	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
@@ -262,7 +263,8 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 
 // yieldToRival stops the failover if err says that another node has taken over as the key's home (leader).
-// The next replica would depose that node in turn, and under load that would never end.
+// Trying a further replica would depose that node in turn, and under load the replicas would keep deposing
+// each other.
 func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	if !metRival(err) {
 		return
@@ -320,7 +322,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // sendAttempt sends the attempt that was added last.
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
-	// a leader never fails over from itself, so a local call may block this goroutine
+	// a request never fails over from this node as leader, so a local call may block this goroutine
 	waits := c.homed && c.openAttempts() == 0 && !c.started
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {

@@ -204,9 +204,9 @@ func (hr *homeRequest) copyKind(ctx context.Context, kind kv.ItemKind) error {
 }
 
 // voidRepeatedIncrements corrects counters to which several replicas applied the same increment before the
-// bucket was made linearizable. Such an increment has a receipt (a deduplication record) that lists several
-// attempts. Copying the receipt together with its counter makes the counter count only one of them. This must
-// happen before a leader writes the counter, because a receipt cannot correct it afterwards.
+// bucket was made linearizable. The increment's receipt (its deduplication record) lists all those attempts.
+// When the receipt is stored together with the counter, all but one are discounted. This must happen before a
+// leader writes the counter, because a receipt cannot correct it afterwards.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
 		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
@@ -245,7 +245,7 @@ func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matche
 	if found, err = hr.readPage(ctx, &message.ItemQuery{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, hr.Self) {
 		return err == nil, err
 	}
-	// A replica that is far behind may have replied first, so compare with all replicas.
+	// The quorum that replied first may include a replica that is far behind, so compare with all replicas.
 	q := hr.quorumRequest(&message.ItemQuery{Counts: []kv.ItemKind{kind}})
 	q.Need, q.Hedge, q.AwaitAll = quorum.All, message.HedgeAll, true
 	q.Timeout = func(context.Context) time.Duration { return fanout.WatchDelay }
@@ -380,7 +380,7 @@ func (hr *homeRequest) compareLeaves(ctx context.Context) error {
 		return nil
 	}
 	hr.noteResume()
-	mine := *hr // copy the request, which may go on and change before the goroutine has begun
+	mine := *hr // the goroutine needs a copy, because the caller may modify hr before the goroutine starts
 	compared := hr.homes.flights.DoChan(fmt.Sprint(t.partition, t.epoch, " ", name), func() (any, error) {
 		equal := mine.findEqualLeaves(mine.Lifetime)
 		t.mu.Lock()
@@ -396,9 +396,9 @@ func (hr *homeRequest) compareLeaves(ctx context.Context) error {
 	}
 }
 
-// findEqualLeaves returns the Merkle leaves in which this node holds the same data as a quorum. It returns
-// none if the replicas do not reply soon, or while n or the ring layout changes. This node then reads each
-// key from a quorum on its first use.
+// findEqualLeaves returns the Merkle leaves in which this node holds the same data as a quorum. It returns no
+// leaves if the replicas do not reply soon, or while n or the ring layout changes. Without equal leaves, this
+// node must read each key from a quorum on its first use.
 func (hr *homeRequest) findEqualLeaves(ctx context.Context) (equal leafSet) {
 	if len(hr.pl.Groups) > 1 || hr.pl.MaxN != 0 {
 		return equal

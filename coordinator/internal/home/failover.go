@@ -38,7 +38,7 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 
 // checkNoLargeStep is called before this node becomes the key's home (leader). It returns errBusyHome if the
 // key's commit log record lists a large atomic change and another replica is working on one. Taking over
-// would depose that replica, and start the change again.
+// would depose that replica, and the whole change would have to be redone.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
@@ -103,8 +103,8 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 }
 
 // busyPrefix starts the error message of a home (leader replica) that is healthy but has no capacity for a
-// request. Senders match this text, and do not fail over. After any other overload error they do, because
-// that is how a home reports a hanging disk.
+// request. A sender that sees this text does not fail over. An overload error without it means that the
+// home's disk hangs, and causes a failover.
 const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{

@@ -33,7 +33,7 @@ type groupLog struct {
 	// Only the log's goroutine uses the remaining fields.
 	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
 	committed []*logStep        // committed changes whose replies wait until the writes in pending are applied
-	last      *logStep          // latest committed change; replication rounds that commit nothing reuse its options
+	last      *logStep          // latest committed change; rounds without a change of their own use its request options
 	untrimmed bool              // the commit log record still lists writes that a quorum has applied
 	applyNext bool              // the next replication round only applies committed writes, and commits no new changes
 }
@@ -45,7 +45,7 @@ type logStep struct {
 	keys        []kv.Key // keys of the records that are passed to decide
 	size        int      // estimated size of the change, in bytes
 	onlyRemoves bool     // the change only removes data, so it is allowed on a full disk
-	isTakeover  bool     // recommits the log of an earlier leader; never refused for its size or the state of the log
+	isTakeover  bool     // the change recommits an earlier leader's log, so it skips the checks of size and log state
 	// decide returns the records that this atomic change modifies. The store calls it serially with other
 	// updates. If the result does not fit into the current replication round, decide is called again for a
 	// later one.
@@ -92,9 +92,9 @@ const (
 	// largeStepBytes is the size above which a step (an atomic change) counts as large: it needs many
 	// replication rounds, and may outlast its request.
 	largeStepBytes = 4 * applyBytes
-	// lingerTime is how long a [groupLog] waits for another change before it spends a replication round only
-	// on applying or trimming committed writes. The round that commits a new change does both at no extra
-	// cost.
+	// lingerTime is how long a [groupLog] waits for another change before it runs a replication round that
+	// only applies committed writes or trims them from the log. Waiting can save that round, because the
+	// round that commits a new change does this work too.
 	lingerTime = 2 * time.Millisecond
 )
 
@@ -129,7 +129,8 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // give up leadership, because the locks are released while the change is in flight
+	// the request releases its locks while its change is still in flight, so give up leadership
+	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
@@ -299,7 +300,7 @@ func (l *groupLog) applyPending() {
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		// later changes read this node's store, so it must have the writes before they leave the log
+		// this node must store the writes before the log drops them, since later changes read its store
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
@@ -322,8 +323,9 @@ func (l *groupLog) mayReplyEarly() bool {
 	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
 		return false
 	}
-	// Only quorum reads check the commit log record. With a higher w, or an even n, a read of fewer replicas
-	// also overlaps the write and must see it, so the reply must wait until the write is applied.
+	// Only majority reads check the commit log record. If w is above a majority, or n is even, a read of
+	// fewer replicas also overlaps the write and must see it. The reply must then wait until the write is
+	// applied.
 	pl := &l.last.home.pl
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false

@@ -28,7 +28,7 @@ type logRound struct {
 
 	// Decide sets the remaining fields.
 	records  []kv.Record       // each key's record after the writes and changes that were processed so far
-	blobs    []kv.Blob         // new large values, stored outside the record, of the key that holds the commit log
+	blobs    []kv.Blob         // new large values that belong to the commit log's own key, and are stored outside its record
 	added    []kv.PendingWrite // the newest write of each record that this round's changes modify
 	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
 	size     int               // total size of the accepted changes, in bytes
@@ -215,11 +215,11 @@ func fitsLog(writes []kv.PendingWrite) bool {
 			return false
 		}
 	}
-	return size <= MaxStepBytes // a change within this size is also far below the limit kv.MaxPendingWrites
+	return size <= MaxStepBytes // a change of this many bytes also has far fewer records than kv.MaxPendingWrites
 }
 
 // addWrite makes w the newest write of its record in this round. If w still refers to large values of the
-// write that it replaces, it takes them along, because that write may never reach a quorum.
+// write that it supersedes, they are added to w.Blobs, because the superseded write may never reach a quorum.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
 	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)

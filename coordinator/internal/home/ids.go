@@ -67,7 +67,7 @@ type senders struct {
 }
 
 // maxSenders bounds the table of senders. It is far more than the number of processes whose replies a record
-// keeps. Clearing a full table only restarts the times that [senders.silentFor] returns.
+// keeps. A full table is cleared, which only resets the durations that [senders.silentFor] returns to zero.
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {
@@ -84,8 +84,8 @@ func (s *senders) noteLocked(id kv.WriteID) {
 	s.lastRequest[id.Maker()] = time.Now()
 }
 
-// silentFor returns how long the process that issued id has sent nothing. For an unknown process, it counts from this
-// call.
+// silentFor returns for how long the process that issued id has sent nothing. An unknown process is treated
+// as if it had just sent a request.
 func (s *senders) silentFor(id kv.WriteID) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()

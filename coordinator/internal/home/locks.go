@@ -115,7 +115,7 @@ func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
 	l.count++
 	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // requests for many keys share a key group's lock, and each key already limits its own queue
+		limit = exclusiveWeight / 2 // a key group's lock gets a high limit: many keys share it, and each already limits its own queue
 	}
 	return l, l.count > limit
 }

@@ -79,8 +79,8 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 }
 
 // ProceduresPerKey returns how many procedures (scripts or commands) on one key this node should have in
-// flight. A higher number lets the key's leader commit larger batches. The limit exists because the key's
-// record stores a bounded number of replies for retries, which all members share.
+// flight. A higher number lets the key's leader commit larger batches. It is limited because the key's record
+// stores each reply for retries, and has room for only a fixed number from all members together.
 func (sq *Sequencer) ProceduresPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
@@ -325,7 +325,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	if err != nil {
 		return err
 	}
-	if len(fresh) < len(all) { // some are retries with stored replies, which may be uncommitted copies from a repair
+	if len(fresh) < len(all) { // a retry's stored reply may be an uncommitted copy from a repair, so check with a quorum
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}

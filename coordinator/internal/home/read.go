@@ -107,10 +107,10 @@ type readBatch struct {
 	done    chan struct{} // closed once the fields below are set
 	replies []message.FetchReply
 	err     error
-	expired bool // the first read has timed out; the others may have time left to retry
+	expired bool // the read that ran the batch has timed out; the other reads may have time left to retry
 }
 
-// readBatchID identifies the reads that may share a batch: they must have the same key and count the same
+// readBatchID identifies the reads that may share a batch: they must have the same key and need the same
 // quorum.
 type readBatchID struct {
 	key     kv.Key
@@ -209,8 +209,8 @@ func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 	return err
 }
 
-// fetchNames returns the lists of key names from this node and from a quorum of the replicas that store the
-// same keys.
+// fetchNames lists the keys that req selects on a quorum of replicas, which includes this node. It returns
+// one list for each replica.
 func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
 	pl, tally := hr.pl, hr.pl.NewTally(quorum.Quorum)
 	owners := tally.Owners()

@@ -62,7 +62,7 @@ type homeRequest struct {
 	locks     heldLocks
 	arrival   uint64 // the request's arrival number, which keeps the simulation deterministic
 	term      *term
-	epoch     uint64 // the number of the leadership term in the field term
+	epoch     uint64 // the number that identifies the leadership term
 	caughtUp  bool   // this node holds every acknowledged change of the key
 	// seenLog is the key's commit log record as it was before the request read the key. It is nil if the
 	// request has read nothing yet.
@@ -128,7 +128,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)
-	if hr.exclusive { // under a shared lock, the write itself checks later that the local copy is up to date
+	if hr.exclusive { // with only a shared lock, the check that the local copy is up to date is left to the write
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -145,7 +145,7 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
-	hr.noteResume() // fix the order for the simulation: the new epoch depends on which request goes first
+	hr.noteResume() // the new epoch depends on which request goes first, so make that deterministic in the simulation
 	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
@@ -160,9 +160,9 @@ func (hr *homeRequest) noteResume() {
 }
 
 // TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports
-// whether the lock is exclusive. Without it, the first write of a key would have to start again with an
-// exclusive lock. It fails if this node is no longer the key's home (leader), which the previous holder of
-// the lock may just have caused.
+// whether the lock is exclusive. This saves the first write of a key from restarting to get that lock.
+// TryLock fails if this node is no longer the key's home (leader), because the lock's previous holder may
+// just have given up the leadership.
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
@@ -185,7 +185,8 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		hr.homes.markCaughtUp(hr.key, hr.epoch) // cache this, because requests for related keys check it without reading this record
+		// remember this, because requests for other keys of the group need it and do not read this record
+		hr.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own
 	return nil
@@ -199,9 +200,9 @@ func (hr *homeRequest) readLocal(key kv.Key) (kv.Record, error) {
 	return r, nil
 }
 
-// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first merge the key from a quorum. That is
-// unnecessary if this leader wrote the key's main record (the argument own), because it merges a key before
-// writing it.
+// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first merge the key from a quorum. The
+// argument own is the key's main record. If this leader wrote that record in its current term, it has merged
+// the key already.
 func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
 	if !hr.caughtUp && own.HomeNumber() != hr.epoch {
 		return write.ErrNeedsLock

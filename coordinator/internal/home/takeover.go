@@ -26,10 +26,10 @@ func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record and it must be
-// committed again before a new change. A change of the key that holds the log commits the record implicitly.
-// That suffices only if the record lists no unapplied writes, and did not arrive by a repair after the
-// request read the key.
+// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record, and this leader must
+// recommit it before making a new change. No separate recommit is needed if the new change rewrites that
+// record anyway, the record lists no unapplied writes, and no repair has replaced it since the request read
+// the key.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -89,14 +89,14 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 		},
 	})
 	if _, isKV := errors.AsType[*kv.Error](err); isKV {
-		return message.WithOutcome(err, kv.NotApplied) // the client's request has not begun
+		return message.WithOutcome(err, kv.NotApplied) // the takeover has failed before the client's request could run
 	}
 	return err
 }
 
-// catchUpWith merges a key that shares the request's commit log from a quorum, unless this leader has already
-// done so. A takeover must call it before it applies a logged write to that key. The write stamps the key
-// with this leader's epoch, after which the key would pass as up to date.
+// catchUpWith brings key, which shares the request's commit log, up to date from a quorum, unless this leader
+// has already done so. A takeover must call it before it applies a logged write to that key. The write stamps
+// the key with this leader's epoch, after which the key would be assumed to be up to date.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	if key == hr.key || hr.homes.isCaughtUp(hr.term, key) {
 		return nil
@@ -130,8 +130,9 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue returns the bytes of v, a large value of an unapplied write in the commit log record. It
-// returns nil if the value is stored inline, or was applied with an earlier write.
+// pendingValue returns the bytes of v, a value that an unapplied write in the commit log record refers to. It
+// returns nil if v is small enough to be stored inline, or if the write only keeps v from an earlier write
+// that is already applied.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil

@@ -160,9 +160,8 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.caughtUp[key.Hash()] = epoch
 }
 
-// isGroupCaughtUp reports whether this node has merged from a quorum the commit log record that key shares
-// with other keys. A key that shares none holds its log in its own record, which [homeState.isCaughtUp]
-// covers.
+// isGroupCaughtUp reports whether this node has brought the commit log record of key's group up to date from
+// a quorum. A key outside any group keeps its log in its own record, which [homeState.isCaughtUp] checks.
 func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
 	log := key.Log()
 	return log == key || h.isCaughtUp(t, log)
@@ -181,8 +180,8 @@ func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
 }
 
 // ActiveEpoch returns the epoch in which this node writes as the home (leader) of a partition. It returns 0
-// if the node is not the home, or has not written in its term yet. A home reads from a quorum before it
-// writes, so that quorum refuses all earlier epochs by then.
+// if the node is not the home, or has not written in its term yet. Once it returns an epoch, a quorum refuses
+// all earlier ones, because a home announces its epoch in a quorum read before it writes.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
 	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {

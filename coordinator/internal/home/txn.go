@@ -147,9 +147,9 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 // change together. The transaction must run at that home, so no key changes meanwhile. Only the fields
 // Prefix, After and Limit of l are used.
 //
-// The home's store has every change that the home made, but may lack older keys that a quorum has. So the
-// home merges its own names with a quorum's. Where they differ, it copies the key from the quorum and reads
-// its own store.
+// The home's store has every change that the home made, but may lack keys that earlier homes wrote. So the
+// home compares its own list of keys with a quorum's. If they differ on a key, it copies that key from the
+// quorum before it lists it.
 func (t *Txn) List(ctx context.Context, l list.List) (page list.Result, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
@@ -216,15 +216,15 @@ func (t *Txn) startEffects() {
 	}
 }
 
-// IsRetry reports whether an earlier attempt at the i-th script of the batch may still arrive. The script's
-// reply must then be stored even if it changes nothing. Otherwise that attempt would run the script again, on
-// a different state.
+// IsRetry reports whether the i-th script of the batch is a retry, whose earlier attempt may still arrive.
+// The script's reply must then be stored even if it changes nothing. Otherwise the delayed attempt would run
+// the script a second time, on different data.
 func (t *Txn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
 // confirmUnchanged makes the replies final for a batch of scripts that together have changed nothing. It
-// stores the reply of a retry, because the first attempt may still arrive. It also stores the replies of
-// scripts whose changes cancel out, such as a push and a pop: another client has seen the change, so a retry
-// must not make it again.
+// still stores replies in two cases. The first is a retry, whose earlier attempt may yet arrive. The second
+// is scripts whose changes cancel out, such as a push and a pop: another client has seen the change, so a
+// retry must not repeat it.
 func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
@@ -357,8 +357,8 @@ func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	return o, err
 }
 
-// renewDeadline gives each call of a large script a timeout of its own. Otherwise the script might never
-// reach its commit on a busy node, however often it is retried.
+// renewDeadline gives each call that a large script makes on t a fresh timeout. With one deadline for all
+// calls, the script might never reach its commit on a busy node, however often it is retried.
 func (t *Txn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if t.home == nil || !t.home.rootRequest().large {
 		return ctx, func() {}

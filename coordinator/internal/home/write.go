@@ -215,7 +215,8 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		if message.ConsequenceOf(err) == message.InDoubt { // the change never entered the log: later failures would be of type kv.Error
+		// an unclassified error means that the change never entered the log; later errors are kv.Errors
+		if message.ConsequenceOf(err) == message.InDoubt {
 			return message.MarkNotRun(err)
 		}
 		return err
@@ -330,8 +331,8 @@ const switchTime = time.Minute
 // linearizable. A replica then holds a receipt (a deduplication record) for it.
 //
 // If the mutation began before or soon after the last change of the bucket's properties, every replica must
-// reply, because a silent one may have the receipt. Other mutations wait only for a quorum: they are usually
-// retried because a replica has stopped.
+// reply, because a silent one may have the receipt. A mutation that began later waits only for a quorum.
+// Waiting for all would usually fail, since a stopped replica is the usual reason for a retry.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {

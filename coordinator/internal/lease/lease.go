@@ -32,8 +32,8 @@ const (
 	// usableTime is how long a holder relies on a lease. The rest of the lease time is a margin for clock
 	// drift.
 	usableTime = message.LeaseTime / 8 * 7
-	// maxReuseAge is the age up to which this node reuses a lease for the next script or command that waits
-	// for the key.
+	// maxReuseAge is the maximum age of a lease that this node passes on to the next script or command that
+	// waits for the key.
 	maxReuseAge = message.LeaseTime / 2
 
 	firstPause = 2 * time.Millisecond // first pause before a refused lease request is repeated
@@ -83,8 +83,8 @@ type queue struct {
 }
 
 // lockKey waits until no other request of this node holds the key, and returns the lease that the previous
-// request has left, if any. If it returns a lease along with an error, nobody needs that lease, and the
-// caller must release it.
+// request has left, if any. After an error it may still return a lease, which no other request waits for, and
+// which the caller must release.
 func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	qs.mu.Lock()
 	q := qs.queues[key]

@@ -99,7 +99,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		case !more:
 			out.Next = ""
 			return out, nil
-		// also stop after a quarter of the timeout, with a short page, in case few keys match
+		// if few keys match, return a short page after a quarter of the timeout
 		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4:
 			return out, nil
 		}
@@ -109,8 +109,8 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
 // follow.
 func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Result) (more bool, err error) {
-	// Read the commit log record before the replicas' lists. A write that is applied in between then shows in
-	// both, whereas the other order could miss it in both.
+	// Read the commit log record before the replicas' lists. A write that moves from the log to the data in
+	// between then shows in both. In the opposite order, it could show in neither.
 	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {
 		return false, err
@@ -245,8 +245,8 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 }
 
 // readDiffering reads the keys in names on which the replicas disagree, and sets their state. In a
-// linearizable bucket (homed), it always looks for collection items too, because a key may have items that
-// are committed but not yet applied, which no replica has reported.
+// linearizable bucket (homed), it looks for collection items even if no replica has listed any, because items
+// may be committed but not yet applied.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentReads)

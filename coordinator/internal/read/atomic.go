@@ -47,7 +47,7 @@ func (res *Result) IsSettled(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		if !ok { // no summary of the commit log: the record that was read is the log, or the replica runs 0.3
+		if !ok { // a reply has no log summary if the record that was read is the log, or the replica runs release 0.3
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {

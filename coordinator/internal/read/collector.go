@@ -24,7 +24,7 @@ type collector struct {
 	own    message.FetchReply // this node's reply
 	hasOwn atomic.Bool        // true once the field own is set, which does not change afterwards
 
-	begun       []time.Time // the start times of the calls that were made
+	begun       []time.Time // the time at which each call was sent
 	replyBuffer []Reply     // storage for the field Replies, which later reads reuse
 }
 

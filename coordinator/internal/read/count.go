@@ -106,7 +106,7 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 		if !first.Alike(count.Items) {
 			return first.Shown, false
 		}
-		if !known { // no exact count yet, but this replica's reply may give one
+		if !known { // earlier replies gave no exact count, but this one may
 			n, known = count.Count(pr.cutoff)
 		}
 	}

@@ -247,8 +247,8 @@ func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Ge
 	return got, err
 }
 
-// NeverReaped takes the place of the tombstone garbage collection round in a context token. It forbids reads
-// to conclude that a write which all replicas lack was garbage-collected. That is needed if the token may
+// NeverReaped is a special value for the tombstone garbage collection round in a context token. With it, a
+// read never assumes that a write which all replicas lack was garbage-collected. It is used if the token may
 // cover a write that only a fallback node holds.
 const NeverReaped = math.MaxUint64
 

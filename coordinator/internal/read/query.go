@@ -30,7 +30,7 @@ type Query struct {
 	Counts      []kv.ItemKind // kinds of collections whose items to count: see [Reader.Count]
 	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]
 	WithRecords bool          // also return the record of each entry
-	withTails   bool          // also load the rest of item names that are too long for their records, up to maxPageBytes
+	withTails   bool          // also fetch each item's NameTail (the rest of a long name), up to maxPageBytes in total
 	Atomic      bool          // the query must not see part of a multi-record change: see [ReadsAtomically]
 }
 
@@ -157,7 +157,7 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	if got.Items, err = pr.presentItems(q.Items); err != nil {
 		return QueryResult{}, err
 	}
-	// replicas skip the counts if the query wants only the key's type and it has a value
+	// no counts are returned if the query asks only for the key's type and the key has a plain value
 	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 {
 		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
 		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
@@ -487,7 +487,7 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 			return nil, false
 		}
 		if page = &r.ItemResult.Pages[i]; !page.DigestMatch {
-			listed++ // only this node should list items; the others report a matching checksum
+			listed++ // exactly one reply, this node's, should list items; the others report only a matching checksum
 		}
 	}
 	return page, listed == 1 && len(res.Replies) > 1

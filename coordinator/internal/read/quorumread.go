@@ -26,7 +26,7 @@ type Request struct {
 	Timeout   func(context.Context) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
 	ItemQuery *message.ItemQuery // collection items to read along with the key's record, or nil
-	CountSelf kv.NodeID          // if set, this node, which counts toward Need without a call; the caller merges its record
+	CountSelf kv.NodeID          // this node's id if it counts toward Need without a call, or 0; the caller adds the local record
 	LocalOnly bool               // read only this node, which is known to be up to date
 	Epoch     uint64             // if the key's home (leader) makes the read, its epoch; otherwise 0
 }
@@ -42,7 +42,7 @@ type quorumRead struct {
 	callBuffer [4]fetchCall // storage for the field calls, to avoid an allocation with the usual number of replicas
 	owners     []kv.NodeID  // replicas not called yet, best first
 	fallbacks  []kv.NodeID  // fallback nodes not called yet
-	uncounted  []Reply      // replies of fallback nodes, which count toward r only once some reply has a record
+	uncounted  []Reply      // replies of fallback nodes, held back from the count toward r while all replies are empty
 	timeUp     bool         // the read waits for no further replies
 }
 
@@ -153,8 +153,9 @@ func (r *quorumRead) handleReply(a Reply) error {
 
 var errOldReapNumber = errors.New("it has not learned of the latest tombstone garbage collection")
 
-// handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is absent. So
-// while no reply has a record, it does not count, and the next fallback node is called.
+// handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is
+// absent. It therefore counts toward r only once some other reply has a record, and until then the next
+// fallback node is called.
 func (r *quorumRead) handleFallbackReply(a Reply) {
 	r.uncounted = append(r.uncounted, a)
 	if r.Merged.Absent() {
@@ -206,7 +207,8 @@ func (r *quorumRead) handleDeadline() {
 	r.Tally.MarkSilent(asked)
 }
 
-// mayHedge reports whether the read allows hedging and has a useful replica left.
+// mayHedge reports whether the read allows hedging, and a replica that was not called yet could help to reach
+// r.
 func (r *quorumRead) mayHedge() bool {
 	return r.Hedge == message.HedgeAuto && slices.ContainsFunc(r.owners, r.Tally.Wants)
 }

@@ -45,8 +45,9 @@ func (res *Result) HasReplyFrom(id kv.NodeID) bool {
 }
 
 // Merge merges a reply into the result, unless the reply could bring back data whose tombstones were
-// garbage-collected. A replica that is in sync has confirmed every round of that collection, so its reply is
-// always safe. Any other replica may have a rolled-back disk, and is ignored if it reports an older round.
+// garbage-collected. A replica that is in sync has confirmed every round of garbage collection, so its reply
+// is always safe. A replica that is not in sync may have a rolled-back disk, and is ignored if it has missed
+// a round.
 func (res *Result) Merge(r Reply) {
 	if r.InSync && r.Reap > res.maxReap {
 		res.maxReap = r.Reap
@@ -71,7 +72,8 @@ func (res *Result) isMergeable(r Reply) bool {
 }
 
 // ReapNumber returns the oldest tombstone garbage collection round among the merged replies. The merged
-// record must be sent with that number, so that replicas which have collected more since then can refuse it.
+// record must be sent with that number, so that a replica which has since removed more tombstones can refuse
+// the record.
 func (res *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
 	for _, r := range res.Replies {

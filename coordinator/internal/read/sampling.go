@@ -16,8 +16,8 @@ func (rd *Reader) SampleQuery(ctx context.Context, q Query) {
 	if _, err := rd.PrepareQuery(ctx, &q); err != nil {
 		return
 	}
-	// Leave out ranges with a random start: each replica starts at a different item, so their pages cannot be
-	// compared.
+	// Leave out ranges that begin at a random item: each replica may pick a different one, so their pages
+	// cannot be compared.
 	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.RandomStart != 0 })
 	var items *message.ItemQuery
 	if len(q.Items)+len(ranges) > 0 {

@@ -28,8 +28,7 @@ type ScoredMember struct {
 func (s *ScoredMember) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
 // ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
-// further members follow. If names are long, it may return fewer members than the limit even then, but at
-// least one.
+// further members follow. Long names may cut a page short of the limit, but never to zero members.
 //
 // The replicas list members from their score indexes, which may be stale. So every member that any of them
 // lists is looked up, and returned with its current score.
@@ -194,12 +193,12 @@ func (rd *Reader) lookUpMembers(ctx context.Context, q ScoreQuery, names []strin
 // indexes.
 type scorePositions struct {
 	names     []string // names of the listed members, without duplicates
-	end       kv.Place // if a list was truncated, the last score and name that all lists reach
+	end       kv.Place // if a list was truncated, the position (score and name) up to which all lists are complete
 	truncated bool
 
 	first  kv.Place
 	within uint64 // the number of members in the score range, if requested
-	agreed bool   // at least two replicas listed the same; a single index may be wrong after a crash
+	agreed bool   // at least two replicas returned identical lists; a single index may be wrong after a crash
 	atHome bool   // the reply is from the key's leader, which has checked its score index against the members
 }
 
@@ -209,7 +208,7 @@ func (res *QueryResult) hasExactPositions() bool {
 	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }
 
-// covers reports whether every replica's list of members extends to p, a position in the sorted set.
+// covers reports whether every replica's list of members is complete up to p, a position in the sorted set.
 func (s *scorePositions) covers(q *kv.Scores, p kv.Place) bool {
 	return !s.truncated || q.Order(p, s.end) <= 0
 }

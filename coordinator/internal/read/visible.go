@@ -96,7 +96,7 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 }
 
 // EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. The result
-// last is the version that holds the value, or zero for a counter that was incremented since.
+// last is the version that holds the value. It is zero if increments were added to that version.
 func EntryOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Entry, last kv.Version) {
 	last, exists := r.Latest(cutoff)
 	n, _, added := counterValue(policy, r, cutoff)

@@ -100,9 +100,9 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the version vector of the versions that the write replaces, besides those that
-// [Request.dropOverwritten] removes. Normally it comes from the client's token. An overwrite without a write
-// id cannot be a late retry, so it replaces everything in the record.
+// supersededClock returns the version vector of the versions that the write replaces. Normally it comes from
+// the client's token. An overwrite without a write id cannot be a late retry, so it replaces everything in
+// the record. For overwrites with an id, see [Request.dropOverwritten].
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -252,9 +252,10 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 }
 
 // tokenAfter returns the context token for the reply to a write. The token's Floor, which later reads must
-// reflect, is the record's whole version vector. Its Seen, which the client's next write replaces, is the
-// whole vector only if no other writer's value is visible. Tombstones, expired values and values that
-// last-write-wins hides do not matter, since a reader's token would cover them too.
+// reflect, is the record's whole version vector. Its Seen, which the client's next write replaces, is that
+// vector too, unless another writer's value is visible; then it stays as the client sent it. Tombstones,
+// expired values and values that last-write-wins hides are not visible, and a reader's token would cover them
+// too.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {

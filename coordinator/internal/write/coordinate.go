@@ -71,7 +71,7 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
-			q.CountSelf = wr.Self // count this node without reading it; the local update checks that it has lost no data
+			q.CountSelf = wr.Self // count this node toward the quorum without reading it; the write checks later that it is in sync
 		}
 		return wr.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -107,7 +107,8 @@ const maxReapRounds = 3
 
 // AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
 // (version). If tombstones were garbage-collected on this node since the read, the merge could bring back
-// deleted data. The read is then repeated, and first tells the replicas about that collection.
+// deleted data. It then repeats the read, which also tells the replicas about that round of garbage
+// collection.
 func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {

@@ -159,9 +159,9 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 }
 
 // storeAbandonMarkers records on the replicas that an attempt at a set-if-absent write has lost and given up.
-// It returns the records of a quorum that holds these markers. They show every other attempt of the same
-// write that can still win, because such an attempt must have reached one of these replicas before the
-// markers did.
+// It returns the records of a quorum that holds these markers. Any other attempt of the same write that can
+// still win appears in those records, because it must have reached one of these replicas before the markers
+// did.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -237,8 +237,8 @@ func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot
 	return dots
 }
 
-// exclusiveToken returns the context token for a set-if-absent write of the key's value. If another writer's
-// value has replaced an earlier attempt of this write, the token does not cover that value.
+// exclusiveToken returns the context token for a set-if-absent write of the key's value. If the record holds
+// another writer's value, as it may when this write is a retry, the token does not cover that value.
 func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }

@@ -102,8 +102,9 @@ func (in *Request) needsLog() bool {
 		len(in.ReadSet.ItemsRead()) > 0
 }
 
-// checkDirect returns an error if a write must wait in the commit log's queue, although it changes only the
-// record that holds the log.
+// checkDirect checks whether a write that changes only the commit log's own record may bypass the log's
+// queue. It returns an error if the log has unapplied writes, or must first be taken over from an earlier
+// leader.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -124,9 +125,9 @@ var ErrRefusedBefore = &kv.Error{
 	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
-// hasEnded reports whether the request for which the reply a is stored can no longer be retried, so that the
-// reply may be dropped. A killed node never reports its requests as ended, so its large replies are dropped
-// once it has been silent for a while. Otherwise they would be rewritten with every change of the key.
+// hasEnded reports whether the stored reply a may be dropped because its request can no longer be retried. A
+// killed node never reports its requests as ended, so its large replies are dropped once it has been silent
+// for a while. Otherwise they would be rewritten with every change of the key.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
@@ -165,7 +166,7 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 }
 
 // repeatReply finds the stored reply of a retried mutation. The first attempt may not be committed yet, so
-// the record with the reply is written again: committing that write commits all earlier ones.
+// the record that holds the reply is rewritten. Committing the rewrite also commits the first attempt.
 func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
 		kept, ok := r.Answered(rep.Request.ReplyID)
@@ -203,7 +204,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	case changed < 0 || in.Replies != nil: // a retried script looks for its stored reply in the key's main record, not in an item
+	case changed < 0 || in.Replies != nil: // store the reply in the key's main record, where a retried script looks for it
 		next[0].repeated, changed = true, 0
 	}
 	for i := range next {

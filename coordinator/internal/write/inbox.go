@@ -37,8 +37,8 @@ func (b *inbox) init(enough int) {
 	b.results = b.buffer[:0]
 }
 
-// expectOne makes a single success wake the reader. A write that sends nothing gets only the result of its local
-// commit.
+// expectOne makes a single success wake the reader. It is for a write that sends nothing to other replicas,
+// and so gets only the result of its local commit.
 func (b *inbox) expectOne() {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -199,12 +199,12 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot returns nil once the store has given the write its dot (version). To save a wakeup, it keeps
-// waiting for a limited time until enough replicas have replied or one has failed. If the store has not begun
-// the write by then, AwaitDot cancels the write and returns [ErrSlowDisk]. At a key's home (leader replica),
-// it cancels the write early only if the store hangs.
+// AwaitDot waits until the local store has given the write its dot (version). To save a goroutine wakeup, it
+// normally returns only once enough replicas have replied too, or one has failed, or a short delay has
+// passed. If the store has not begun the write after that delay, AwaitDot cancels the write and returns
+// [ErrSlowDisk]. A key's home (leader replica) waits until the deadline instead, unless its store hangs.
 func (rep *Replication) AwaitDot() error {
-	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the forwarding node tries another replica
+	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
 	if rep.Request.Home != nil {
 		if delay = fanout.HomeDelay(rep.Context); rep.IsDiskHung() && rep.tryWithdraw() {
 			return ErrSlowDisk
@@ -270,7 +270,7 @@ func (rep *Replication) tryWithdraw() bool { return rep.advanceStage(stageWaitin
 // hasDot reports whether the write was assigned its dot (version), or returns the reason why it never will
 // be. Otherwise it asks the store to wake the write's goroutine at the next change of stage.
 func (rep *Replication) hasDot() (bool, error) {
-	ended, err := rep.commit.result() // read this before the stage, so that an ended commit is never paired with an outdated stage
+	ended, err := rep.commit.result() // read the commit's result first, so that the stage read below is at least as recent
 	rep.mu.Lock()
 	defer rep.mu.Unlock()
 	if rep.stage == stageAssigned {

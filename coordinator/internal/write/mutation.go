@@ -68,7 +68,7 @@ func (m Mutation) ValidateOps() error {
 	}
 	type name struct {
 		message.Item
-		expiry bool // lets an operation on the key's expiry coexist with one on its value
+		expiry bool // separates expiry from value, so that one operation on each is not a duplicate
 	}
 	seen := make(map[name]bool, len(m.Ops))
 	for _, op := range m.Ops {

@@ -23,7 +23,7 @@ type mutator struct {
 type mutatedRecord struct {
 	record   kv.Record
 	repeated bool       // an earlier attempt of the write has already made this change
-	earlier  vclock.Dot // version of a set-if-absent value from an earlier attempt, which may still lose a race
+	earlier  vclock.Dot // dot of the set-if-absent value that an earlier attempt wrote, which may still lose a race
 }
 
 // newDot returns the dot that the mutation has added to a record with the given clock, or the zero dot.
@@ -229,7 +229,7 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 // script that makes this write has read.
 func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(m.author.Stamp)
-	// a leader keeps the key locked during a script, so only the expiry can have changed
+	// at a key's leader, the key is locked during a script, so only the expiry needs checking
 	if own.End() != m.ReadSet.Expiry || m.Home != nil {
 		return own.End() == m.ReadSet.Expiry
 	}
@@ -348,8 +348,8 @@ func (rep *Replication) findValue(v kv.Version, fromPeer bool) ([]byte, bool) {
 }
 
 // mergePreRead merges f, the replies read from other replicas before a write, into the local records. f may
-// be nil. It fails if a reply that adds data predates the tombstone garbage collection round reap, because
-// the reply could bring back deleted data.
+// be nil. reap is the current round of tombstone garbage collection. It fails if a reply from an earlier
+// round would add data, because that data may have been deleted.
 func mergePreRead(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil

@@ -36,7 +36,7 @@ type Replication struct {
 	mu          sync.Mutex
 	stage       stage
 	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
-	Waited      time.Duration // time spent waiting for the local store, which shortens the wait for the replicas
+	Waited      time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
 
 	Logged bool // the write went through its key's commit log, and is complete
 
@@ -375,8 +375,8 @@ func (rep *Replication) reportMissed(owner kv.NodeID) {
 	rep.Spawn(func() { rep.reportAfterCommit(pl, owner) })
 }
 
-// reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even if a
-// fallback node has in its place.
+// reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even one
+// for which a fallback node has stored it.
 func (rep *Replication) reportAllMissed() {
 	for _, id := range rep.listTargets(rep.Plan) {
 		if v, ok := rep.tally.VoteOf(id); !ok || !v.Yes || v.Fallback != 0 {
@@ -409,8 +409,8 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 	return e
 }
 
-// RunMutation is [Replication.Run] for a mutation, which may have changed nothing. Even then it fails if the
-// local commit does, because the reply may depend on other writes in that commit.
+// RunMutation is [Replication.Run] for a mutation. A mutation that has changed nothing is not replicated, but
+// still fails if the local commit fails, because its reply may depend on other writes in that commit.
 func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if len(rep.Changes) == 0 {
 		if _, err := rep.commit.result(); err != nil {
@@ -441,7 +441,8 @@ func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	req.Extra = t.WithRecords(rep.Changes)
 }
 
-// retrySend continues a send whose first call has failed with err.
+// retrySend handles a failed send to a replica, and retries it if possible. err is the error of the first
+// call.
 func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err error) {
 	defer rep.endSend()
 	err = rep.retryStore(rep.lifetime.ctx, broadcast.Plan, to, rep.buildStoreRequest(broadcast.Plan, to, owner), err)
@@ -476,9 +477,9 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 	}
 }
 
-// readAgain makes this node learn of the given round of tombstone garbage collection, and then reads the
-// changed records again. They cannot contain data that the round has collected, because a round completes
-// only after every member, including this one, has confirmed it.
+// readAgain advances this node to the given round of tombstone garbage collection, and then rereads the
+// changed records from the local store. They cannot contain data that the round has removed elsewhere,
+// because a round completes only after every member, including this one, has confirmed it.
 func (rep *Replication) readAgain(
 	ctx context.Context, pl quorum.Plan, number uint64,
 ) (again []message.RecordChange, reap uint64, err error) {

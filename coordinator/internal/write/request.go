@@ -43,11 +43,11 @@ type Request struct {
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write copies existing records, and keeps their versions
 	viaLog          bool          // forces the write through the commit log's queue, although it changes only the log's record
-	ReceiptsChecked bool          // it was verified that no attempt was applied before the bucket became linearizable
+	ReceiptsChecked bool          // a check has shown that no attempt was applied before the bucket became linearizable
 	LogRound        Round         // if not nil, the write is this replication round of a commit log
 	GroupChanges    []Change      // changes of several keys that are stored atomically; Key then represents their group
 	Since           kv.WriteID    // the sender's requests with earlier ids have ended, so their stored replies may be dropped
-	BatchSince      []kv.WriteID  // for a batch of scripts, each script's own value of the field Since
+	BatchSince      []kv.WriteID  // the value of Since for each script, if the write stores a batch of scripts
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
@@ -198,6 +198,6 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
-	p.R = quorum.Quorum // r does not affect a write, and an older node may not understand the default r, so send quorum
+	p.R = quorum.Quorum // writes ignore r; send quorum, because an older release may not understand the default r
 	return p, b, err
 }

@@ -18,7 +18,7 @@ import (
 // its reply. p must be validated, and ctx must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Factors) (done message.PutResult, err error) {
 	r := &router{Writer: wr, put: p, newID: p.FirstAttempt}
-	need := p.W.Number() // replies needed; 0 for a symbolic w such as quorum, until the replicas are known
+	need := p.W.Number() // number of replies needed; stays 0 for a w such as "quorum" until the replicas are known
 	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
@@ -77,7 +77,7 @@ type router struct {
 	calls      *fanout.Calls[candidate, message.PutResult]
 	tried      int
 	refused    []kv.Failure
-	first      *kv.Error // the first refusal that was a kv.Error
+	first      *kv.Error // the first error of type kv.Error with which a candidate refused the write
 	sameCode   bool      // every candidate so far was unreachable, or refused with the error code of the first refusal
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
