@@ -103,8 +103,8 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 }
 
 // busyPrefix starts the error message of a home (leader replica) that is healthy but has no capacity for a
-// request. A sender that sees this text does not fail over. An overload error without it means that the
-// home's disk hangs, and causes a failover.
+// request. A sender that sees this text does not fail over. An overload error without it causes a failover,
+// because that is how a home reports a hanging disk.
 const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{
