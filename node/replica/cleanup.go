@@ -9,12 +9,14 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// errViewChanged rejects a removal that was decided under a different view of the cluster layout.
+// errViewChanged rejects the removal of records that were selected under an earlier cluster layout, because
+// this node may own them again.
 var errViewChanged = errors.New("the cluster layout has changed since the records were selected")
 
 // GiveUp removes records that this node has ceased to own, and returns the number removed. It skips a record
-// that has changed since it was selected. The argument view is the digest of the ring layouts at the time of
-// selection. If the layouts change, GiveUp stops, because the node may own the records again.
+// that has changed since the caller selected it for removal. The argument view is the digest of the ring
+// layouts at the time of that selection. If the layouts change, GiveUp stops, because the node may own the
+// records again.
 func (r *Replica) GiveUp(ctx context.Context, view uint64, records []cleanup.Record) (removed int, err error) {
 	results := make(chan giveUpResult, len(records))
 	sent := 0

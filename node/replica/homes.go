@@ -30,12 +30,12 @@ type HomeBuckets interface {
 }
 
 // HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
-// replica that orders its writes. The epoch also rises when a commit fails while this node is the home: other
-// replicas may have stored that write, so this node must catch up on its keys again.
+// replica that orders its writes. If a commit fails while this node is the home, the node raises the epoch to
+// end its own term. It must then catch up, because other replicas may have stored the failed write.
 func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
-// HomeEpochs returns, by partition, the highest known epoch (leadership term) of the replica that orders
-// writes. A node that has lost its own epochs recovers them from this result.
+// HomeEpochs returns the highest epoch (leadership term) that this node knows for each partition. Another
+// node that has lost its epochs recovers them from this result.
 func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
 
 // RaiseHomeEpoch durably raises a partition's epoch (leadership term) to at least the given value. This node
@@ -54,9 +54,9 @@ func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 // its writes.
 var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and the write did not come from the key's home node"))
 
-// checkHomeEpoch returns an error if a request comes from a deposed home (the replica that orders the key's
-// writes), or bypasses the home in a linearizable bucket. epoch is the sender's leadership term, or 0 if the
-// sender is not a home.
+// checkHomeEpoch returns an error if a request comes from a deposed home, or bypasses the home in a
+// linearizable bucket. The home is the replica that orders the key's writes. epoch is the sender's leadership
+// term, or 0 if the sender is not a home.
 func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	if epoch == 0 {
 		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.HasHomes(slot.Key.Bucket) {
@@ -109,10 +109,10 @@ func (r *Replica) drainQueue() error {
 	return clientError(<-done)
 }
 
-// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values. A replica
-// that lost its disk calls it before copying from this node. That replica may have acknowledged a write which
-// this node, as the key's home (leader), has sent but not yet stored. RaiseHomeEpochs waits for such writes,
-// so that the copy includes them.
+// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values, and then
+// waits until all queued writes are stored. A replica that lost its disk requests this before copying from
+// this node. Before the loss, that replica may have acknowledged a write that is still queued here, and the
+// copy must include it.
 func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
 		if err := r.RaiseHomeEpoch(ctx, partition, atLeast[partition]); err != nil {
@@ -155,9 +155,9 @@ func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error,
 	return clientError(r.submitAfterEpoch(slot, epoch, submit, done))
 }
 
-// submitAfterEpoch calls submit once the given epoch is on disk. The epoch is the leadership term of the home
-// (the replica that orders writes) that wrote a record. If the record were stored first, a deposed home could
-// still get writes accepted, and the record would hide them.
+// submitAfterEpoch calls submit, which stores a record, once the record's epoch (its writer's leadership
+// term) is on disk. If the record were stored first, this node could still accept a write from a deposed
+// leader, and the record would hide that write.
 func (r *Replica) submitAfterEpoch(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if r.homeEpochs.getStored(slot.Partition) >= epoch {
 		return submit()

@@ -89,9 +89,9 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	}
 }
 
-// A write that the store has accepted but not yet committed must be visible to two readers: a key's home (the
-// replica that orders its writes) on its first read in the bucket, and a replica that copies from this node
-// after losing its disk.
+// Two kinds of reader must see a write that the store has accepted but not yet committed. One is a key's home
+// (the replica that orders its writes), on its first read in the bucket. The other is a replica that copies
+// from this node after losing its disk.
 func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, prepare := range map[string]func(*testing.T, *testReplica) error{

@@ -15,16 +15,16 @@ import (
 // read loop, without a worker goroutine.
 const maxInlineItems = 16
 
-// removedInFirstPage is the number of deleted items (tombstones) that a scan must meet before it may cut a
-// collection's first page short.
+// removedInFirstPage is the minimum number of deleted items (tombstones) that a scan must meet before it may
+// end a collection's first page early.
 const removedInFirstPage = 16
 
 // errWouldBlock reports that a read is too slow for a connection's read loop and must run on a worker
 // goroutine.
 var errWouldBlock = errors.New("the read would block")
 
-// queryItems reads the collection items of a key that u selects. If noWait is set, it fails with
-// errWouldBlock when the query needs a scan.
+// queryItems reads those of a key's collection items that the query u selects. If noWait is set, it fails
+// with errWouldBlock when the query needs a scan.
 func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.ItemQuery, noWait bool) (*message.ItemResult, error) {
 	if noWait && (len(u.Items) > maxInlineItems || u.Scores != nil) {
 		return nil, errWouldBlock
@@ -83,7 +83,7 @@ func (r *Replica) countItems(own kv.Slot, kinds []kv.ItemKind) []message.ItemCou
 
 // readRange returns one page of items for a range query.
 func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.ItemQuery, noWait bool) (message.Page, error) {
-	if u.Recent { // searches only 2 MiB of memory, so it is allowed even with noWait
+	if u.Recent { // searches an in-memory list of at most 2 MiB, which is fast enough for noWait
 		return r.lastItems.listPage(own.Key, at), nil
 	}
 	return r.readFirstPage(own, at, u.ByHome, noWait)
@@ -120,8 +120,8 @@ func (r *Replica) readFirstPage(own kv.Slot, at message.Range, upToDate, noWait 
 func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate bool) (page message.Page, err error) {
 	size, removed := 0, 0
 	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
-		// End the first page early if most of its items are removed, so that the reader can switch to a node
-		// that may skip them.
+		// End the first page early if it is mostly tombstones. The coordinator can then ask a node that is up
+		// to date, which may skip tombstones.
 		amongRemoved := at.From == "" && removed >= removedInFirstPage && 2*removed > len(page.Names) &&
 			r.store.HasManyRemoved(own, at.Kind, since)
 		switch {
@@ -146,8 +146,8 @@ func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate
 }
 
 // scanItems calls fn with the collection items in a range, and with at least one further item if there is
-// one. If upToDate is set it may skip tombstones, because the result will not be merged with another
-// replica's.
+// one. If upToDate is set, the result will not be merged with another replica's, so scanItems may skip
+// tombstones.
 func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
 	var names []string
 	if upToDate {
@@ -258,8 +258,8 @@ func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 var errPageEnd = errors.New("end of page")
 
 // mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
-// The caller must then compare the stored records with their Merkle tree leaf, to find out whether the disk
-// lost it.
+// If so, the caller must check the stored records against their Merkle tree leaf's hash, to find out whether
+// the disk has lost data.
 func (r *Replica) mayHaveLost(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
 	if !reply.HasRecord() && r.store.MayHold(own) {
 		return true

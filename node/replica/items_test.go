@@ -9,7 +9,7 @@ import (
 )
 
 // BenchmarkKinds measures the cost of finding out that a key has no collection items, which every command on
-// such a key pays. It runs with and without the storage schema for lists.
+// such a key pays. It compares the storage format versions before and after lists were added.
 func BenchmarkKinds(b *testing.B) {
 	for _, schema := range []kv.Schema{kv.SchemaHomes, kv.SchemaLists} {
 		b.Run(fmt.Sprintf("schema=%d", schema), func(b *testing.B) {

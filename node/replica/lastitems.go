@@ -16,8 +16,8 @@ const (
 )
 
 // lastItems remembers the most recently written collection items of linearizable buckets. The replicas of a
-// large collection nearly always differ only in these items. A key's new home (the replica that orders its
-// writes) therefore need not read the whole collection while clients wait. It is safe for concurrent use.
+// large collection nearly always differ only in these items. After a failover, the replica that takes over
+// the key therefore need not read the whole collection while clients wait. It is safe for concurrent use.
 type lastItems struct {
 	mu    sync.Mutex
 	items []lastItem // ring buffer

@@ -98,7 +98,8 @@ func (r *Replica) hasSuspectLeaf(partition uint16) bool {
 func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.verifyLeaf(l.Slot) {
-		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf()) // this partition's part of the reply then counts toward no quorum
+		// this node's listing of the partition then does not count toward a quorum
+		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf())
 		return s, true
 	}
 	since := l.Record.Over(req.At)

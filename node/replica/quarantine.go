@@ -106,7 +106,7 @@ func (q QuarantineStore) moveBatch(ctx context.Context, slots []kv.Slot) (int, e
 	return moved, nil
 }
 
-// moveRecord moves one record and its large values into quarantine, and returns their size.
+// moveRecord moves one record and its large values into quarantine, and returns their size in bytes.
 func (q QuarantineStore) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err error) {
 	old, err := tx.Get(slot)
 	if err != nil || old.Absent() {
@@ -144,8 +144,8 @@ func (q QuarantineStore) readMissingValues(slot kv.Slot, r, dest kv.Record) (blo
 	return blobs, size, nil
 }
 
-// removeDamaged deletes a damaged record. This is safe: the other replicas have a copy of an active record,
-// and an unreadable record in quarantine cannot be reviewed anyway.
+// removeDamaged deletes a damaged record. This is safe: if the record is outside quarantine, the other
+// replicas have a copy, and if it is inside, it is too damaged to be reviewed anyway.
 func (q QuarantineStore) removeDamaged(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{

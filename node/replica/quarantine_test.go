@@ -72,7 +72,7 @@ func TestQuarantineLargestRecords(t *testing.T) {
 	}
 }
 
-// A damaged record in quarantine must not cause the loss of the active record of the same key.
+// A damaged record in quarantine must not cause the loss of the same key's record outside quarantine.
 func TestQuarantineOverDamagedRecord(t *testing.T) {
 	s, disk := openQuarantineStore(t)
 	slot := kv.Slot{Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}}

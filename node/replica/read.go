@@ -70,9 +70,9 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 // the caller must still rule out data loss. If noWait is set, readKey fails with errWouldBlock instead of
 // doing a slow read.
 func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
-	// Read the number of the last tombstone garbage collection round first, so that the record holds nothing
-	// which that round removed. Check that the node is in sync both before and after the read, because the
-	// read misses data that is merged or lost meanwhile.
+	// Read the number of the last tombstone garbage collection round before the record, so that the record
+	// cannot contain data which that round removed. Check that the node is in sync both before and after the
+	// read, because a repair or a data loss may happen during it.
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log kv.Record
@@ -135,8 +135,8 @@ func (r *Replica) getRecord(slot kv.Slot) (kv.Record, error) {
 	return rec, err
 }
 
-// noteCommit counts a successful write. If the write failed on a damaged record, it marks the record's Merkle
-// tree leaf for repair.
+// noteCommit handles the result of a write. It counts the write if it succeeded. If it failed on a damaged
+// record, noteCommit marks the record's Merkle tree leaf for repair.
 func (r *Replica) noteCommit(slot kv.Slot, err error) {
 	if err == nil {
 		r.acked.Add(1)
@@ -154,8 +154,8 @@ func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 
 // isInSync reports whether this node's reply for a record counts toward a quorum. The node must have caught
 // up with all replicas of the partition, not only the request's n, because the record may have been written
-// with a larger n. The record's Merkle tree leaf must also not be suspected of data loss, because a repaired
-// record may lack data that only the damaged one held.
+// with a larger n. The record's Merkle tree leaf must also not be suspected of data loss: even a readable
+// record there may be an incomplete replacement for a damaged one.
 func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
 	return r.tracker.Registered() && r.tracker.InSync(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
 		!r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())

@@ -173,14 +173,14 @@ func TestSyncStateCoversAllOwners(t *testing.T) {
 	}
 }
 
-// FetchNow asks the caller to wait only if a blocking fetch is necessary.
+// FetchNow tells the caller to use the blocking Fetch only when that is necessary.
 func TestFetchNow(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.open(storage.Options{}) // after a restart the store does not know which keys never existed
+	r.open(storage.Options{}) // reopen the store, so that it cannot tell a key that never existed from a lost one
 	neighbor := r.keyInSameLeaf(key)
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {

@@ -24,12 +24,13 @@ const (
 )
 
 // partitionNumber is one of two counters of a partition: its leadership term (home epoch), or its last round
-// of tombstone garbage collection (reap number). A record that another node read before that round may
-// contain data that has since been removed.
+// of tombstone garbage collection (reap number).
 //
-// A new value becomes known when the store's commit goroutine applies it, so that all later writes are
-// checked against it. It becomes stored when it is on disk. Outgoing records carry the stored value, because
-// a value that is lost in a crash could be reused for another round.
+// A new value enters the field known when the store's commit goroutine applies it, so that all later writes
+// are checked against it. For example, a record that another node read before the last round is rejected,
+// because it may contain data that has since been removed. The value enters the field stored when it is on
+// disk. Outgoing records carry the stored value, because a value that is lost in a crash could be reused for
+// another round.
 //
 // Invariant: stored <= known, and they are equal while no change is pending.
 type partitionNumber struct {
@@ -75,8 +76,8 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 	return n.byPartition[partition]
 }
 
-// getStored returns the on-disk value of a partition's counter, such as its garbage collection round. Records
-// sent to other nodes carry this value, which must be read before the record.
+// getStored returns the on-disk value of a partition's counter, such as its garbage collection round. A
+// record that is sent to another node carries this value. Call getStored before reading that record.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
 // getKnown returns the latest in-memory value of a partition's counter, and whether that value is also on
@@ -87,7 +88,7 @@ func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 }
 
 // checkReap rejects data that was read before the partition's latest round of tombstone garbage collection.
-// reap is the round that the data's sender knew.
+// The argument reap is the latest round that the data's sender knew.
 func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	if at := n.get(partition); reap < at.known {
 		return &message.StaleReapError{Number: at.known}
@@ -165,9 +166,11 @@ func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 }
 
 // Raise advances a partition's tombstone garbage collection round to at least the given number, and returns
-// once that is on disk. Skipping ahead is safe: a round completes only with this node's confirmation, which
-// the node refuses for a round that it has skipped to. Raise fails until the node has registered its start
-// with the cluster, because its disk may have been rolled back and have lost a confirmation.
+// once that is on disk. This cannot cause data to be collected early: a round completes only if this node
+// confirms it, and the node refuses to confirm a round that it reached through Raise.
+//
+// Raise fails until the node has registered its start with the cluster, because its disk may have been rolled
+// back and have lost a confirmation.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
 	if r.reapNumbers.getStored(partition) >= to {
 		return nil
@@ -295,8 +298,8 @@ func (s *reapTx) Put(slot kv.Slot, rec kv.Record) {
 	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: true})
 }
 
-// Session returns the current session number. It changes whenever a dot (version id) may have been lost, so
-// that no dot is assigned twice.
+// Session returns the store's current session number. The number changes whenever a dot (version id) may have
+// been lost, which keeps the node from assigning that dot again.
 func (s *reapTx) Session() uint64 { return s.replica.currentSession(s.Tx.Session()) }
 
 // ReapNumber returns a partition's latest round of tombstone garbage collection.

@@ -148,9 +148,9 @@ func (r *testReplica) blockStore() (release func()) {
 	}
 }
 
-// A new tombstone garbage collection round applies to later writes in the same commit batch, but is sent to
-// other nodes only once it is on disk. So within that batch, a record from an older round is rejected, and
-// Assign is deferred to the next batch.
+// A new tombstone garbage collection round applies to later writes in the same commit batch: a record from an
+// older round is rejected. But the round may be sent to other nodes only once it is on disk, so Assign, whose
+// records carry it, waits for the next batch.
 func TestNumbersInOneRound(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)

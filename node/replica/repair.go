@@ -24,8 +24,8 @@ const pageBytes = 1 << 20
 const yieldEvery = 32
 
 // Parcels returns this node's encoded records for keys, in the order of the keys and about 1 MiB at a time.
-// taken is the number of keys processed; a processed key that is missing from parcels is unreadable. If
-// fallback is set, each record is merged with the hinted copies that this node keeps for other replicas.
+// taken is the number of keys processed. If one of those has no entry in parcels, its record is unreadable.
+// If fallback is set, each record is merged with the hinted copies that this node keeps for other replicas.
 // fence is the digest of the requester's ring layouts. Parcels also works while this node is starting or
 // catching up.
 func (r *Replica) Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error) {
@@ -215,8 +215,8 @@ func (m *mergeCall) submitMerge(ctx context.Context, i int) error {
 	return ctx.Err()
 }
 
-// errMergePending is the provisional result of a submitted merge. It remains if the context ends before the
-// commit.
+// errMergePending is the provisional result of a submitted merge. It becomes the final result if the context
+// ends before the commit.
 var errMergePending = errors.New("the record was not merged in time")
 
 // awaitResults collects results until at most limit merges are pending, or until ctx is done.
@@ -343,8 +343,8 @@ const (
 	// maxRepairKeys is how many keys an idle node accepts in one repair request. Merging that many delays
 	// client writes by a few milliseconds.
 	maxRepairKeys = 384
-	// queuedPerRepairKey is how many updates in the store's queue reduce the size of a repair request by one
-	// key.
+	// queuedPerRepairKey sets how fast repairs back off under load: for every this many updates in the
+	// store's queue, the node accepts one key fewer per repair request.
 	queuedPerRepairKey = 4
 )
 

@@ -267,8 +267,8 @@ func (r *testReplica) keyInSameLeaf(key kv.Key) kv.Key {
 	return other
 }
 
-// A missing key in a damaged Merkle tree leaf counts as absent only while the store knows that the key never
-// existed. A restart loses that knowledge.
+// In a damaged Merkle tree leaf, a key without a record could be absent or lost. The reply counts toward a
+// quorum only if the store remembers that the key never existed, which it forgets at a restart.
 func TestAbsentKeyInDamagedLeaf(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -463,8 +463,8 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 	}
 }
 
-// If the store's queue is full, a merge waits for its own earlier updates. It fails if it has none in the
-// queue.
+// If the store's queue is full, MergeParcels waits for one of its own queued merges to finish. It fails if it
+// has none in the queue.
 func TestMergeIntoABusyStore(t *testing.T) {
 	records := make([]kv.Record, 40)
 	for i := range records {

@@ -132,8 +132,8 @@ func (r *Replica) ReusedDots() uint64 { return r.reused.Load() }
 // Acknowledged returns the number of writes that this node has stored and acknowledged since it started.
 func (r *Replica) Acknowledged() uint64 { return r.acked.Load() }
 
-// needsSync reports whether a write must reach the disk before it is acknowledged. If not, it first records
-// for the node's next start that unsynced writes may have been lost.
+// needsSync reports whether a write must reach the disk before it is acknowledged. Before returning false, it
+// stores a marker that tells the node, after a crash, that acknowledged writes may have been lost.
 func (r *Replica) needsSync(d message.Durability) (bool, error) {
 	if d == message.DurabilitySync || d == message.DurabilityDefault && r.sync {
 		return true, nil

@@ -175,8 +175,8 @@ func (r *testReplica) assign(decide func(old slotState) (kv.Record, []kv.Blob, e
 	return <-done
 }
 
-// withValue returns base with s added as a concurrent sibling written by actor. It also returns s as a large
-// value.
+// withValue returns the record base with the string s added as a concurrent sibling written by actor. It also
+// returns s as a blob, the form in which large values are stored outside the record.
 func withValue(base kv.Record, actor vclock.Actor, s string, n uint8) (kv.Record, kv.Blob) {
 	v := kv.Sibling{Kind: kv.KindValue, N: n, Length: uint64(len(s)), Checksum: kv.Checksum([]byte(s)), Inline: []byte(s)}
 	if len(s) > kv.InlineLimit {
@@ -224,8 +224,8 @@ func TestStoreMerges(t *testing.T) {
 	}
 }
 
-// A replica holds the merge of all writes, in whatever order they arrive. It never reports its own writes as
-// coming from a copy of its disk.
+// A replica holds the merge of all writes, in whatever order they arrive. It never mistakes its own writes
+// for those of another process that runs on a copy of its disk.
 func TestStoreIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newTestReplica(t, storage.Options{})
@@ -300,7 +300,7 @@ func TestStoreAsksForValues(t *testing.T) {
 	if got, err := r.ValueOf(key, 0, b.Live[1]); err != nil || string(got) != "small" {
 		t.Errorf("%q, %v", got, err)
 	}
-	// A value that has been replaced is not requested either.
+	// Once a tombstone has replaced the large value, the replica neither stores the value nor asks for it.
 	c, _ := a.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, a.Clock, 1, func() vclock.Actor { return 3 }, time.Time{})
 	if err := r.put(message.StoreRequest{}, c); err != nil {
 		t.Error(err)

@@ -61,9 +61,9 @@ func (r *Replica) ListRecords(bucket, after string, limit int, fn func(name stri
 	return more, err
 }
 
-// Touch implements [watch.Store]. It stores each record again, which gives the record a new sequence number,
-// so that a disconnected watcher finds it in the next scan. The writes are not synced, because the records
-// are touched again after a crash.
+// Touch implements [watch.Store]. It rewrites each record unchanged but with a new sequence number, so that a
+// disconnected watcher finds it in its next scan for changes. The writes are not synced, because after a
+// crash the records are touched again.
 func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	done := make(chan error, len(keys))
 	for _, key := range keys {

@@ -104,9 +104,9 @@ func (a *assignCall) otherKeyIsSuspect() bool {
 }
 
 // finish reports the result of the commit to the coordinator. If the write failed only because the
-// partition's garbage collection round is not on disk yet, finish queues the write again, behind that round's
-// commit. The round must be durable first, because the records carry it to other replicas while they are
-// still being committed here.
+// partition's garbage collection round number is not on disk yet, finish queues the write again instead. The
+// number must be durable first, because the write's records carry it to other replicas without waiting for
+// the local commit.
 func (a *assignCall) finish(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submitStep(); err == nil {
@@ -267,8 +267,9 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeInTx merges one record within a transaction. The record may be a receipt, which says which attempt of
-// a retried counter increment counts. mergeInTx then also updates the counter in the same transaction.
+// mergeInTx merges one record within a transaction. If the record is a receipt, mergeInTx also updates the
+// counter that it refers to. A receipt says which of several attempts at the same counter increment takes
+// effect.
 func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {

@@ -29,7 +29,7 @@ const maxBlockingKeys = 65_536
 func (c *call) runBlocking(cmd *command.Spec) error {
 	err := c.validateArgs(cmd)
 	if err == nil {
-		err = c.client.ensureDatabase(c.Ctx) // may create the database's bucket under another name, so it precedes splitByKey
+		err = c.client.ensureDatabase(c.Ctx) // must precede splitByKey, because it may change the name of the client's bucket
 	}
 	if err != nil {
 		return err
@@ -48,8 +48,8 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 		deadline, _ = c.ParseTimeoutMillis(at)
 	}
 	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
-		// Try all streams together first. Once the client is queued, each stream is read separately, which is
-		// not atomic and is not undone if another stream fails.
+		// First try to read all streams in one command. Once the client is in the wait queues, each stream is
+		// read separately, which is not atomic and is not undone if another stream fails.
 		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, proto.IsNull); replied || err != nil {
 			return err
 		}
@@ -77,9 +77,10 @@ func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Ti
 	return err
 }
 
-// popAtTimeout tries the command once more, bypassing the wait queue, and returns errWaitTimeout if there is
-// no data. The absence of a wake-up does not prove that the keys are empty. The node that holds the wait
-// queue may be paused or replaced, or may have reserved an element for a client whose own node is paused.
+// popAtTimeout tries a blocking command once more when its timeout expires, bypassing the wait queue, and
+// returns errWaitTimeout if there is no data. The keys may have data although the client was never woken. The
+// node that holds the wait queue may be paused or replaced, or may have reserved an element for a client
+// whose own node is paused.
 func (c *call) popAtTimeout(cmd *command.Spec, homeKey kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
@@ -295,7 +296,7 @@ func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 	if len(all) == 1 {
 		return all, nil
 	}
-	// Reserve memory for the per-key commands, because each repeats all options, which may be long.
+	// Reserve memory for the per-key commands. Each has its own copy of the options, which may be long.
 	return all, c.client.reserveMemory(size)
 }
 
@@ -311,8 +312,8 @@ func (c *call) validateArgs(cmd *command.Spec) error {
 	return nil
 }
 
-// runWithoutBlocking runs a blocking command in a context where it must not block. The reply is a null if
-// there is no data.
+// runWithoutBlocking runs a blocking command where blocking is not allowed, such as in a transaction. The
+// reply is a null if there is no data.
 func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	if err := c.validateArgs(cmd); err != nil {
 		return err
@@ -379,7 +380,7 @@ func (a *partialReplies) addReply(reply []byte, kind kv.ItemKind) (enough bool) 
 		*a = append(*a, reply)
 		return false
 	}
-	if len(*a) == 0 { // report an error only if no stream has delivered entries, which would be lost
+	if len(*a) == 0 { // drop an error if other streams have delivered entries, or those would be lost
 		*a = partialReplies{reply}
 	}
 	return true

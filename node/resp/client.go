@@ -32,7 +32,7 @@ type client struct {
 	reply     proto.Reply
 	reserved  atomic.Int64 // bytes of memory reserved for replies that have not been sent
 
-	overdraft atomic.Int64 // bytes of unsent replies for which no memory could be reserved; see reserveReply
+	overdraft atomic.Int64 // bytes of unsent replies that exceeded the memory limit; see reserveReply
 
 	transaction   *transaction // nil outside of MULTI
 	watched       *watchSet    // nil if no key is watched
@@ -44,11 +44,11 @@ type client struct {
 	lastAcks atomic.Int32 // number of replicas that had acknowledged the last write, for WAIT
 
 	visitor            access.Session
-	hubVisitor         access.Session // copy of the access session for pub/sub delivery; guarded by Hub.mu
+	hubVisitor         access.Session // copy of the client's authorization state, for pub/sub delivery; guarded by Hub.mu
 	subscriptionBucket string         // bucket that was selected when the client last subscribed
 
 	authenticated  bool // the client has a valid token, or needs none
-	leftPreAuth    bool // the connection no longer counts against the limit on unauthenticated ones
+	leftPreAuth    bool // the connection does not count against the limit on unauthenticated connections anymore
 	closing        bool
 	protocolBroken bool                       // a protocol error has made further input unparsable
 	db             int                        // number of the selected database
@@ -209,7 +209,7 @@ func (c *client) parseCommands() error {
 		}
 		a := parsedCommand{err: c.parser.Rejection}
 		if a.err != nil && access.IsTransient(c.visitor.Authenticate()) {
-			a.err = c.visitor.Authenticate() // the node is still starting, so the command may be allowed shortly
+			a.err = c.visitor.Authenticate() // report that the node is still starting, so that the client retries
 		}
 		if a.err == nil {
 			first := len(c.argBuffer)
@@ -257,7 +257,7 @@ func (c *client) growBuffer() error {
 	}
 	more := cap(c.buf)
 	limit := c.server.HeldBytes
-	if !c.authenticated { // keep half of the memory for authenticated clients
+	if !c.authenticated { // unauthenticated clients may use only half of the memory
 		limit /= 2
 	}
 	if err := c.server.reserveWithin(more, limit); err != nil {
@@ -288,7 +288,7 @@ func (c *client) setReadDeadline() error {
 	if err := c.conn.SetReadDeadline(deadline); err != nil {
 		return err
 	}
-	if c.server.conns.Closing() { // check last: the new deadline may have overwritten the one that Finish sets at shutdown
+	if c.server.conns.Closing() { // check after setting the deadline, which may have overwritten the one set by Finish
 		return os.ErrDeadlineExceeded
 	}
 	return nil

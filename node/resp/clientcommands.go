@@ -135,7 +135,7 @@ func (c *client) String() string {
 // killFilter selects the connections that CLIENT KILL closes.
 type killFilter struct {
 	id                    int64
-	address, localAddress string // the client's address and the node's address of the connection
+	address, localAddress string // the client's and the node's end of the connection, as host:port
 	skip                  *client
 }
 

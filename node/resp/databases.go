@@ -15,17 +15,18 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Each Redis database is a bucket. Keys can change together atomically only within a group. Unless the
-// operator names the buckets, databases 0 to 7 group their keys by {tag}, and in each database from 8 on all
-// keys form one group. A database keeps the bucket that an earlier release created for it, because the
-// bucket's name determines where keys are placed.
+// Each Redis database is a bucket. Keys can change together atomically only if they are in the same group.
+// With the default bucket names, keys that share a {tag} form a group in databases 0 to 7, and all keys form
+// one group in each database from 8 on. A database keeps the bucket that an earlier release created for it,
+// because the bucket's name determines where keys are placed.
 
 // firstSingleGroupDB is the first database in which any keys can change together atomically, without sharing
 // a {tag}.
 const firstSingleGroupDB = 8
 
-// bucketOf returns the name of a database's bucket. Releases differ in the name that they use, so it picks
-// the oldest name under which a bucket exists. If there is none, it returns the name to create.
+// bucketOf returns the name of a database's bucket. Successive Starling releases name that bucket
+// differently, so it picks the oldest release's name under which a bucket exists. If there is none, it
+// returns the name to create.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
 		e, exists := t.Get(name)
@@ -73,15 +74,16 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // use a plain bucket: the default w is too low for atomic multi-key writes
+		c.bucket = s.Buckets[c.db] // fall back to a bucket without atomic key groups: the default w is too low for them
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	return err
 }
 
 // createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
-// atomically. While a member still runs Starling 0.3, it uses that release's name for the bucket. Another
-// node may already have created the bucket under either name without this node knowing.
+// atomically. It uses the name that Starling 0.3 gives the bucket while a member still runs 0.3, and the
+// current release's name otherwise. Another node may already have created the bucket under either name
+// without this node knowing.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -200,7 +202,7 @@ func (c *call) flushBuckets(buckets ...string) error {
 	}
 	for _, name := range buckets {
 		if e, exists := c.server.Properties.Table().Get(name); !exists || e.Policy() != bucket.LWW {
-			continue // missing or not last-write-wins, so no Redis command has written to it
+			continue // skip a bucket that is missing or not last-write-wins: no Redis command has written to it
 		}
 		if err := datatypes.EmptyBucket(&c.Call, name); err != nil {
 			return err

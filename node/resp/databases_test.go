@@ -28,8 +28,8 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	return table
 }
 
-// A bucket's quorum properties override the Redis port's settings, and the requirements of a linearizable
-// bucket override both.
+// A bucket's own quorum properties override the Redis port's settings. In a linearizable bucket, the quorums
+// that linearizability requires override both.
 func TestDatabaseOptions(t *testing.T) {
 	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}

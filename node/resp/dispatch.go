@@ -26,7 +26,7 @@ func (c *call) runAndReply() {
 		c.err = c.Guard(c.runOrQueue)
 	}
 	if c.err != nil {
-		c.Buf = c.Buf[:min(start, len(c.Buf))] // min, because a blocking command may have flushed the buffer
+		c.Buf = c.Buf[:min(start, len(c.Buf))] // drop the partial reply; a blocking command may have flushed the buffer, hence min
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
@@ -38,7 +38,7 @@ func (c *call) runOrQueue() error {
 	inTransaction := c.client.transaction != nil
 	switch {
 	case err != nil && inTransaction:
-		if c.IsUnsupported() { // queue it anyway: at EXEC it fails without aborting the other commands
+		if c.IsUnsupported() { // queue an unsupported command: at EXEC it fails without aborting the others
 			return c.queueCommand()
 		}
 		c.client.transaction.aborted = true
@@ -109,7 +109,7 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 // withAdmission waits until the node's limit on concurrent requests admits the command, makes sure that the
 // client's bucket exists, and calls the function do.
 func (c *call) withAdmission(do func() error) error {
-	if c.admitted { // already admitted as part of a batch, whose bucket exists
+	if c.admitted { // the command's batch has already passed the request limit and ensured the bucket
 		return do()
 	}
 	if err := c.server.awaitAdmission(); err != nil {
@@ -130,8 +130,8 @@ const errCrossGroup = proto.Error("ERR these keys are not in one group, so they 
 	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names")
 
 // commonHomeKey returns the key by which a command is routed to the one replica (home) that can change all
-// named keys atomically. For a single name, it is that key. For several, it is the key that represents their
-// atomic group, and the error is errCrossGroup if they are not in one group.
+// named keys atomically. For a single name, it returns that name's key. For several names, it returns the key
+// that represents their atomic group, or errCrossGroup if they are not in one group.
 func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	homeKey := key(names[0])

@@ -185,8 +185,8 @@ func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	}
 }
 
-// updateVisitor gives the hub the client's current access session, so that pub/sub permissions follow the
-// client's latest token.
+// updateVisitor gives the hub a copy of the client's authorization state, so that pub/sub permissions follow
+// the client's latest token.
 func (h *Hub) updateVisitor(c *client) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -207,9 +207,9 @@ func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 	return false
 }
 
-// mayReceive reports whether a client may receive messages published in a bucket. It disconnects a client
-// that has lost the permission to subscribe, because a subscriber may never send another command at which
-// that would be noticed. The caller must hold Hub.mu.
+// mayReceive reports whether a client may receive messages published in a bucket. It also disconnects a
+// client that has lost the permission to subscribe. That check cannot wait for the client's next command,
+// because a subscriber may never send one. The caller must hold Hub.mu.
 func (c *client) mayReceive(bucket string) bool {
 	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.CanRead(c.subscriptionBucket) {
 		return c.hubVisitor.CanRead(bucket)
@@ -218,8 +218,8 @@ func (c *client) mayReceive(bucket string) bool {
 	return false
 }
 
-// subscriberCounts holds numbers of subscribers, indexed by their selected bucket and then by channel or
-// pattern.
+// subscriberCounts holds numbers of subscribers, indexed by the bucket that the subscribers have selected,
+// and then by channel or pattern.
 type subscriberCounts map[string]map[string]int64
 
 // maxCountsBytes limits the encoded subscriberCounts that one node sends to another.
@@ -261,7 +261,7 @@ func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // nodes on Starling 0.3 forward patterns unchecked
+		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // check the pattern here, because a sender on Starling 0.3 has not
 			break
 		}
 		for name, clients := range h.subscribers[0] {

@@ -14,9 +14,9 @@ import (
 // and meanwhile do not count against its limit on concurrent requests (they give up their admission). A busy
 // key therefore takes no capacity from other keys, either here or at the home.
 const (
-	maxBlockedAttempts = 16               // blocked clients that may retry their command concurrently, per key
-	maxQueuedPerKey    = 1000             // commands that wait or are in flight per key
-	maxAdmittedPerKey  = 64               // queued commands per key that still count against the node's request limit
+	maxBlockedAttempts = 16               // limit per key on blocked clients that retry their command concurrently
+	maxQueuedPerKey    = 1000             // limit per key on commands that wait or are in flight
+	maxAdmittedPerKey  = 64               // limit per key on queued commands that keep their slot in the node's request limit
 	keyQueueTimeout    = 10 * time.Second // maximum wait for a turn at a busy key; longer than most client timeouts
 )
 
@@ -30,7 +30,7 @@ type keyLimiter struct {
 // keyQueue is the semaphore of one key.
 type keyQueue struct {
 	permits         chan struct{}
-	total, admitted int // commands waiting or in flight, and those counted in the request limit; guarded by keyLimiter.mu
+	total, admitted int // queued commands, and how many of them hold a request slot; guarded by keyLimiter.mu
 }
 
 // joinQueue registers a request for a key and returns the key's queue, or nil if the queue is full. The first
@@ -101,8 +101,8 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	return send()
 }
 
-// awaitPermit waits for a permit to send a command on a busy key. Meanwhile the command gives up its
-// admission (its place in the node's request limit), unless it shares that with other commands.
+// awaitPermit waits for a permit to send a command on a busy key. Meanwhile the command gives up its slot in
+// the node's limit on concurrent requests, unless it shares that slot with other commands.
 func (c *call) awaitPermit(queue *keyQueue) error {
 	if !c.admitted {
 		c.server.Leave()

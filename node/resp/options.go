@@ -26,8 +26,9 @@ import (
 type Settings struct {
 	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
-	// Buckets names the bucket of each database, starting with database 0. The default is redis-0 to redis-15
-	// if those exist. Otherwise the names get a suffix that enables atomic changes to several keys.
+	// Buckets names the bucket of each database, starting with database 0. By default, database N uses the
+	// bucket redis-N if that exists. Otherwise it uses redis-N with a suffix that enables atomic changes to
+	// several keys.
 	Buckets []string
 	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
 	N          int

@@ -123,7 +123,8 @@ func (c *client) runConcurrently(calls []call) {
 		one := &calls[i]
 		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 		if !one.admitted && one.err == nil {
-			// Authorize only here, because each authorization counts against the token's rate limit.
+			// Authorize each command only once, here, because every authorization counts against the token's
+			// rate limit.
 			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket)
 			enters = enters || one.err == nil
 		}
@@ -148,8 +149,8 @@ type lane struct {
 }
 
 // assignLanes distributes commands over lanes (sequences that run in order), by key. Commands on the same
-// atomic group of keys share a lane, unless each only reads one key. For example, a worker that finds a job's
-// ID in a list must also find the job that was written before.
+// atomic group of keys share a lane, unless all of them are single-key reads. The order matters, for example,
+// if a client writes a job and then pushes its ID onto a list: a worker that pops the ID must find the job.
 func (c *client) assignLanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
 	var whole map[string]bool // key groups (such as one {tag}) whose commands must all run in order
@@ -270,8 +271,8 @@ func (l lane) runSeries() (n int) {
 }
 
 // commandsFailedBy returns how many pipelined commands must report err after their combined request failed.
-// That is all of them if something may have been stored. Otherwise it is only the first, or none if a single
-// command might avoid the error. The rest are tried again.
+// If something may have been stored, all of them must. If the request was too large or the node overloaded,
+// none must, because a single command might succeed. Otherwise only the first must. The rest are tried again.
 func commandsFailedBy(err error, commands int) int {
 	switch e, ours := errors.AsType[*kv.Error](err); {
 	case !ours || e.Outcome != kv.NotApplied:

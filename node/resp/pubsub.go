@@ -89,8 +89,8 @@ func subscribeHandler(patterns bool) func(*call) error {
 	}
 }
 
-// subscriptionBytes returns the memory to reserve for a subscription. Names of ordinary length need no
-// reservation, because maxChannels limits their number.
+// subscriptionBytes returns the memory to reserve for a subscription. The first 256 bytes of a name need no
+// reservation, because maxChannels limits the number of subscriptions.
 func subscriptionBytes[Name string | []byte](name Name) int {
 	const free = 256
 	return max(0, len(name)-free)

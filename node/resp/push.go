@@ -124,11 +124,12 @@ func (c *client) sendPushes() {
 	}
 }
 
-// slowSubscriberBytes is the backlog from which a subscriber may be disconnected to free memory.
+// slowSubscriberBytes is the size of unsent messages from which a subscriber may be disconnected to free
+// memory.
 const slowSubscriberBytes = 64 << 10
 
 // dropSlowestSubscriber disconnects the subscriber with the largest backlog, and reports whether it did. It
-// does nothing if n more bytes would not fit even without any slow subscriber.
+// does nothing if disconnecting all slow subscribers would still not make room for n more bytes.
 func (s *Server) dropSlowestSubscriber(n int) bool {
 	var slowest *client
 	largest, all := 0, int64(0)

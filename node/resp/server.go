@@ -138,8 +138,8 @@ func (s *Server) checkBucket(name string) (exists bool, err error) {
 }
 
 // admissionTimeout is how long commands wait for an overloaded node to admit them before they are refused. It
-// is long because Redis clients do not retry on their own. That is safe, because each connection has only one
-// batch of commands in progress.
+// is long because Redis clients do not retry on their own. Waiting commands cannot pile up, because each
+// connection has only one batch in progress.
 const admissionTimeout = time.Minute
 
 // awaitAdmission waits until the node admits another request. After a success the caller must call

@@ -27,7 +27,7 @@ type call struct {
 	// admitted means that the command is already authorized, and counts against the node's request limit as
 	// part of a batch.
 	admitted      bool
-	leftAdmission bool          // the command left the node's request limit while it waited for a busy key
+	leftAdmission bool          // the command gave up its slot in the node's request limit to wait for a busy key
 	queued        bool          // the command is part of a transaction, so it must not block
 	err           error         // reason why the command failed
 	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
@@ -145,7 +145,7 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on
-			one.admitted = true // so that the copies do not each release the command's one request slot
+			one.admitted = true // the copies share one slot in the node's request limit, so none may release it
 			errs[i] = one.Guard(func() error { return do(&one.Call, from+i) })
 		})
 		err = cmp.Or(errs...)

@@ -254,7 +254,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	w := c.client.watched
 	if w == nil {
 		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
-	} else if err == nil { // the watched keys already share an atomic group, so compare with the first only
+	} else if err == nil { // the watched keys share an atomic group, so checking against one of them is enough
 		_, err = c.client.commonHomeKey([][]byte{w.names[0], names[0]})
 	}
 	if err != nil {

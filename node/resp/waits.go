@@ -22,11 +22,11 @@ type Waits struct {
 	attempts keyLimiter
 
 	mu         sync.Mutex
-	retained   map[*waiter]time.Time // timed-out commands that keep their places in the wait queues, and when they timed out
+	retained   map[*waiter]time.Time // blocking commands that timed out but keep their queue places, with the time of the timeout
 	lastTicket uint64                // last number assigned to a wait queue entry (ticket)
 	entries    map[uint64]*waitEntry
-	// visits holds the latest visit number from each node at which this node's clients are queued. That node
-	// raises the number after dropping them from its queues, which shows that they must be queued again.
+	// visits holds the latest generation number from each node in whose wait queues this node's clients are.
+	// A higher number from that node shows that it has dropped the clients, which must then be queued again.
 	visits     map[kv.NodeID]kv.HLC
 	abandoned  map[kv.NodeID][]uint64 // canceled queue entries not yet reported, by the node that holds them
 	changed    chan struct{}          // signals that w.abandoned has new entries to report
@@ -40,11 +40,11 @@ type Homes interface {
 	// the client's attempt, or with an error if the outcome is unknown.
 	Wake(to kv.NodeID, ticket uint64, done func(error))
 	// Heartbeat tells a node that holds wait queues which of this node's tickets (queue entries) were
-	// abandoned. It reports whether the other tickets are still queued there. visit is the number that the
-	// receiver returned when it queued them.
+	// abandoned. It reports whether the other tickets are still queued there. visit is the generation number
+	// that the receiver returned when it queued them.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The result
-	// can change only when the result of Reached changes.
+	// stays the same for as long as the method Reached returns the same value.
 	HomeOf(key kv.Key) kv.NodeID
 	Reached() uint64
 }
@@ -147,7 +147,7 @@ func (w *Waits) releaseEntries(wait *waiter) {
 
 // endWait ends a blocking command. After a timeout the client briefly keeps its wait queue entries, because
 // most clients repeat the command and then need not join the queues again. Otherwise the nodes that hold the
-// queues are notified soon, except for one that served the client.
+// queues are soon asked to remove the entries. A node that served the client has already done so.
 func (w *Waits) endWait(wait *waiter, timedOut bool) {
 	runCallbacks(w.retainOrRelease(wait, timedOut))
 }
@@ -195,7 +195,7 @@ func (w *Waits) WakeClient(ticket uint64, done func()) {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waiting { // acknowledging without a retry makes the sender drop the queue entry
+	if !waiting { // the client is not waiting; acknowledging now makes the sender drop its queue entry
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
@@ -323,7 +323,8 @@ func (w *Waits) recordStatus(p *waitEntry, status executor.WaitStatus) {
 }
 
 // retryStaleEntries makes blocked clients retry after the given node has dropped them from its wait queues.
-// The dropped entries are those with a lower visit number than the given one. The caller must hold w.mu.
+// The argument visit is that node's current generation number, and entries with a lower one were dropped. The
+// caller must hold w.mu.
 func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 	for _, p := range w.entries {
 		if p.Home == home && p.Visit < visit {
@@ -382,7 +383,7 @@ func (w *Waits) monitorHomes(ctx context.Context) {
 }
 
 // heartbeat is a message to a node that holds wait queues. It lists the abandoned tickets (queue entries),
-// and has the visit number with which that node queued the sender's clients.
+// and has the generation number (visit) that the receiver returned when it queued the sender's clients.
 type heartbeat struct {
 	visit kv.HLC
 	gone  []uint64

@@ -23,7 +23,7 @@ type List struct {
 	read      func(numbers []uint64) ([][]byte, error)
 	chunks    map[uint64][][]byte // the chunks that were read or created, by number
 	changed   map[uint64]bool
-	readAhead int // number of chunks that the last read fetched; grows with each read
+	readAhead int // number of chunks that the last read fetched; each read fetches more
 }
 
 // A list consists of numbered parts: the front elements stored in the head record, then the chunks, then the
@@ -88,9 +88,9 @@ func (c *List) previousPart(at uint64) (uint64, bool) {
 	return frontPart, true
 }
 
-// readPart returns the elements of a part (a chunk, or the head record's elements at one end), without those
-// that were popped. If it has to load a chunk, it also reads ahead in the given direction, further with each
-// load.
+// readPart returns the elements of a part, without those that were popped. A part is a chunk, or the head
+// record's elements at one end. When readPart has to load a chunk, it also prefetches the next chunks in the
+// given direction, and more of them each time.
 func (c *List) readPart(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
@@ -205,16 +205,16 @@ func (c *List) Pop(end End, n int) (popped [][]byte, err error) {
 		var more bool
 		from, more = c.nextPart(from, !end)
 		c.shortenPart(at, end, k, all)
-		if n, c.length = n-k, c.length-k; !more { // fewer elements than the recorded length: a disk has lost chunks
+		if n, c.length = n-k, c.length-k; !more { // the list has ended; if its recorded length was greater, a disk has lost chunks
 			n, c.length = 0, len(c.front)+len(c.back)
 		}
 	}
 	return popped, nil
 }
 
-// shortenPart removes n elements from the given end of the list. They all belong to the given part, whose
-// remaining elements are in rest. If that part is a chunk, its record is not rewritten: the head record
-// counts the removed elements until the chunk is empty.
+// shortenPart removes n elements from the given end of the list. They all belong to the part numbered at,
+// whose remaining elements are in rest. If that part is a chunk, its record is not rewritten. Instead, the
+// head record counts the chunk's removed elements until the chunk is empty.
 func (c *List) shortenPart(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
@@ -274,7 +274,7 @@ func (c *List) spillHead(end End) error {
 		}
 	}
 	pieces := splitIntoChunks(elements, end)
-	var keep [][]byte // a last, unfilled chunk's elements stay in the head record, for later pushes to add to
+	var keep [][]byte // elements left over after the full chunks; they stay in the head record
 	if last := len(pieces) - 1; last > 0 && sizeOf(pieces[last]) <= chunkBytes {
 		keep, pieces = pieces[last], pieces[:last]
 	}
@@ -457,8 +457,9 @@ func (c *List) Trim(first, end int) error {
 	return c.truncateAt(Front, at, len(all)-offset, end-first)
 }
 
-// truncateAt removes elements from the given end of the list. It drops all chunks outside the given part
-// without reading them, and leaves keep elements in that part. length is the new length of the list.
+// truncateAt removes elements from the given end of the list. It drops all chunks between that end and the
+// part numbered at without reading them, and leaves keep elements in that part. length is the new length of
+// the list.
 func (c *List) truncateAt(end End, at uint64, keep, length int) error {
 	for from := outermostPart(end); from != at; {
 		here := from

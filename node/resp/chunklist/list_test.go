@@ -216,7 +216,7 @@ func TestQueueStaysSmall(t *testing.T) {
 	}
 }
 
-// Trimmed elements disappear for readers immediately, even if later changes must remove their records.
+// Trimmed elements disappear for readers immediately, even if their records are deleted only by later writes.
 func TestLargeTrimRemovesRecordsGradually(t *testing.T) {
 	s := newFakeStore()
 	c := s.openList(t)

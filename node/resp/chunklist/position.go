@@ -58,9 +58,9 @@ func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 	return c.spillOverflow(p.part)
 }
 
-// compactChunks moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front.
-// Otherwise each element that outlives its neighbors would occupy a whole chunk. The gaps between the chunk
-// numbers would also enlarge the head record, or cost reads of chunks that do not exist.
+// compactChunks merges a nearly empty chunk, and the nearly empty chunks that follow it, into their
+// predecessors where they fit. Otherwise each element that outlives its neighbors would occupy a whole chunk.
+// Gaps between chunk numbers would also enlarge the head record, or cost reads of chunks that do not exist.
 func (c *List) compactChunks(at uint64) error {
 	for n := 0; n < maxCompacted && at != frontPart && at != backPart; n++ {
 		c.readAhead = 0
@@ -81,8 +81,8 @@ func (c *List) compactChunks(at uint64) error {
 
 const maxCompacted = 8
 
-// moveDown appends a chunk's elements to the preceding chunk. The arguments at and to are the numbers of
-// these two chunks. If the elements do not fit, it renumbers the chunk to close the gap between the two.
+// moveDown appends the elements of chunk number at to the preceding chunk, whose number is the argument to.
+// If they do not fit, it gives their chunk the number to+1 instead, which closes the gap in the numbering.
 func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	c.readAhead = 0
 	all, err := c.readPart(to, Front)

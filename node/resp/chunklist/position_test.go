@@ -155,8 +155,8 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 	}
 }
 
-// If more chunks are emptied than one write can remove, their records remain for a while. Their elements must
-// not reappear, even if a merged range of chunk numbers covers them again.
+// If more chunks are emptied than one write can remove, their records remain for a while. The deleted
+// elements in those records must not reappear, even if two ranges of chunk numbers are merged across them.
 func TestDeadChunksStayEmpty(t *testing.T) {
 	s := newFakeStore()
 	c := s.openList(t)
@@ -178,8 +178,8 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 	}
 }
 
-// Deletions in random order leave so many gaps that ranges of chunk numbers are merged, and then include
-// empty chunks. Those must be read only once, not by every later search.
+// Deletions in random order leave so many gaps in the chunk numbers that the head record merges ranges across
+// the gaps. The missing chunks in such a range must be looked up only once, not by every later search.
 func TestEmptyChunksAreReadOnce(t *testing.T) {
 	const all = 150 * chunkElements
 	s := newFakeStore()

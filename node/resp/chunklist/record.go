@@ -12,8 +12,8 @@ import (
 // These constants define the record format and its limits. A list's chunks and head record normally stay
 // below 4 KiB, the size up to which the store keeps a value inline.
 const (
-	chunkElements      = 64      // elements per new chunk, and per list end in the head record
-	chunkBytes         = 3 << 10 // bytes per new chunk or head record; a larger element gets its own chunk
+	chunkElements      = 64      // maximum elements in a new chunk, and at each list end in the head record
+	chunkBytes         = 3 << 10 // maximum bytes in a new chunk or head record; a larger element gets its own chunk
 	maxRuns            = 32
 	maxDecodedElements = 1 << 20 // limit on the number of elements when decoding a record
 	maxDecodedBytes    = 1 << 28
@@ -162,9 +162,9 @@ type Record struct {
 	Data   []byte
 }
 
-// Changes returns the changed records, which the caller must store atomically. An empty list eventually has
-// no records, unless it has a Note. If more than [MaxRemovedChunks] chunks were emptied, later changes remove
-// the rest.
+// Changes returns the changed records, which the caller must store atomically. One call removes at most
+// [MaxRemovedChunks] emptied chunks, and later changes remove the rest. Once they are gone, an empty list has
+// no records, unless it has a Note.
 func (c *List) Changes() []Record {
 	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))

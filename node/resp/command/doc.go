@@ -20,7 +20,7 @@
 //	},
 //
 //	func handleStrLen(c *command.Call) error {
-//		got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+//		got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 //		c.WriteInt(int64(len(got.Own.Data)))
 //		return err
 //	}

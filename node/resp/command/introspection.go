@@ -111,7 +111,8 @@ func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	if cmd.Flags&Admin != 0 {
 		list = append(list, "@admin", "@dangerous")
 	}
-	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // KEYS is slow, and the others delete all keys
+	// KEYS is slow, and FLUSHDB and FLUSHALL delete all keys
+	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") {
 		list = append(list, "@dangerous")
 	}
 	if cmd.Flags&Reads != 0 {

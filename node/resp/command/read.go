@@ -77,8 +77,8 @@ func holdsOnlyOtherTypes(value bool, items []kv.ItemKind, kind kv.ItemKind) bool
 	return !slices.Contains(items, kind) && (value || len(items) > 0)
 }
 
-// largeValueBytes is the size from which MGET reserves memory for all values before it fetches any large one.
-// That takes a second request for the key, which is cheap compared with transferring such a value.
+// largeValueBytes is the size from which MGET defers fetching a value until it has reserved memory for all
+// values. A deferred value takes a second request, which is cheap compared with transferring it.
 const largeValueBytes = 256 << 10
 
 // LargeValueError aborts a read that found a large value. It holds the value's size in bytes.

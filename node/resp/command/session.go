@@ -21,8 +21,8 @@ type Session interface {
 	// HasHomes reports whether commands can be forwarded to a key's home, the replica that orders its writes
 	// in a linearizable bucket. It is false for a command that has already been forwarded.
 	HasHomes() bool
-	// HasOldMember reports whether a cluster member still runs Starling 0.3. It is always false for a command
-	// that was forwarded to a replica to run atomically.
+	// HasOldMember reports whether a cluster member still runs Starling 0.3. Only the client's node checks
+	// this: in a command that was forwarded to a replica, the result is always false.
 	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
@@ -125,7 +125,8 @@ func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _
 
 // List implements [Store].
 func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
-	// Record a placeholder key. One replica orders all keys of such a bucket, so any name leads to it.
+	// A listing names no key, so record a placeholder. If all keys of the bucket form one atomic group, any
+	// name routes the script to the replica that orders their writes.
 	return coordinator.ListResult{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 

@@ -29,8 +29,8 @@ var errCommandTooLarge = &kv.Error{
 	Message: fmt.Sprintf("one command may change at most %d MiB, names included: split the change", coordinator.ObjectBytes>>20),
 }
 
-// ForwardIfLarge keeps a command atomic whose items do not fit into one ordinary write, by forwarding it to
-// the key's home (the replica that orders its writes). Each item takes argsPerItem arguments.
+// ForwardIfLarge forwards a command to the key's home (the replica that orders its writes) if its items do
+// not fit into one ordinary write, so that it stays atomic. Each item takes argsPerItem arguments.
 //
 // If done is false, the caller must apply the changes itself, in several writes if necessary. That happens if
 // the command is small, the bucket is not linearizable, or a member may still run Starling 0.3.
@@ -77,7 +77,7 @@ func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 }
 
 // overwriteKey sets or removes a key's value and removes all its collection items. It reports whether the key
-// existed. An exclusive (create-only) operation fails instead of removing items.
+// existed. If op is exclusive (create-only) and the key has items, it fails instead.
 func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
 	done, err := c.ApplyStep(key, coordinator.PreconditionNoItems, op)
@@ -89,7 +89,8 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 			return was, err
 		}
 	}
-	if !c.InProcedure && op.Verb == coordinator.VerbSet { // write the value first, so that the key never appears to be missing
+	// write the value before removing the items, so that the key never appears missing
+	if !c.InProcedure && op.Verb == coordinator.VerbSet {
 		if _, err = c.ApplyStep(key, coordinator.PreconditionAny, op); err == nil {
 			_, err = c.ClearItems(key)
 		}
@@ -110,7 +111,7 @@ func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
 	}
-	args := c.Args // with an expiry, forward the original SET, SETEX or PSETEX
+	args := c.Args // the client's own SET, SETEX or PSETEX; needed only if it sets an expiry
 	if op.Ends == 0 {
 		args = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
@@ -157,7 +158,7 @@ const ProcClear = "\x00clear"
 const ClearAgain = "more"
 
 // clearAtHome deletes all data of a key at its home, the replica that orders its writes. A long list or
-// stream appears empty after the first request, but removing its chunks takes several.
+// stream appears empty after the first request, but deleting all of its records takes several requests.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		reply, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))

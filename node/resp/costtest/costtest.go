@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// CheckLinear fails the test if the processor time of a step grows much faster than the size n of its input. It
-// compares one large input with the same amount of input in 64 small parts. A quadratic step needs up to 64 times as
-// long for the large input.
+// CheckLinear fails the test if the CPU time of a function in steps grows much faster than the size n of its
+// input. It compares one call on a large input with 64 calls on inputs of 1/64 the size. A quadratic function
+// needs up to 64 times as long for the large input.
 func CheckLinear(t *testing.T, steps map[string]func(n int)) {
 	t.Helper()
 	const small, factor, tolerated = 400, 64, 8

@@ -195,7 +195,7 @@ func handleBitPos(c *command.Call) error {
 			return nil
 		}
 	}
-	if bit == 0 && len(c.Args) < 5 && first < end { // with no upper bound, BITPOS treats the value as padded with zeros
+	if bit == 0 && len(c.Args) < 5 && first < end { // without an end argument, BITPOS treats the value as padded with zeros
 		c.WriteInt(end)
 		return nil
 	}
@@ -227,8 +227,8 @@ func handleBitOp(c *command.Call) error {
 	return replaceContents(c, c.Key(2), ops)
 }
 
-// combineBits computes the result of BITOP, for which shorter values are padded with zeros. It visits only the bytes that
-// the values have, so that many empty sources beside a long one cost nothing.
+// combineBits computes the result of BITOP, which treats shorter values as padded with zeros. It does not
+// visit that padding, so many empty sources beside a long one cost nothing.
 func combineBits(op string, values [][]byte) []byte {
 	shortest, longest := len(values[0]), 0
 	for _, value := range values {
@@ -396,7 +396,7 @@ func handleBitField(c *command.Call) error {
 
 // applyBitFieldOps writes the reply to the operations and returns the resulting value.
 func applyBitFieldOps(c *command.Call, ops []bitFieldOp, value []byte) []byte {
-	var written int64 // end of the last field that is written, in bits
+	var written int64 // bit offset just after the highest field that is written
 	for _, op := range ops {
 		if op.verb != "get" {
 			written = max(written, op.offset+int64(op.width))

@@ -57,7 +57,8 @@ func unescapeName(name string) string {
 }
 
 // withClientNames converts the items' stored (escaped or shortened) names back to the names that the client
-// gave. It copies the slice before changing it, because a write buffer may return the same slice again.
+// gave. It changes a copy of the slice, because a transaction's write buffer may return the original again
+// for a later read.
 func withClientNames(items []coordinator.Entry) []coordinator.Entry {
 	if !slices.ContainsFunc(items, func(i coordinator.Entry) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
 		return items
@@ -69,7 +70,8 @@ func withClientNames(items []coordinator.Entry) []coordinator.Entry {
 	return items
 }
 
-// readItems reads the named items and returns them in the order of names, including those that do not exist.
+// readItems reads the named items and returns one entry for each element of names, in the same order, even if
+// the item does not exist.
 func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Entry, error) {
 	found := make([]coordinator.Entry, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
@@ -185,8 +187,8 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 // maxSampleSize limits the size of a random sample with repetitions.
 const maxSampleSize = 1 << 20
 
-// sampleItems returns random items of the command's key, with n interpreted as in sampleSlice. It takes a
-// small sample of a large collection without listing the collection.
+// sampleItems returns random items of the command's key: up to n distinct ones, or -n that may repeat if n is
+// negative. It takes a small sample of a large collection without listing the collection.
 func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Entry, error) {
 	if n > -maxRemoteSample && n <= maxRemoteSample {
 		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
@@ -229,8 +231,8 @@ func writeSampleNames(c *command.Call, items []*coordinator.Entry) {
 	}
 }
 
-// maxRemoteSample is the largest random sample that the replicas pick. A larger one is drawn from a listing
-// of the whole collection.
+// maxRemoteSample is the largest number of random items that the replicas are asked to choose. For a larger
+// sample, this node lists the whole collection and chooses from that.
 const maxRemoteSample = 100
 
 // sampleAtReplicas has the replicas choose random items of a large collection, and then reads those items. It
@@ -319,8 +321,8 @@ func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 	return nil
 }
 
-// scanItems implements HSCAN, SSCAN and ZSCAN. The function show must write the given number of values for
-// each item.
+// scanItems implements HSCAN, SSCAN and ZSCAN. The function show writes one item to the reply, and the
+// argument values says how many reply elements that takes.
 func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Entry)) error {
 	s, err := parseScanOptions(c, 3)
 	if err != nil {

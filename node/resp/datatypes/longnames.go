@@ -50,8 +50,8 @@ func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bo
 }
 
 // inRedisOrder corrects a range of sorted set members for long names, which are stored shortened and may sort
-// differently. It returns the members that Redis would have at the same ranks, under their full names. The
-// flag skipped means that other members precede the range, and cut that others follow it.
+// differently. It returns the members that Redis would have at the same ranks, under their full names. Set
+// skipped if other members precede the range, and set cut if others follow it.
 func inRedisOrder(
 	c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool,
 ) ([]coordinator.ScoredMember, error) {
@@ -119,7 +119,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
-	// the limit may split names that share their first 2 KiB
+	// The limit may have cut off names with the same first 2 KiB as the last one.
 	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) {
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From

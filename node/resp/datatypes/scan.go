@@ -24,9 +24,9 @@ const (
 	// cursorBits is the width of a cursor. Some clients parse cursors as 64-bit floats, which hold 53 bits
 	// exactly.
 	cursorBits = 53
-	// minScanCount is the smallest page of a scan, whatever COUNT the client requests.
+	// minScanCount is the smallest page size of a scan, in names, whatever COUNT the client requests.
 	minScanCount = 100
-	// MaxScanCount is the largest page of a scan.
+	// MaxScanCount is the largest page size of a scan, in names.
 	MaxScanCount = coordinator.MaxList
 )
 
@@ -203,8 +203,8 @@ func canScanAtHome(c *command.Call, bucket string) bool {
 	return !c.InProcedure && kv.IsOneGroup(bucket) && !c.HasOldMember()
 }
 
-// fitsOnePage reports whether so few keys can match a pattern that listing them atomically, which blocks the
-// bucket, will not delay other clients for long.
+// fitsOnePage reports whether the keys that can match a pattern fit into one page of a listing. An atomic
+// listing blocks the bucket, and only a short one does not delay other clients for long.
 func fitsOnePage(c *command.Call, bucket string, pattern []byte) (bool, error) {
 	page, err := ListKeys(c, bucket, pattern, "", MaxScanCount)
 	return page.Next == "", err
@@ -283,9 +283,9 @@ func handleRandomKey(c *command.Call) error {
 	return nil
 }
 
-// EmptyBucket deletes all keys of a bucket. It does so atomically if the bucket allows atomic changes across
-// all keys and is small enough. If such a bucket is too large, it is deleted key by key, and a final atomic
-// flush catches keys that were renamed or moved meanwhile.
+// EmptyBucket deletes all keys of a bucket. It does so atomically if the bucket is small and allows atomic
+// changes across all keys. Otherwise it deletes key by key. In a bucket that allows it, a final atomic flush
+// then catches keys that were renamed or moved meanwhile.
 func EmptyBucket(c *command.Call, bucket string) error {
 	if !canScanAtHome(c, bucket) {
 		return DeleteAllKeys(c, bucket)
@@ -313,7 +313,7 @@ func EmptyBucket(c *command.Call, bucket string) error {
 func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		return false, err // do not fall back: this flush may still run later and delete newer keys
+		return false, err // do not fall back to deleting key by key: this flush may still run later
 	}
 	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }

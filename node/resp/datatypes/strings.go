@@ -278,8 +278,8 @@ func handleMGet(c *command.Call) error {
 		}
 		return err
 	}
-	// Defer large values only on a client's connection. A command that runs atomically at one replica loads
-	// whole values in any case.
+	// Postpone fetching large values only on a client's connection. A command that runs atomically at one
+	// replica loads whole values in any case.
 	err := c.Parallel(len(values), func(one *command.Call, i int) error {
 		return read(one, i, &command.Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
 	})
@@ -385,8 +385,8 @@ func handleSetRange(c *command.Call) error {
 	return err
 }
 
-// checkValueSize returns an error if adding bytes to a value of the given length would exceed the size limit.
-// Adding nothing is always allowed.
+// checkValueSize returns an error if appending added bytes to a value of length before would exceed the size
+// limit. Appending zero bytes is always allowed.
 func checkValueSize(c *command.Call, before int64, added int) error {
 	if added == 0 || before <= int64(c.Env.MaxValue-added) {
 		return nil

@@ -127,7 +127,7 @@ func parseScoreBound(arg []byte, inward float64) (float64, error) {
 	switch {
 	case excluded:
 		f = math.Nextafter(storedScore(f), inward)
-	case f == inward: // a minimum of +inf or maximum of -inf must match infinite scores, stored as finite
+	case f == inward: // infinite scores are stored as finite numbers, which this infinite bound must match
 		f = storedScore(f)
 	}
 	return f, nil
@@ -150,8 +150,8 @@ func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err erro
 }
 
 // parseNameBound parses one bound of a lexicographic range. It returns the name in its stored form, and the
-// bound's first byte, such as '[' or '('. If that byte equals the argument after, it returns the name's
-// immediate successor instead.
+// bound's first byte, such as '[' or '('. If that byte equals the parameter named after, the returned name is
+// the next one in byte order.
 func parseNameBound(arg []byte, after byte) (name string, kind byte, err error) {
 	switch {
 	case len(arg) == 1 && (arg[0] == '-' || arg[0] == '+'):
@@ -258,8 +258,8 @@ func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.ScoredMe
 	return found, nil
 }
 
-// selectByRank returns the members in a range of ranks. If both ranks are negative, it reads from the other
-// end, which avoids counting the members.
+// selectByRank returns the members in a range of ranks. If both ranks are negative, it reads backwards from
+// the last member, which avoids counting the members.
 func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.ScoredMember, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
@@ -285,7 +285,7 @@ func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	case first >= 0:
 		return selectByScore(c, key, q, first, last-first+1)
 	}
-	q.Reverse = !q.Reverse // both ranks are negative, so they count from the other end
+	q.Reverse = !q.Reverse // both ranks are negative, so they count backwards from the last member
 	found, err := selectByScore(c, key, q, -last-1, last-first+1)
 	slices.Reverse(found)
 	return found, err

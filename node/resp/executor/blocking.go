@@ -26,7 +26,7 @@ const ProcWait = "\x00wait"
 type Claim struct {
 	waitqueue.Ticket
 
-	Since kv.HLC // when the client began to wait, by the clock of the node that first queued it; 0 before that
+	Since kv.HLC // when the client began to wait, by the clock of the node that first queued it; 0 until queued
 }
 
 // Encode returns the claim's wire format.
@@ -116,7 +116,7 @@ type attemptResult struct {
 func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before int, waited bool) (o attemptResult, err error) {
 	if before > 0 || waited {
 		available, err := e.countItems(ctx, at)
-		if err != nil || available <= before && (available > 0 || waited) { // countItems returns 0 for a key of another type
+		if err != nil || available <= before && (available > 0 || waited) { // a key of another type counts as empty here
 			return attemptResult{mustWait: true, itemsLeft: available > 0}, err
 		}
 	}
@@ -182,7 +182,7 @@ type WaitQueues struct {
 // Stored wakes the clients that a changed record may unblock. The node calls it for every record that it
 // stores.
 func (l *WaitQueues) Stored(key kv.Key, r kv.Record) {
-	// Ignore deletions, except in a stream: deleting it unblocks its consumers.
+	// Ignore deleted items, except those of a stream, whose deletion unblocks its consumers.
 	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) {
 		return
 	}
@@ -210,8 +210,8 @@ func listLength(head kv.Record) int {
 }
 
 // Heartbeat handles a heartbeat from a node whose clients are queued here. It removes the tickets (queue
-// entries) that the node has abandoned, and reports whether the node's other tickets are still queued. visit
-// is the number that the node received when they were queued; it changes if they are dropped.
+// entries) listed in gone, and reports whether the node's other tickets are still queued. visit is the
+// generation number that the node received with its tickets; it becomes outdated if they are dropped.
 func (l *WaitQueues) Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
 	l.updateAndWake(func(all *waitqueue.Queues) {
 		for _, number := range gone {

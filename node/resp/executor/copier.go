@@ -28,9 +28,9 @@ type Procedures interface {
 // orders the key's writes.
 type Copier struct{ Procedures }
 
-// Copy makes the destination key equal to the source key, and reports whether it changed anything. If the
-// flag missing is set, Copy leaves an existing destination unchanged. The source is read at a single point in
-// time, and the destination changes atomically if the difference fits into one write.
+// Copy makes the destination key equal to the source key, and reports whether it changed anything. If missing
+// is true, Copy leaves an existing destination unchanged. The source is read at a single point in time, and
+// the destination changes atomically if the difference fits into one write.
 func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	wanted, err := c.readConsistent(ctx, from)
 	if err != nil {
@@ -50,8 +50,8 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		ops = ops[n:]
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-			// This is the last write, so set the expiry. A value above MaxMutationBytes must be the only
-			// operation of its write, so skip this if such a value has no expiry.
+			// In the last write, set the expiry instead of the marker. Omit an expiry of 0 (never) if the
+			// value exceeds MaxMutationBytes, because such a value must be the only operation of its write.
 		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
@@ -221,8 +221,8 @@ func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args 
 
 // The following functions serve a [Copier]'s requests at the key's home, the replica that orders its writes.
 
-// maxReadBytes is the size at which a key's contents continue in another reply. A message between nodes has
-// room for this much plus one value of the maximum size.
+// maxReadBytes is the approximate limit on the contents of a key in one reply; the rest follows in further
+// replies. A message between nodes has room for this much plus one value of the maximum size.
 const maxReadBytes = 8 << 20
 
 // runRead returns a digest of a key's state, followed by the next part of its contents. A caller that reads
@@ -271,8 +271,9 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 	return wire.AppendBool(nil, true), err
 }
 
-// missingItemOps filters ops down to those on the key's value and on items that do not exist yet. It returns
-// none unless the key is marked as partly copied, or the key is missing and the flag first is set.
+// missingItemOps returns those ops that apply to the key's value or to items that do not exist yet. It does
+// so only if the key is marked as partly copied, or if first is true and the key is missing. Otherwise it
+// returns none.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {

@@ -9,10 +9,10 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// The node that runs a script (its keys' home) also sends the script's pub/sub messages, because only it
-// knows the order in which scripts ran. The reply that it stores for retries contains the messages too. If a
-// retry returns that stored reply, the home may have crashed before sending them. The client's node therefore
-// sends them again, and each node drops batches that it has already delivered.
+// The node that runs a script also sends the script's pub/sub messages, because only it knows the order in
+// which scripts ran. It stores the messages with the script's reply, which is kept to answer retries. A
+// client's node that gets such a stored reply sends the messages again, because the first sender may have
+// crashed. Each node drops batches that it has already delivered.
 
 // Batch holds the pub/sub messages of one script or transaction.
 type Batch struct {

@@ -13,7 +13,7 @@ type Procedure struct {
 	RESP3 bool // the client expects replies in RESP3
 	Args  [][]byte
 
-	restored bool // it arrived with SHAs in place of script sources, which were restored from the cache
+	restored bool // the request had SHAs in place of script sources, and the sources were found in the cache
 }
 
 // Encode returns the procedure's wire format.
@@ -80,7 +80,7 @@ func (d result) encode(acked int) []byte {
 	return append(reply, byte(acked)|hasMessages)
 }
 
-// hasMessages is a flag in the last byte of an encoded result. If it is set, the byte is preceded by the
+// hasMessages is a flag in the last byte of an encoded result. If it is set, that byte is preceded by pub/sub
 // messages and their length.
 const hasMessages = 0x80
 

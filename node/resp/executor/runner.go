@@ -72,7 +72,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 }
 
 // runNext runs one procedure (a command, script or transaction) of a batch, and reports whether it fits into
-// the same commit as the earlier ones. The first procedure always fits.
+// the same commit as the earlier ones. If not, its changes are rolled back. The first procedure always fits.
 func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits bool, err error) {
 	if !first && e.needsStoredState(p) {
 		return false, nil
@@ -82,11 +82,11 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if first && err != nil {
 		return false, err
 	}
-	// e.changed means that a series of pipelined commands has kept changes, which Rollback cannot revert.
-	// Such a series has already checked that it fits into the commit.
+	// If e.changed is set, p was a series of pipelined commands and has set a savepoint, so Rollback cannot
+	// revert it. The series has already checked that it fits into the commit.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Rollback()
-		return fits, nil // it runs again first in the next batch, which reports any error
+		return fits, nil // p runs again at the start of the next batch, which reports any error
 	}
 	if failed { // a failed command or script stores and publishes nothing
 		e.buffer.Rollback()
@@ -129,8 +129,8 @@ func (e *execution) hasRoom() bool {
 	return ops <= maxBatchOps && size <= coordinator.MaxMutationBytes/2
 }
 
-// needsStoredState reports whether p must wait for the next commit. That is the case if p reads the stored
-// state of keys for WATCH while earlier commands in the batch have uncommitted changes.
+// needsStoredState reports whether p must wait for the next commit. WATCH compares the committed state of
+// keys, so a request that uses it must wait if earlier commands in the batch have uncommitted changes.
 func (e *execution) needsStoredState(p Procedure) bool {
 	name := string(p.Args[0])
 	ops, _ := e.buffer.Pending()
@@ -178,7 +178,7 @@ type execution struct {
 // be discarded.
 func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	switch string(p.Args[0]) {
-	case procBySHA: // still has SHAs in place of sources, because a script is not in the cache
+	case procBySHA: // the script sources could not be restored from their SHAs: one is not in the cache
 		return []byte{scriptsMissing}, true, nil
 	case ProcWatch:
 		reply, err = e.keyStates(ctx, p.Args[1:])

@@ -18,8 +18,8 @@ const (
 	// procBySHA names a request whose script sources were cut out. Its arguments alternate between the
 	// remaining pieces of the encoded request and the SHAs of the removed sources.
 	procBySHA = "\x00sha"
-	// MinShortenedSource is the length from which omitting a script's source is worth the risk of a second
-	// round trip.
+	// MinShortenedSource is the minimum length, in bytes, of a script source that is replaced by its SHA. For
+	// a shorter one, the saving is not worth the risk of a second round trip.
 	MinShortenedSource = 512
 	// MaxShortenedScripts limits the number of different scripts whose sources are replaced by SHAs in one
 	// request.

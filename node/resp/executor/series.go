@@ -88,7 +88,7 @@ func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before in
 	if reply, failed, err = e.runCommand(ctx, p); failed || err != nil {
 		return nil, true, err
 	}
-	// Stop the series if its replies grow too long. They could not be stored to answer a retry after a
+	// Stop the series if its replies grow too long. Long replies cannot be stored to answer a retry after a
 	// failover, and the client's node has reserved no memory for them.
 	if before+len(reply) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
 		return nil, true, nil

@@ -27,8 +27,8 @@ func (s *procedureSession) HasOldMember() bool { return false }
 
 func (s *procedureSession) Store() command.Store { return s.exec.buffer }
 
-// Options returns the zero value, because the quorum options of the forwarded request apply to its whole
-// commit, not to single commands.
+// Options returns the zero value. Quorum options are set once for the commit of the whole forwarded request,
+// so its individual commands have none.
 func (s *procedureSession) Options() coordinator.Options { return coordinator.Options{} }
 
 func (s *procedureSession) Reserve(n int) error {

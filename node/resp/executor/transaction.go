@@ -52,7 +52,8 @@ func (e *execution) runTransaction(ctx context.Context, args [][]byte) (reply []
 	if err != nil {
 		return nil, false, err
 	}
-	// Compare the watched keys after the last command, because a key may have expired since the first.
+	// Compare the watched keys after running the commands rather than before, because a key may expire while
+	// they run.
 	if now, err := e.keyStates(ctx, was.Args[1:]); err != nil || !bytes.Equal(now, was.Args[0]) {
 		return wire.AppendBool(nil, false), true, err
 	}

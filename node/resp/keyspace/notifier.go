@@ -72,7 +72,7 @@ type databaseWatch struct {
 // expiryFilter reports each expiry only once. A watch may repeat an event, for example after a node restarts,
 // but Redis clients use the "expired" event as a timer.
 type expiryFilter struct {
-	start int64 // time of the first subscription; earlier expiries are not reported
+	start int64 // when the first client subscribed; keys that expired earlier are not reported
 	// reported holds the hashes of the expiries (key and time) already reported, in two generations. The
 	// older one is dropped when the newer one is full.
 	reported [2]map[uint64]struct{}
@@ -192,7 +192,7 @@ func (r *databaseWatch) run() {
 func (r *databaseWatch) publishEvents(events []*watching.Event) error {
 	channels := channelPrefixes(r.db)
 	for _, e := range events {
-		if e.Reset { // the watch lost its position and would now report every key, changed or not
+		if e.Reset { // the watch lost its place in the change feed and would now report unchanged keys too
 			return errWatchAgain
 		}
 		if e.ExpiredAt != 0 && !r.expired.shouldReport(e.Key, e.ExpiredAt) {

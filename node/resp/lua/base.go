@@ -106,8 +106,8 @@ func luaXpcall(r *execution, ls *glua.LState) int {
 	return r.callProtected(ls, 0, handler)
 }
 
-// The instructions and bytes that a script is charged for each error that it catches. Errors are expensive
-// because the interpreter builds a stack trace for each.
+// These constants are the instructions and bytes that a script is charged for each error that it catches.
+// Errors are expensive because the interpreter builds a stack trace for each.
 const (
 	errorSteps = 1000
 	errorBytes = 8 << 10
@@ -241,7 +241,7 @@ func rawEqual(_ *execution, ls *glua.LState) int {
 func getMetatable(_ *execution, ls *glua.LState) int {
 	v := ls.Get(1)
 	if _, is := v.(*glua.LTable); !is {
-		ls.Push(glua.LNil) // the metatables of other types are shared, so scripts must not reach them
+		ls.Push(glua.LNil) // only a table's metatable is exposed; those of other types are shared
 		return 1
 	}
 	if substitute := ls.GetMetaField(v, "__metatable"); substitute != glua.LNil {

@@ -18,8 +18,8 @@ type jsonSettings struct {
 	decodeInvalid            bool // whether to decode numbers that are not valid JSON, such as 0x10
 	encodeInvalid            string
 
-	// An array is sparse if its highest index exceeds both the field safe and the field ratio times the
-	// number of values. A sparse array is encoded as an object if convert is set, and is an error otherwise.
+	// An array is sparse if its highest index exceeds both safe and ratio*(number of values). A sparse array
+	// is encoded as an object if convert is set, and is an error otherwise.
 	convert     bool
 	ratio, safe int
 }

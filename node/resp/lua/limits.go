@@ -58,7 +58,7 @@ type budget struct {
 	// long string can take milliseconds.
 	timedOut atomic.Bool
 	timer    *time.Timer   // sets timedOut
-	deadline time.Time     // when the time limit expires; each Redis command extends it
+	deadline time.Time     // when the time limit expires; each Redis command moves it later
 	done     chan struct{} // returned by Done: nil while the script may run, closed once it must stop
 	err      error         // the reason why the script was stopped
 
@@ -90,8 +90,8 @@ func (b *budget) Done() <-chan struct{} {
 // Err implements [context.Context].
 func (b *budget) Err() error { return b.err }
 
-// checkLimits aborts the script if it is out of instructions or time, or if its request was canceled. If
-// commands have extended the deadline, checkLimits restarts the timer instead.
+// checkLimits aborts the script if it is out of instructions or time, or if its request was canceled. If the
+// timer has fired but Redis commands have since extended the deadline, checkLimits restarts the timer.
 func (b *budget) checkLimits() {
 	switch {
 	case b.err != nil:

@@ -195,7 +195,7 @@ func readFloat(s string) (f float64, n int) {
 }
 
 // skipExponent returns the index after the exponent that starts at s[at] with the given letter. If no
-// exponent starts there, it returns the index unchanged.
+// exponent starts there, it returns at.
 func skipExponent(s string, at int, letter byte) int {
 	if at == len(s) || s[at]|0x20 != letter {
 		return at

@@ -75,8 +75,8 @@ func (r *execution) packTable(ls *glua.LState, b []byte, t *glua.LTable, level i
 }
 
 // headerCodes lists the first bytes that MessagePack uses for one type of value. A length below fixLimit is
-// stored in the first byte itself, combined with the bits in the field fix. Longer lengths follow the first
-// byte in one, two or four bytes.
+// stored in the first byte itself, ORed with fix. Longer lengths follow the first byte in one, two or four
+// bytes.
 type headerCodes struct {
 	fix            byte
 	fixLimit       int

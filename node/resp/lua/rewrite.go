@@ -186,8 +186,8 @@ func (g *rewriter) rewriteExpr(e ast.Expr) ast.Expr {
 	case *ast.TableExpr:
 		return g.rewriteTable(e)
 	case *ast.Comma3Expr:
-		// At the top level, replace "..." with nil. It holds the injected guard functions, which the script
-		// must not see.
+		// At the script's top level, "..." would yield the injected guard functions, which the script must
+		// not see. Replace it with nil.
 		if g.functionDepth == 0 {
 			return withPosition(&ast.NilExpr{}, e)
 		}

@@ -30,7 +30,8 @@ type structField struct {
 	padding int // number of padding bytes before the value
 }
 
-// These constants are the sizes, in bytes, and the string option letters of the struct library's format.
+// These constants define the struct library's integer sizes and default alignment limit, in bytes, and the
+// format letters for strings.
 const (
 	sizeOfInt       = 4
 	maxIntSize      = 32

@@ -2,9 +2,9 @@ package proto
 
 import "bytes"
 
-// These constants limit a glob pattern, to bound the time of a match. That time is proportional to the
-// pattern's length, plus the name's length times that of the longest inner part with special characters. An
-// inner part lies between two stars.
+// These constants limit the length of a glob pattern and of its inner parts, which lie between two stars.
+// They bound the time of a match, which is O(len(pattern) + len(name)*k), where k is the length of the
+// longest inner part that has special characters.
 const (
 	maxPattern      = 16 << 10
 	maxInnerPattern = 256

@@ -141,7 +141,8 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 // rejectf records why the current command is rejected. The parser then skips the rest of the command.
 func (p *Parser) rejectf(format string, args ...any) {
 	if p.Rejection == nil {
-		p.Rejection, p.Spans = Errorf(format, args...), p.Spans[:0] // drop the spans, or Shift would adjust them after every read
+		// forget the argument positions, which Shift would needlessly keep updating
+		p.Rejection, p.Spans = Errorf(format, args...), p.Spans[:0]
 	}
 }
 

@@ -27,8 +27,8 @@ const (
 	// maxConsumerBytes limits the encoded list of a consumer group's members, so that the group's record
 	// always has room to store an acknowledgement.
 	maxConsumerBytes = 128 << 10
-	// unknownCount replaces a consumer group's entries-read counter when deletions in the stream make it
-	// impossible to compute.
+	// unknownCount is the value of a consumer group's entries-read counter when deletions in the stream make
+	// the count impossible to compute.
 	unknownCount = -1
 )
 
@@ -92,7 +92,7 @@ func (s *stream) openGroup(name string) (*consumerGroup, error) {
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
 	got, err := s.call.Read(coordinator.Query{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
-	if err != nil || !got.Items[0].Exists { // may be missing: a multi-step DEL removes consumer groups first
+	if err != nil || !got.Items[0].Exists { // the group may be missing: a DEL that takes several commits removes groups first
 		return nil, err
 	}
 	g, err := s.newGroup(name, got.Items[0].Data)
@@ -148,7 +148,7 @@ func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
 			return member
 		}
 	}
-	return new(consumer) // a dummy for a damaged record, so that the entry can still be acknowledged
+	return new(consumer) // the record is damaged; return a dummy, so that the entry can still be acknowledged
 }
 
 // reserveConsumerNames reserves memory for a reply that names the consumer of each entry. One long name may
@@ -328,8 +328,8 @@ func (s *stream) firstID() (streamID, error) {
 	return entryID(entry), err
 }
 
-// countUpTo returns the number of entries that were ever added up to id. Like Redis, it returns unknownCount
-// if that does not follow from the stream's metadata.
+// countUpTo returns how many entries with an ID up to id were ever added, including deleted ones. Like Redis,
+// it returns unknownCount if the stream's metadata does not determine that number.
 func (s *stream) countUpTo(id, first streamID) int64 {
 	trimmed := int64(s.added) - int64(s.Len())
 	switch {

@@ -361,7 +361,7 @@ type claimRequest struct {
 
 	minIdle      int64 // minimum time since the last delivery, in milliseconds
 	deliveryTime int64 // delivery time to store in claimed entries
-	deliveries   int64 // delivery count to store; if negative, the existing count continues
+	deliveries   int64 // delivery count to store; if negative, it is derived from the entry's current count
 	force        bool  // also claim entries that are not pending
 	justID       bool
 

@@ -135,7 +135,8 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 	}
 }
 
-// These constants limit a push that is sent to a node on Starling 0.3, which cannot store more atomically.
+// These constants limit the size of a push that is sent to a node on Starling 0.3, which cannot store a
+// larger one atomically.
 const (
 	maxPushElements = 30_000
 	maxPushBytes    = coordinator.MaxMutationBytes * 3 / 4
@@ -289,7 +290,7 @@ func handleLRem(c *command.Call) error {
 	if n < 0 {
 		from, n = chunklist.Back, -n
 	}
-	if n <= 0 { // remove all matches for 0, and for math.MinInt64, which negation leaves negative
+	if n <= 0 { // a count of 0 removes all matches; so does math.MinInt64, which stays negative when negated
 		n = math.MaxInt64
 	}
 	removed, err := l.Remove(from, c.Args[3], int(n))

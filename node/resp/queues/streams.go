@@ -143,7 +143,7 @@ func (s *stream) readRange(first, last streamID, to chunklist.End, limit int64) 
 	}
 	begin := first
 	if to == chunklist.Front {
-		begin, _ = last.next() // overflows at maxStreamID, but begin is then not used
+		begin, _ = last.next() // overflows if last is maxStreamID, but begin is not used in that case
 	}
 	at := s.PastEnd()
 	if to == chunklist.Back || last != maxStreamID {

@@ -224,7 +224,7 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
-// A database whose bucket was created by Starling 0.3 keeps that bucket, and therefore the same rule for
+// A database whose bucket was created by Starling 0.3 keeps that bucket, and with it that release's rule for
 // which keys can change together atomically.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)

@@ -86,7 +86,7 @@ func runAll(t *testing.T, commands []byte) (failure string) {
 	defer sending.Wait()
 	sending.Go(func() { _, _ = c.Write(append(commands, encode("QUIT")...)) })
 	for lineStart := true; ; {
-		line, err := c.in.ReadSlice('\n') // does not allocate; allocations here would count as the node's
+		line, err := c.in.ReadSlice('\n') // ReadSlice does not allocate; an allocation here would be counted as the node's
 		if lineStart && failure == "" && bytes.HasPrefix(line, []byte("-")) {
 			failure = string(line)
 		}
@@ -249,8 +249,8 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// A blocking read of streams with different hash tags returns only as many streams as fit into the reply. A
-// read of streams with the same hash tag is atomic, so it is rejected instead.
+// A blocking XREAD whose reply would exceed the memory limit returns only the streams that fit, if their hash
+// tags differ. If all have the same hash tag, the read is atomic, so it is rejected instead.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	skipIfShort(t)
 	c, key := connect(t), uniqueTag()

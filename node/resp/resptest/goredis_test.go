@@ -105,7 +105,6 @@ func describeCommand(c redis.Cmder) string {
 }
 
 // redisClient is a go-redis client or pipeline.
-
 type redisClient interface {
 	redis.Cmdable
 	Do(ctx context.Context, args ...any) *redis.Cmd

@@ -46,8 +46,8 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// skipIfShort skips a test that writes 1,000 items at a time if -short is set. Short runs use the race
-// detector, under which such a write is so slow that the node rejects commands as overloaded.
+// skipIfShort skips the test if -short is set. Tests that write 1,000 items at a time call it, because short
+// runs use the race detector, which slows such a write so much that the node rejects commands as overloaded.
 func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {

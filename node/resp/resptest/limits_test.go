@@ -137,8 +137,8 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 	})
 }
 
-// numberedCommand returns a command with n items. Each item is its own index, repeated the given number of
-// times.
+// numberedCommand returns a command with n items. The arguments for item i are the number i, repeated the
+// given number of times.
 func numberedCommand(command, key string, n, times int) []string {
 	args := append(make([]string, 0, 2+n*times), command, key)
 	for i := range n {

@@ -39,7 +39,7 @@ func TestTransactions(t *testing.T) {
 		{"MULTI", "OK", ""},
 		{"WATCH KEY", "ERR WATCH inside MULTI is not allowed", ""},
 		{"INCR KEY", "QUEUED", ""},
-		{"PING", "QUEUED", ""}, // uses no key, but its reply keeps its position
+		{"PING", "QUEUED", ""}, // PING uses no key, but its reply must keep its place in the result of EXEC
 		{"HGET KEY x", "QUEUED", ""},
 		{"PFCOUNT KEY", "QUEUED", ""},
 		{`EVAL "return redis.call('incr', ARGV[1])" 1 KEY "KEY"`, "QUEUED", ""},
@@ -123,7 +123,7 @@ func TestWatch(t *testing.T) {
 	})
 }
 
-// Any change to a watched key aborts the transaction, and a command that changes nothing does not.
+// A change to a watched key aborts the transaction, even if a second change undoes it.
 func TestWatchNoticesChangesThatCancelOut(t *testing.T) {
 	for _, db := range []string{"0", "8"} {
 		c, other := connect(t), connect(t)
@@ -146,7 +146,8 @@ func TestWatchNoticesChangesThatCancelOut(t *testing.T) {
 			other.doLine(withKey("DEL KEY"))
 			other.doLine(withKey(s.before))
 			c.doLine(withKey("WATCH KEY"))
-			// a transaction stores both changes in one commit, as a pipeline may
+			// Use a transaction, so that the change and its undo are stored in one commit, as can also happen
+			// in a pipeline.
 			for _, line := range []string{"MULTI", s.do, s.undo, "EXEC"} {
 				other.doLine(withKey(line))
 			}
@@ -192,8 +193,8 @@ func TestWatchNoticesChanges(t *testing.T) {
 	}
 }
 
-// A transaction that is too large for one atomic write runs command by command. After WATCH, it is rejected
-// instead.
+// A transaction that is too large for one atomic write runs command by command. If it follows a WATCH, it is
+// rejected instead.
 func TestLongTransaction(t *testing.T) {
 	skipIfShort(t)
 	c := connect(t)

@@ -26,14 +26,14 @@ type Ticket struct {
 type Wakeup struct {
 	Ticket
 
-	Seq uint32 // counts this client's wakeups in the queue, starting at 1
+	Seq uint32 // sequence number among the wakeups sent for this ticket; the first is 1
 }
 
 // Queues holds the wait queues for the keys that one node serves. The zero value is ready to use. It is not
 // safe for concurrent use.
 type Queues struct {
 	byKey       map[kv.Key]*queue
-	groupQueues map[kv.Key][]*queue // the queues of consumer groups, by their stream's key without the item name
+	groupQueues map[kv.Key][]*queue // the wait queues of a stream's consumer groups, indexed by the stream's key
 	waiters     map[Ticket]*waiter
 	visits      map[kv.NodeID]*visit
 	wakeups     []Wakeup
@@ -50,7 +50,7 @@ type queue struct {
 	key       kv.Key
 	waiters   []*waiter
 	woken     int
-	available int // upper estimate of the items for which no client has been woken yet
+	available int // upper bound on the number of stored items for which no client has been woken yet
 }
 
 type waiter struct {
@@ -81,9 +81,9 @@ func (p *waiter) compare(o *waiter) int {
 }
 
 // BeginAttempt records that a blocked client is about to try its command. It returns the number of clients
-// ahead in the queue, which have priority for the available items, or 0 if this client was woken. A new
-// ticket is queued in the order of its arrival time, the argument since. ok is false if the queues are full.
-// The argument now must increase with every call.
+// ahead in the queue, which have priority for the available items, or 0 if this client was woken. Queues are
+// ordered by since, the time at which a client began to wait. ok is false if the queues are full. The
+// argument now must increase with every call.
 func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (ahead int, ok bool) {
 	p := l.waiters[t]
 	if p == nil {
@@ -144,8 +144,8 @@ func (l *Queues) Wait(t Ticket, itemsLeft bool) {
 	l.wakeNext(p.queue)
 }
 
-// Complete removes a client that got an item from its wait queue. itemsLeft reports that more items are
-// available.
+// Complete removes a client from its wait queue after the client has received an item. itemsLeft reports that
+// more items are available.
 func (l *Queues) Complete(t Ticket, itemsLeft bool) {
 	if p := l.waiters[t]; p != nil {
 		l.removeWaiter(p)
@@ -155,7 +155,7 @@ func (l *Queues) Complete(t Ticket, itemsLeft bool) {
 }
 
 // Leave removes a client that got nothing from its wait queue. If the client was woken for an item, the next
-// one is woken instead.
+// client in the queue is woken instead.
 func (l *Queues) Leave(t Ticket) {
 	if p := l.waiters[t]; p != nil {
 		l.removeUnserved(p)
@@ -170,8 +170,8 @@ func (l *Queues) removeUnserved(p *waiter) {
 	}
 }
 
-// AckWakeup records that a blocked client's node has replied to a wakeup. If the client has made no attempt
-// since, it is waiting elsewhere or not at all, so it is removed from the queue.
+// AckWakeup records that a blocked client's node has replied to a wakeup. If the client has not retried its
+// command since that wakeup, it has stopped waiting in this queue, and is removed.
 func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.waiters[c.Ticket]; p != nil && p.state == stateWoken && p.wakeSeq == c.Seq {
 		l.Leave(c.Ticket)
