@@ -107,8 +107,8 @@ func TestChart(t *testing.T) {
 	}
 }
 
-// The chart's settings must override its defaults, even if they are false, and no environment variable may
-// override them in turn.
+// A setting given in the chart's values must override the default, even if its value is false. No environment
+// variable may override that setting.
 func TestChartSettingsTakeEffect(t *testing.T) {
 	o := render(t, "--set=settings.rejoin-empty=false,settings.zone=east,settings.shutdown-delay=0s",
 		"--set=settings.listen=0.0.0.0:7000,settings.gossip=0.0.0.0:7001,settings.allowed-hosts={kv.example.org}")

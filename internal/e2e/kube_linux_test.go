@@ -78,7 +78,7 @@ type kube struct {
 	t       *testing.T
 	dir     string
 	zones   []string // pod i runs in zones[i % len(zones)]
-	created int      // number of pods created so far; each new pod gets a new address
+	created int      // number of pods created so far, from which each new pod's IP address is derived
 
 	mu   sync.Mutex
 	pods []*pod // the pods of the StatefulSet, indexed by ordinal

@@ -221,7 +221,7 @@ func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
 	k := install(t, renderRelease(t), "")
 	a := newApp(k)
 	k.must(a.forKeys(t.Context(), keys, a.put))
-	// A quorum write may be on only two disks, but disks are wiped one at a time, so one copy always
+	// A write may be stored on only two disks, but disks are wiped one at a time, so one copy always
 	// survives.
 	for i, p := range slices.Backward(k.pods) {
 		k.kill(p)

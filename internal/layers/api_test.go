@@ -86,7 +86,7 @@ func listNodeAPI(node *types.Scope) (lines []string) {
 			}
 		}
 	}
-	// Core is not a method, and so not public API
+	// Node.Core is left out of the public API, which includes only the methods of Node
 	return slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, "node.Node.Core ") })
 }
 

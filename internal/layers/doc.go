@@ -1,4 +1,4 @@
-// Package layers has only tests. They check the project's rules that the compiler does not: which package may import
-// which, what a pure package must not do, how large packages and files may be, and that the public Go API of release 0.3
-// is intact. A new package needs an entry in the table in rules_test.go.
+// Package layers has only tests. They check the project's rules that the compiler does not: which package may
+// import which, which packages must do no I/O, how large packages and files may be, and that the public Go
+// API of release 0.3 is intact. A new package needs an entry in the table in rules_test.go.
 package layers

@@ -16,7 +16,7 @@ func (s size) fits(limit size) bool { return s.files <= limit.files && s.lines <
 
 // sizeLimit returns how large a package may be.
 func sizeLimit(folder string) size {
-	if folder == "node/storage" { // larger, because its index, Merkle trees and journal are committed together
+	if folder == "node/storage" { // a higher limit, because its index, Merkle trees and journal are committed together
 		return size{files: 25, lines: 6000}
 	}
 	if folder == "cmd/starling" { // must stay tiny: the commands are implemented in internal/cli
@@ -54,8 +54,8 @@ func measure(t *testing.T, folder string) (s size) {
 	return s
 }
 
-// The root shows only the public packages and the main parts of the design. Everything else belongs under internal, or
-// under the package that uses it.
+// The repository's root may contain only the public packages and the main components. Any other package
+// belongs under internal, or under the package that uses it.
 func TestRootFolders(t *testing.T) {
 	allowed := strings.Fields(`antientropy bench chaos client cmd coordinator deploy docs
 		hints internal kv merkle node readrepair ring vclock`)

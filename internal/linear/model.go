@@ -30,7 +30,8 @@ type objectState struct {
 	applied [maxOperations / 64]uint64
 }
 
-// maxOperations is the maximum length of one object's history. Each expiry counts as an operation.
+// maxOperations is the maximum number of operations in the history of one tested object. Each expiry of a TTL
+// counts as an operation.
 const maxOperations = 512
 
 func (s *objectState) hasApplied(position int) bool {
@@ -47,8 +48,8 @@ type Command struct {
 	// normalize converts a real reply to the form that apply returns. If it is nil, the elements are joined by spaces.
 	normalize func(elements []string) string
 	Access    Access
-	// ttl is the TTL that the command may set on its key. When it does so, it stores ttlID in
-	// [objectState.ttl].
+	// ttl is the TTL that the command may set on its key. If it does, it also stores ttlID in
+	// [objectState.ttl], to record which command set that TTL.
 	ttl   time.Duration
 	ttlID int
 }
@@ -189,7 +190,8 @@ func expiryStep(set modelStep) modelStep {
 	return modelStep{Operation: expiry, position: set.position + 1, requires: set.position}
 }
 
-// execute returns the state after the step, and whether the step is possible and explains the reply.
+// execute applies the operation to the model state s and returns the new state. It also reports whether the
+// operation is possible in s and would give the reply that the client saw.
 func (m *modelStep) execute(s objectState) (objectState, bool) {
 	if m.requires >= 0 && !s.hasApplied(m.requires) {
 		return s, false
@@ -214,8 +216,9 @@ const (
 func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
 
 // weakReadDepths lists limits on the number of unacknowledged writes that one read marked [Operation.Weak]
-// may show. The check tries the limits in turn. A backup is such a read: it overlaps dozens of writes but
-// rarely shows one that is later lost, so starting without a limit would waste the search budget.
+// may show. The check tries the limits from lowest to highest, because starting without a limit would waste
+// the search budget. For example, a backup counts as such a read: it overlaps dozens of writes, but rarely
+// shows one that is later lost.
 var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
 
 // checkUntil checks the part of a history up to the time until.
@@ -290,8 +293,8 @@ func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int,
 	return false
 }
 
-// FirstViolation returns the operation whose reply first makes the history fail [Check]. The whole history
-// must not be [Legal].
+// FirstViolation returns the earliest operation whose reply makes the history fail [Check]. Call it only if
+// Check did not return [Legal] for the whole history.
 func FirstViolation(history []*Operation, budget int) *Operation {
 	replied := slices.DeleteFunc(slices.Clone(history), func(o *Operation) bool { return o.Outcome != OK })
 	if len(replied) == 0 {

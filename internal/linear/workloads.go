@@ -335,8 +335,8 @@ type Stream struct {
 	delivered [][2]string
 }
 
-// These are the indexes in [objectState.slots] at which the model keeps a stream's state. Each entry is a
-// list of jobs, newest first.
+// These are the indexes in [objectState.slots] at which the model keeps a stream's state. Each of those slots
+// holds a list of jobs, newest first.
 const (
 	allJobs = iota
 	undeliveredJobs

@@ -26,14 +26,14 @@ type Tx interface {
 	HintTargets() []kv.NodeID
 	// ReapNumber returns the number of the partition's latest known round of tombstone garbage collection.
 	ReapNumber(partition uint16) (uint64, error)
-	// Raise increases the partition's reap number, which identifies its latest round of tombstone garbage
-	// collection.
+	// Raise sets the number of the partition's latest garbage collection round to the given, higher value.
 	Raise(partition uint16, to uint64)
 	// HasItems reports whether the node stores any copy of a collection item (such as a set member or hash
 	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
 	// Session returns the ID of the store's current session, which changes whenever the store reopens or may
-	// have lost a write. The node writes only as vector clock actors created in this session; see [kv.Mine].
+	// have lost a write. The node's writes use only vector clock actor IDs that it created in the current
+	// session; see [kv.Mine].
 	Session() uint64
 }
 
@@ -56,12 +56,13 @@ type Node interface {
 	// InSync reports whether enough members have recorded the node's latest restart, and the node has
 	// recovered from any data loss in the partition.
 	InSync(partition uint16) bool
-	// StartsDigest returns a digest of how often each member, including this one, is known to have started. A
-	// node must record another member's restart before it sends that member any garbage collection round
-	// numbers.
+	// StartsDigest returns a digest of how many times each member, including this one, is known to have
+	// started. A node must record another member's restart before it sends that member any garbage collection
+	// round numbers.
 	StartsDigest() uint64
-	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: once a
-	// round has run, the rest of the backup could be mistaken for deleted data; see [ClassifyOld].
+	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: after a
+	// collection, records that are not restored yet would be indistinguishable from deleted ones; see
+	// [ClassifyOld].
 	Restoring() bool
 }
 
@@ -117,7 +118,7 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	})
 }
 
-// startsDiffer reports whether this member and the sender of req disagree on how often some member has
+// startsDiffer reports whether this member and the sender of req disagree on how many times some member has
 // restarted. The sender's counts are from the beginning of the garbage collection round.
 func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() != req.Starts }
 
@@ -210,7 +211,7 @@ type examiner struct {
 	Tx
 
 	partition    uint16
-	activeActors []vclock.Actor // actors whose per-actor counter totals this node still increments
+	activeActors []vclock.Actor // actor IDs under which this node still adds increments to a counter
 
 	own ownRecord // cached result for the last key, because the items of a key are adjacent
 
@@ -221,8 +222,8 @@ type examiner struct {
 	logErr error
 }
 
-// ownRecord is the result of comparing a key's own record (as opposed to its collection items) with a wanted
-// digest.
+// ownRecord is the result of checking whether a key's main record (not its collection items) has the digest
+// that a garbage collection request expects.
 type ownRecord struct {
 	key     kv.Key
 	want    uint64
@@ -273,10 +274,10 @@ func (e *examiner) getIfMatches(key kv.Key, want uint64) (held kv.Record, ok boo
 	return held, true
 }
 
-// ownRecordMatches is a check for a collection item that expired together with its key. It reports whether
-// this node has the same version of the key's main record, which holds the expiry, as the node that drives
-// garbage collection. A node that holds the item without that record could still update the item, so it must
-// not confirm.
+// ownRecordMatches checks a collection item that expired together with its key. It reports whether this node
+// and the sender of the request have the same version of the key's main record, which holds the expiry. A
+// node that holds the item without that record could still update the item, so it must not agree to the
+// item's removal.
 func (e *examiner) ownRecordMatches(it Item, holdsItem bool) bool {
 	if key := it.Key.Own(); e.own.key != key || e.own.want != it.OwnDigest {
 		held, ok := e.getIfMatches(key, it.OwnDigest)
@@ -299,9 +300,9 @@ func (e *examiner) hasItemsOfKind(key kv.Key, kind kv.ItemKind, prefix string) b
 	return found || err != nil
 }
 
-// isReceiptApplied reports whether every local copy of a counter already reflects a receipt, the record that
-// deduplicates retries of one increment. The argument of is the counter's key. If the node has the counter
-// but not the receipt, it cannot tell, and the result is false.
+// isReceiptApplied reports whether every local copy of a counter has already used a receipt to discard
+// duplicates of a retried increment. The argument named "of" is the counter's key. If the node has the
+// counter but not the receipt, it cannot tell, and the result is false.
 func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true
@@ -315,9 +316,9 @@ func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	return true
 }
 
-// checkTotals notes whether this node still increments one of the per-actor counter totals that the item
-// would combine. Such a total must stay separate. It reports whether the item has anything else to
-// garbage-collect.
+// checkTotals handles an item that proposes to combine a counter's per-actor totals. If this node still
+// increments one of them, it adds that actor to e.activeActors, so that the total stays separate. It reports
+// whether the item still has anything to garbage-collect without such totals.
 func (e *examiner) checkTotals(it Item, held kv.Record) bool {
 	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
 		e.activeActors = append(e.activeActors, held.Mine.Actor)

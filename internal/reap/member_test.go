@@ -93,8 +93,9 @@ func TestConfirmSome(t *testing.T) {
 	}
 }
 
-// If another member restarts while this one confirms a garbage collection round, it may have lost its disk.
-// Either the restarted member must learn the round's number, or the round must be refused.
+// A member that restarts during a garbage collection round may have lost its disk. So if a peer restarts
+// while this member is confirming a round, either the peer must learn the round's number, or this member must
+// refuse the round.
 func TestConfirmWhileAMemberStarts(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = deleted
@@ -328,7 +329,7 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		// the second host has restarted (session 41), so its actor is inactive
+		// only the second host is in a newer session (41), so it no longer uses its actor
 		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]}
 		host.records[slot] = mine
 	}
@@ -343,8 +344,8 @@ func TestReapTotals(t *testing.T) {
 	mustReap(t, r, Result{})
 }
 
-// The members of a deleted set must be garbage-collected before the record of the set's key. While that
-// record waits for them, it must not cause rescans of the partition.
+// The elements of a deleted set must be garbage-collected before the tombstone of the set's key. Until they
+// are, that tombstone must not cause rescans of the partition.
 func TestReapItemsFirst(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -366,7 +367,8 @@ func TestReapItemsFirst(t *testing.T) {
 	}
 }
 
-// TestGoldenMessages pins the encoding that releases without collections can read.
+// TestGoldenMessages checks that the old message encoding stays unchanged, so that releases which predate
+// collection types can still read it.
 func TestGoldenMessages(t *testing.T) {
 	it := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: firstDots(1), Forget: time.UnixMilli(5), Fold: true}}
 	req := Request{View: 3, Starts: 4, Partition: 5, Number: 300, Items: []Item{it}}

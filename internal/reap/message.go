@@ -35,8 +35,8 @@ type Item struct {
 	Key    kv.Key
 	Digest uint64 // the record's [kv.Digest]
 	// Due is the time, in whole milliseconds, that a member's clock must have reached before the member
-	// agrees to collect the record. By then the values to be removed have expired, and retries with the write
-	// IDs to be removed are rejected. Zero means no constraint.
+	// agrees to collect the record. By then the values being removed have expired, and their writes can no
+	// longer be retried. Zero means no constraint.
 	Due time.Time
 	// OwnDigest is set for a collection item that counts as expired because its parent key has expired. It is
 	// the digest of the parent key's record, which a member must then hold too. Zero means no constraint.
@@ -51,8 +51,9 @@ func (it Item) isPlain() bool {
 	return it.Key.Kind == 0 && it.OwnDigest == 0 && !it.IsCounter && len(it.Totals) == 0 && it.Cut == 0
 }
 
-// removesKeyState reports whether collecting this record removes a key's tombstone or expiry that may be
-// hiding elements of the key's collections. A member agrees to that only if it holds no such elements.
+// removesKeyState reports whether garbage-collecting this item would remove a key's tombstone or expiry.
+// Without it, old elements of the key's collections would become visible again, so a member agrees only if it
+// stores no such elements.
 func (it Item) removesKeyState() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
@@ -90,13 +91,14 @@ const (
 	// RefusedView means that the member and the sender know different ring layouts.
 	RefusedView Refusal = 1 + iota
 	// RefusedOutOfSync means that too few nodes have recorded the member's latest restart, or that it has not
-	// caught up since its disk was lost or rolled back. Records that it held before may reappear.
+	// caught up since its disk was lost or rolled back. The member may then lack records that it will get
+	// back later.
 	RefusedOutOfSync
 	// RefusedNumber means that the garbage collection round has the wrong number for this member. To be
 	// confirmed, a round must be newer than the member's latest. To be applied, it must not be newer.
 	RefusedNumber
-	// RefusedStarts means that the member and the sender disagree on how often some node has restarted. The
-	// member may have stored the round's number anyway.
+	// RefusedStarts means that the member and the sender disagree on how many times some node has restarted.
+	// The member may have stored the round's number anyway.
 	RefusedStarts
 )
 
@@ -185,8 +187,9 @@ func (r Reply) Append(dst []byte) []byte {
 	return dst
 }
 
-// version returns the encoding version for the reply. Only ActiveActors needs the newer itemsVersion. It is
-// set only in reply to a request in that version, so the requester can decode it.
+// version returns the encoding version for the reply: the newer itemsVersion if ActiveActors is set, and
+// otherwise plainVersion. ActiveActors is set only if the request used itemsVersion, so the requester can
+// always decode the reply.
 func (r Reply) version() byte {
 	if len(r.ActiveActors) > 0 {
 		return itemsVersion

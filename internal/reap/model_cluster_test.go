@@ -311,8 +311,8 @@ func (n *modelNode) offerRecord(to *modelNode, slot kv.Slot) {
 	n.sendRecord(from, to, slot, nil)
 }
 
-// sendRecord sends the record that n stores at the address from. The message carries the number of n's latest
-// garbage collection round, read before the record.
+// sendRecord sends another node the record that n stores in the slot from. The message carries the number of
+// n's latest garbage collection round, which is read before the record.
 func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
 	number, carried := n.number, n.slots[from]
 	if n.flaw == flawReadBefore {
@@ -556,7 +556,7 @@ func (tx *modelTx) ReapNumber(uint16) (uint64, error) {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil
 	case tx.flaw == flawNotRaised && !tx.confirming:
-		return math.MaxUint64, nil // the planted bug never stored the round's number, so Apply would otherwise refuse
+		return math.MaxUint64, nil // this planted bug stores no round number, so fake one that Apply accepts
 	}
 	return tx.number, nil
 }

@@ -211,9 +211,10 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 	}
 }
 
-// TestLearntNumberConfirmsNothing checks that knowing the number of a garbage collection round must not count
+// TestLearntNumberConfirmsNothing checks that knowing the number of a garbage collection round does not count
 // as confirming it. Random runs rarely hit this case, so it is scripted: a member that was down learns the
-// number while it still holds a deleted value, sends that value on, and only then receives the delete.
+// number while it still holds a deleted value, sends that value to another member, and only then receives the
+// delete.
 func TestLearntNumberConfirmsNothing(t *testing.T) {
 	for _, f := range []flaw{flawNone, flawAdopted} {
 		m := newModel(t, 1, f, modelViews(t)[:1])

@@ -35,7 +35,8 @@ type twins struct {
 	keys []kv.Key // the key itself, two collection items, and the receipts of all increments so far
 	ops  []clientOp
 	// expires is set if the key can expire in this run. Each operation must then see all earlier ones, as it
-	// would with quorums: it first reads from all members or, if writesAll is set, writes to all of them.
+	// would with quorums. To ensure that, operations write to all members if writesAll is set, and otherwise
+	// first read from all members.
 	expires, writesAll bool
 	// mostlyAdds is set if the run consists mostly of increments and restarts.
 	mostlyAdds bool

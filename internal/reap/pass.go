@@ -22,11 +22,11 @@ type pass struct {
 	leaf      leafCandidates
 	own       kv.Record // cached record of ownKey, the parent key of the collection items being scanned
 	ownKey    kv.Key
-	young     int // consecutive increment receipts of the counter youngOf that are too new to remove
+	young     int // how many receipts of the counter youngOf in a row were too new to remove
 	youngOf   kv.Key
 	foundDue  bool          // the scan found a record that is ready for garbage collection
 	nextDue   time.Time     // earliest time at which another record may become ready for collection
-	sleepDebt time.Duration // sleep time accumulated by the rate limit
+	sleepDebt time.Duration // how long the scan still has to sleep to obey the rate limit
 	err       error         // most recent error
 }
 
@@ -58,9 +58,9 @@ func (l *leafCandidates) noteItem(item kv.Key) {
 	}
 }
 
-// maxHeld limits how many collectable records the scan holds back until the end of a Merkle leaf, which may
-// have millions of collection items. Proposing them early is safe, because each member, including this one,
-// checks that a key has no items left before it confirms.
+// maxHeld limits how many collectable records the scan buffers until it reaches the end of a Merkle leaf,
+// which may have millions of collection items. Proposing their removal before the end is safe, because each
+// member, including this one, checks that a key has no items left before it confirms.
 const maxHeld = 16 * MaxItems
 
 func (l *leafCandidates) add(c *candidate) {
@@ -295,9 +295,9 @@ func (p *pass) requestConfirm(ctx context.Context, to kv.NodeID, rd *round) erro
 	return err
 }
 
-// applyRound tells all members to remove the confirmed items. This node goes last, so that it finds the
-// records again if it crashes midway. A member that misses the request keeps the records and spreads them
-// until the next round.
+// applyRound tells all members to remove the confirmed items. This node removes its copies last, so that its
+// next scan still finds them if it crashes midway. A member that misses the request keeps the records, and
+// may replicate them back to the others until a later round removes them.
 func (p *pass) applyRound(ctx context.Context, rd *round) error {
 	for i := range rd.members {
 		to := rd.members[len(rd.members)-1-i]
@@ -333,8 +333,9 @@ func (p *pass) throttle(ctx context.Context, seen int) {
 }
 
 // round tracks the confirmation phase of garbage collection. It asks the members one at a time, each only
-// about the items that all previous members confirmed, and stops at the first refusal. That keeps needless
-// confirmations rare: a member that confirms rejects all records that were already in flight to it.
+// about the items that all previous members confirmed, and stops at the first refusal. That avoids needless
+// confirmations, which are costly: after confirming, a member rejects all records that were already in flight
+// to it.
 type round struct {
 	Request
 

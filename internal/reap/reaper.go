@@ -60,9 +60,9 @@ type Config struct {
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan is how long to wait before scanning a partition again after a scan found no garbage. Writes do
-	// not shorten the wait, because they rarely become garbage soon, but an older record that becomes
-	// collectable does. Default After/16, at most 10 min.
+	// Rescan is the minimum time before a partition in which a scan found no garbage is scanned again because
+	// of new writes, which rarely become garbage soon. If a record that the scan saw becomes collectable
+	// earlier, the partition is rescanned then. Default After/16, at most 10 min.
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
@@ -75,9 +75,9 @@ type Result struct {
 	Rounds    int // garbage collection rounds started
 	Confirmed int // records that all members agreed to garbage-collect
 	Reaped    int // records that this node removed or shrank
-	Refused   int // batches that failed because a member refused or was unreachable
-	// Oldest is the time of the oldest tombstone that was old enough to collect but was not removed, or zero
-	// if there is none.
+	Refused   int // batches of records not collected because a member refused or was unreachable
+	// Oldest is the timestamp of the oldest tombstone that was due for collection but was not removed, or
+	// zero if there is none.
 	Oldest time.Time
 	// Missing lists the members that kept a garbage collection round from starting or finishing.
 	Missing []kv.NodeID
@@ -131,7 +131,7 @@ func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) boo
 // minSleep is the shortest wait that is worth a timer.
 const minSleep = 10 * time.Millisecond
 
-// maxAttempts limits how often garbage collection of one batch is tried when members reject the round's
+// maxAttempts limits how many times garbage collection of one batch is tried when members reject the round's
 // number as too low.
 const maxAttempts = 3
 

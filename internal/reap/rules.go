@@ -18,14 +18,16 @@ type Rules struct {
 	// Skew is the maximum clock difference between members. An expired value is removed only once it has been
 	// expired for this long on every member's clock. Default 1 min.
 	Skew time.Duration
-	// IDMemory is the age at which every coordinator rejects a write ID. It must exceed the retry window by
-	// the maximum clock difference. Default 4 min.
+	// IDMemory is how long a write ID must be remembered to deduplicate retries. After that time, every
+	// coordinator rejects the ID as too old. It must exceed the retry window by the maximum clock difference.
+	// Default 4 min.
 	IDMemory time.Duration
 	// FoldEntries is how many obsolete entries a record's vector clock must have before garbage collection
 	// prunes them. Default 16.
 	FoldEntries int
-	// FoldTotals is how many per-actor totals a counter must have before garbage collection combines them.
-	// One total per replica is not counted, because it may still be in use. Default 8.
+	// FoldTotals determines when garbage collection combines a counter's per-actor totals: once there are at
+	// least n + FoldTotals of them. The replication factor n is added because each replica may still be using
+	// one total. Default 8.
 	FoldTotals int
 	// FoldQuiet is how long a record must go without writes before its vector clock is pruned or its counter
 	// totals are combined. Default 10 s.
@@ -143,8 +145,8 @@ type lifetime struct {
 	Rules
 	kv.Record
 
-	// cutoff is the latest expiry time of the whole key that may already have passed on some member's clock.
-	// Siblings with an earlier timestamp count as expired.
+	// cutoff is the timestamp before which siblings count as expired. It is the key's most recent expiry time
+	// that may already have passed on some member's clock.
 	cutoff kv.HLC
 	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
 	// that time expire with the key.
@@ -152,8 +154,8 @@ type lifetime struct {
 	// isOwnRecord is set for the record of a key itself, as opposed to one of its collection items. That
 	// record holds the key's expiry, and must therefore be removed after the items.
 	isOwnRecord bool
-	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. It overrides the
-	// TTLs of values that had not expired by then.
+	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. The key's expiry
+	// overrides the TTLs of values that had not expired by then.
 	expirySetAt kv.HLC
 }
 
@@ -166,7 +168,7 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}
-	if own.Notes != nil { // in a bucket that keeps siblings, each value has its own TTL
+	if own.Notes != nil { // ignore the key's upcoming expiry: in a bucket with siblings, each value has its own TTL
 		l.cutoff = own.Notes.Cut
 	}
 	return l
@@ -237,9 +239,9 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	return p, at, due, true
 }
 
-// expiredSiblings returns the IDs of the expired siblings, or nil if all siblings have expired. Siblings from
-// retries of the same write are returned only together, because otherwise the record would imply that the
-// remaining ones were overwritten.
+// expiredSiblings returns the dots of the expired siblings that can be dropped from the record. It returns
+// nil if all siblings have expired, because [lifetime.planRemoval] handles that case. Siblings from retries
+// of the same write are returned all or not at all: dropping only some would make the rest look overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.expiresAt(&v.Value)
@@ -282,8 +284,8 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 }
 
 // foldableTotals returns the actors whose per-actor totals in a counter could be combined into one. It
-// returns nil unless there are so many that some must be inactive. It leaves out totals that may have
-// expired, which must not be added to a live total.
+// returns nil unless the totals outnumber the replicas by at least FoldTotals, so that some must be unused.
+// It leaves out totals that may have expired, which must not be added to a live total.
 func (l lifetime) foldableTotals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {

@@ -36,7 +36,7 @@ type SyncMessage struct {
 type ProposalUpdate struct {
 	Hash    ring.Hash // hash of the proposed ring layout; zero if there is no update
 	Adopted bool      // the proposed ring layout has become active
-	Pauses  uint64    // how often rebalancing was paused or resumed; odd while paused
+	Pauses  uint64    // number of times that rebalancing was paused or resumed; odd while paused
 }
 
 // Reply is the response to a [SyncMessage]: the receiver's status and the layouts that it knows.
@@ -45,8 +45,8 @@ type Reply struct {
 	Message SyncMessage
 }
 
-// Status is a node's report about its own rebalancing state. It describes the current run of the node's
-// process, and the digests cover only state that is on disk.
+// Status is a node's report about its own rebalancing state. It is valid only until the node restarts. Its
+// digests cover only ring layouts that the node has stored on disk.
 type Status struct {
 	View        uint64 // digest of the node's active ring layouts
 	PendingView uint64 // digest of its active and proposed ring layouts; see [ring.View.Ahead]
@@ -70,7 +70,7 @@ type Status struct {
 	Bytes, Free uint64
 	// MaxN is the highest replication factor of any record on the node.
 	MaxN uint64
-	// Progress is the node's information about the current topology change.
+	// Progress is how far the current topology change has come, as far as the node knows.
 	Progress Progress
 }
 

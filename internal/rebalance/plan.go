@@ -71,7 +71,7 @@ type Plan struct {
 	Basis string `json:"basis"`
 	// Layout is the version of the ring layout that results from the plan.
 	Layout uint64 `json:"layout"`
-	// Done is set if the topology change is complete as soon as the members have received the plan.
+	// Done is set if the topology change needs no further steps once the members have received the plan.
 	Done   bool    `json:"done"`
 	Shares []Share `json:"shares,omitempty"`
 	// Replicas is the total number of partition replicas, and Moved is how many of them move to another node.
@@ -95,9 +95,9 @@ type Plan struct {
 // proposed layout.
 func (p Plan) ChangesView() bool { return p.View.Digest() != p.from.Digest() }
 
-// NextView returns the ring layouts that apply after the plan. It fails if the argument now, the current
-// layouts, differs from those from which the plan was computed. A proposal that the plan withdraws may have
-// become the only layout, and withdrawing it would leave none.
+// NextView returns the ring layouts that apply after the plan. It fails if the current layouts (the argument
+// now) differ from those from which the plan was computed. Otherwise a plan could withdraw a proposed layout
+// that has meanwhile become the only active one, and leave none.
 func (p Plan) NextView(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errViewChanged
@@ -379,8 +379,8 @@ func (p *planner) allNames() []string {
 }
 
 // DescribeChange describes in words how the members differ between the ring layouts l and next, or returns ""
-// if they do not. Package doctor recognizes a node replacement by this text, even if it comes from an older
-// release, so that wording must stay.
+// if they do not. The wording for a node replacement must not change: package doctor matches it, also in
+// replies from older releases.
 func DescribeChange(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	var join, replaced, leave, lost []string
 	for _, m := range next.Members() {

@@ -69,7 +69,8 @@ func (p *planner) withdrawProposal() {
 }
 
 // withCurrentAddresses returns a copy of members with up-to-date addresses. Addresses must be unique in a
-// ring layout, so an unreachable node whose address now belongs to another node gets an invalid one.
+// ring layout, so if another node has taken over the address of an unreachable member, that member gets an
+// invalid address as a placeholder.
 func (p *planner) withCurrentAddresses(members []ring.Member) []ring.Member {
 	members = slices.Clone(members)
 	taken := make(map[string]bool, len(members))
@@ -160,7 +161,7 @@ func (p *planner) planRemove() {
 	switch {
 	case len(members) == len(target.Members()): // the nodes to remove are already leaving, so no new ring layout is needed
 	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
-		p.withdrawProposal() // without the removed nodes, the proposed layout would change nothing
+		p.withdrawProposal() // the proposal differed from the current layout only in the removed nodes
 		p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	default:
 		p.proposeMembers(members)

@@ -12,7 +12,7 @@ import (
 )
 
 // Progress describes how far a topology change has come. The member that leads the change computes it
-// whenever it polls the others, and they repeat its report.
+// whenever it polls the others. They report the leader's result instead of computing their own.
 type Progress struct {
 	// Target is the hash of the ring layout that the cluster is moving to. It is zero if no change is known
 	// to be in progress.

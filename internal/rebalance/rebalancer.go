@@ -18,11 +18,12 @@ import (
 const (
 	pollTimeout        = 2 * time.Second
 	maxConcurrentPolls = 16
-	// selfCheckInterval is how often a node checks its own status while a change is waiting for it.
-	// idleInterval is how often it polls while no change is in progress, in case another node knows of a
-	// change that it has missed.
+	// selfCheckInterval is how often a node checks its own status while a topology change is waiting for that
+	// node. idleInterval is how often the node polls its peers while no change is in progress, in case it has
+	// missed one.
 	selfCheckInterval, idleInterval = 200 * time.Millisecond, 10 * time.Second
-	// followInterval is the minimum time between two requests to the member that leads the topology change.
+	// followInterval is the minimum time between two status requests from this node to the member that leads
+	// the topology change.
 	followInterval = time.Second
 	// maxAgeForProgress is how old a member's status may be when it is used to report progress. maxAgeForStep
 	// is the limit when it is used to advance the topology change.
@@ -219,7 +220,7 @@ func (s *Rebalancer) syncWithLeader(ctx context.Context, leader kv.NodeID) bool 
 	status, err := s.Layouts.Sync(ctx, leader)
 	if err == nil {
 		s.setProgress(status.Progress)
-	} // on an error, the leader is polled again, or another member soon takes over
+	} // an error needs no handling: the call is repeated later, possibly to a new leader
 	return err == nil
 }
 
@@ -399,8 +400,8 @@ func (s *Rebalancer) admitNewcomers(ctx context.Context, pending ring.View) time
 const intervalPerMember = 10 * time.Millisecond
 
 // pollInterval returns how long to wait before polling members again. The interval grows with the time for
-// which the change has been stalled. This delays nothing, because a member notifies the leader when it
-// becomes ready.
+// which the change has been stalled. A long interval does not slow the change, because a member notifies the
+// leader when it becomes ready.
 func pollInterval(members int, stalled time.Duration) time.Duration {
 	return min(max(selfCheckInterval, time.Duration(members)*intervalPerMember, stalled/32), idleInterval)
 }

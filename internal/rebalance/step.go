@@ -84,8 +84,8 @@ func (s Situation) Next() (Step, []Blocker) {
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
-		// The newest layout names removed nodes, because a change was canceled after they had left. A key may
-		// have no replicas left in it, so a new layout is needed.
+		// The newest layout names removed nodes, because a change was canceled after they had left. In that
+		// layout, a key may have no replicas left. The step Join creates a new layout without those nodes.
 		return Join, nil
 	case s.shouldRetire():
 		return s.stepOrWait(Retire)
@@ -107,9 +107,10 @@ func (s Situation) isIdle() bool {
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
 
-// shouldRetire reports whether the next step is to retire all ring layouts but the newest. That must wait if
-// a member is in an older layout and in the proposal, but not in the newest, as after its leave was canceled.
-// Retiring would put that member in no active layout, which removes it permanently.
+// shouldRetire reports whether the next step is to retire all active ring layouts but the newest. That must
+// wait if a member is missing from the newest active layout, but is in an older one and in the proposed one,
+// as after its departure was canceled. Retiring would leave that member in no active layout, which removes it
+// permanently.
 func (s Situation) shouldRetire() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
@@ -228,9 +229,9 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	return v.Succeed(members)
 }
 
-// amendPlan returns a plan that withdraws a stale proposed layout, because the records that its new nodes
-// copied may since have been deleted everywhere else. If nothing is proposed, the plan instead proposes the
-// current layout without its permanently removed members.
+// amendPlan returns a plan that corrects the ring layouts. If a stale layout is proposed, the plan withdraws
+// it, because the records that its new nodes copied may since have been deleted everywhere else. If nothing
+// is proposed, the plan proposes the current layout without its permanently removed members.
 func (s Situation) amendPlan() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)

@@ -24,10 +24,12 @@ const (
 	// failure, and jitter shortens it by up to half.
 	minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 2 * time.Second
 	// reviewInterval is the longest time that the Announcer sleeps. It bounds how late the Announcer notices
-	// the first write after an idle period, or a layout change without a call of [Tracker.WakeAnnouncer].
+	// events that do not wake it: the first write after an idle period, or a layout change for which
+	// [Tracker.WakeAnnouncer] was not called.
 	reviewInterval = time.Second
-	// rivalTimeout is how long members must report another process with this node's ID before this process
-	// exits. It is longer than a connection from a vanished host can appear to be alive.
+	// rivalTimeout is how long members must keep reporting another process with this node's ID before this
+	// process exits. It exceeds the time needed to detect a dead connection, so that a crashed predecessor is
+	// not mistaken for a running process.
 	rivalTimeout = 8 * time.Second
 )
 
@@ -85,14 +87,14 @@ type Announcer struct {
 	ids      []kv.NodeID
 	members  map[kv.NodeID]*member // the state of each member in ids
 	inFlight int
-	results  chan announceResult // buffered for all announcements in flight
+	results  chan announceResult // has room for the results of all announcements in flight
 	calls    sync.WaitGroup
 
 	lost               Position // the latest start or checkpoint that the disk is known to have lost
 	quarantineFailures int      // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
-	began        time.Time // when the Announcer began to tell members that this process has started
+	began        time.Time // when the Announcer first tried to announce this run of the process
 	checkpointAt time.Time // time of the latest checkpoint
 	acknowledged uint64    // value of Acknowledged at the latest checkpoint
 	failing      bool      // the last attempt to store the start history on disk failed
@@ -372,8 +374,8 @@ func (an *Announcer) handleResult(a announceResult) {
 
 // trackRival records whether a member reports another process with this node's ID. At most one of the two can
 // take part in the cluster: each needs a quorum, any two quorums share a member, and a member accepts only
-// one process at a time. The other process exits after rivalTimeout, which rules out a stale connection from
-// a dead process.
+// one process at a time. A rejected process exits only after rivalTimeout, because the report may stem from a
+// dead process's stale connection.
 func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):

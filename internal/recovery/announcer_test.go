@@ -39,7 +39,7 @@ type cluster struct {
 	trace       []string
 	busy        map[kv.NodeID]int // announcements in flight, per sender
 	maxInFlight int
-	accepts     map[kv.NodeID]*machine // by member, which of two processes with node ID 1 it accepts; nil accepts any
+	accepts     map[kv.NodeID]*machine // for each member, the one process with node ID 1 that it accepts; nil accepts any
 }
 
 // machine is one fake node. It persists across the node's restarts.
@@ -375,7 +375,7 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		c.expectRegistered(1) // node 2 breaks the tie in node 1's quorum, but not the other way around
+		c.expectRegistered(1) // only node 1 has a quorum: node 2 is its tie-breaker, but it is not node 2's
 		c.kill(2)
 		time.Sleep(time.Minute)
 		c.expectRegistered(1)

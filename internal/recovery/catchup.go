@@ -20,14 +20,15 @@ type catchup struct {
 // source is a replica from which the partition has been merged.
 type source struct {
 	id     kv.NodeID
-	starts uint64 // how often that replica had been started at the time of the merge
-	// final is set once this merge and others have sufficed to bring the partition in sync for some
-	// replication factor. From then on, the merge stays valid even if the source replica restarts.
+	starts uint64 // number of times that the replica had been started when it was merged
+	// final is set once this merge, together with merges from other replicas, has brought the partition in
+	// sync for some replication factor. A restart of the source replica invalidates a merge only if it is not
+	// final.
 	final bool
 }
 
-// withSource returns a copy of c that records a merge from node id. starts is how often that node had been
-// started at the time.
+// withSource returns a copy of c that records a merge from node id. starts is the number of times that node
+// had been started at the time of the merge.
 func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	c.merged = slices.Clone(c.merged)
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
@@ -42,7 +43,7 @@ func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 
 // pendingSources returns the replicas in owners, other than self, from which the partition must still be
 // merged. These were never merged, or have restarted since the merge and so may have a different disk. The
-// function starts returns a node's latest known restart count.
+// callback starts returns the number of times that a node is known to have started.
 func (c catchup) pendingSources(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
 	var out []kv.NodeID
 	for _, id := range owners {

@@ -176,8 +176,9 @@ func (tr *Tracker) isQuarantinePending() bool {
 }
 
 // resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
-// quarantine. It extends the node's history with the start or checkpoint that the disk lost, followed by a
-// new start. The argument starts numbers that new start, and must be higher than any earlier or lost one.
+// quarantine. It appends two entries to the node's history: the start or checkpoint that the disk lost, and
+// then a new process start. The argument starts is the number of the new start, and must exceed all earlier
+// numbers, including lost ones.
 func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {
@@ -205,10 +206,11 @@ func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	return nil
 }
 
-// MarkSuspect marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the leaf
-// do not count toward a quorum until [Tracker.ClearSuspect] is called. The mark is kept only in memory. After
-// a restart the damage is detected again, and any code that hides the damage must store the suspicion durably
-// itself.
+// MarkSuspect marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the
+// leaf do not count toward a quorum until [Tracker.ClearSuspect] is called.
+//
+// The mark is kept only in memory, because the damage is detected again after a restart. Code that makes the
+// damage undetectable must first store a mark of its own on disk.
 func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()

@@ -10,9 +10,9 @@ import (
 )
 
 // Generation orders the successive data directories of one node. The first directory has generation 0. A
-// replacement directory takes the node's start count as its generation, and that count is higher than any
-// that other members know from the previous directory. A member that has seen a generation rejects all lower
-// ones.
+// replacement directory uses the number of times that the node has started as its generation. That number is
+// higher than any that other members saw from the previous directory. A member that has seen a generation
+// rejects all lower ones.
 type Generation uint64
 
 // PendingGeneration is the generation of a replacement data directory until enough members have recorded the
@@ -44,8 +44,8 @@ func (tr *Tracker) storeGeneration(gen Generation) error {
 }
 
 // loadGeneration loads the data directory's generation. If that is still [PendingGeneration] although an
-// earlier run of the process has registered with the cluster, it is set to the highest start count that other
-// members can know.
+// earlier run of the process has registered with the cluster, it is replaced by the latest start number in
+// the stored history. Other members cannot know a higher one.
 func (tr *Tracker) loadGeneration() (err error) {
 	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err

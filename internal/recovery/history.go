@@ -7,8 +7,8 @@ import (
 
 // Start identifies one run of a node's process. The zero value means no start.
 type Start struct {
-	// Number counts how often the process has started on this disk, including this time. It is durable before
-	// it is announced to other nodes.
+	// Number is the number of times that the process has started on this disk, including this time. It is
+	// durable before it is announced to other nodes.
 	Number uint64
 	// Nonce is chosen randomly by each process. A rolled-back disk reuses start numbers, and the nonce tells
 	// those starts apart.
@@ -44,9 +44,9 @@ const maxRecent = 64
 //
 // History is a value type: its operations return modified copies.
 type History struct {
-	// Base is the last checkpoint of the latest process start that a quorum of members has stored. All
-	// earlier positions count as part of the history: had the disk lost one that a quorum knew, the quorum
-	// that stored Base would have detected it.
+	// Base is the latest run of the process that a quorum of members has stored, with the last checkpoint of
+	// that run. All earlier positions count as part of the history without being listed: if the disk had lost
+	// one that a quorum knew, the quorum that stored Base would have detected the loss.
 	Base Position
 	// Recent holds the process starts after Base, which a quorum may not have stored yet. It also holds the
 	// positions that were lost in a rollback that has already been handled. It is sorted, and its last

@@ -96,7 +96,8 @@ func (d *disk) Scan(prefix string, fn func(string, []byte) error) error {
 	return nil
 }
 
-// starts returns how often the node has started on this disk. A real node keeps that count in its store.
+// starts returns the number of times that the node has started on this disk. A real node keeps that count in
+// its store.
 func (d *disk) starts() uint64 {
 	b, _ := d.Get("starts")
 	n, _ := strconv.ParseUint(string(b), 10, 64)

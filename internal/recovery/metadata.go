@@ -30,11 +30,11 @@ type MetadataStore interface {
 const (
 	keyHistory    = "history"  // this node's History
 	keyDataLoss   = "fall"     // this node's latest data loss
-	keyUnsynced   = "unsynced" // ID of the OS boot during which the node acknowledged unsynced writes
+	keyUnsynced   = "unsynced" // ID of the OS boot in which the node acknowledged writes before syncing them
 	keyBoot       = "boot"     // the OS boot in which the node last started
 	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory
 
-	prefixMerged      = "merged/"  // followed by a partition: its catch-up progress since the last data loss
+	prefixMerged      = "merged/"  // followed by a partition number: its catch-up progress since the last data loss
 	prefixOthers      = "lives/"   // followed by a node ID: that node's last announced start and checkpoint
 	prefixGenerations = "tenures/" // followed by a node ID: that node's latest known directory generation
 )

@@ -20,13 +20,13 @@ type model struct {
 	view   ring.View               // the ring layouts that the current members know
 	known  ring.View               // the ring layouts that the node under test knows
 	former map[kv.NodeID]ring.View // the ring layouts that each former member knew when it left
-	alone  bool                    // the node registered while it believed it was the only member, and still is registered
+	alone  bool                    // the node's current registration dates from when it believed it was the only member
 	clock  int
 	nonces uint64
 
 	ledger *Tracker
 	disk   *disk
-	lost   bool                   // the disk lost a start or checkpoint that a quorum had stored, and has not noticed yet
+	lost   bool                   // the disk lost a start or checkpoint that a quorum had stored; the node is unaware
 	stored map[kv.NodeID]Position // the latest start and checkpoint that each member has confirmed to this process
 
 	others    map[kv.NodeID]*Tracker
@@ -35,7 +35,7 @@ type model struct {
 	snapshots []snapshot
 
 	enough   Position // the node's latest start and checkpoint that a quorum has stored
-	enoughAt int      // the value of the field clock when the field enough was last set
+	enoughAt int      // value of m.clock when m.enough was last set
 }
 
 type snapshot struct {
@@ -78,7 +78,7 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
-		m.clock++ // makes the following steps later than the first snapshot
+		m.clock++ // so that the following steps happen after the first snapshot
 		m.addLayout([]kv.NodeID{1})
 		m.announceTo(2, true)
 		m.retire()
@@ -217,7 +217,7 @@ func (m *model) retire() {
 	case len(m.view.Members()) == 1:
 		m.enough, m.enoughAt = Position{}, 0 // no member is left that could detect a rollback
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
-		m.enough.Checkpoint = 0 // a layout may retire before its successor has stored the node's checkpoints
+		m.enough.Checkpoint = 0 // the remaining layout's members may not have stored the checkpoint yet
 	}
 }
 

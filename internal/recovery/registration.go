@@ -41,8 +41,8 @@ func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool 
 	})
 }
 
-// inEachLayout reports whether the predicate holds is true for the member list of every given ring layout.
-// Each list is sorted by ID, and omits permanently removed nodes. It returns false if there are no layouts.
+// inEachLayout reports whether the callback returns true for the member list of every given ring layout. Each
+// list is sorted by ID, and omits permanently removed nodes. It returns false if there are no layouts.
 func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) bool {
 	for _, l := range layouts {
 		var members []kv.NodeID

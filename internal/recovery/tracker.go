@@ -43,7 +43,7 @@ type Tracker struct {
 	config TrackerConfig
 
 	registered   atomic.Bool
-	confirmed    atomic.Uint64 // the run (Start.Number) for which an operator has ruled out a disk rollback
+	confirmed    atomic.Uint64 // Start.Number of the run for which an operator has ruled out a disk rollback
 	settled      atomic.Uint64 // digest of the ring layouts in which a quorum has stored this start; 0 if none
 	hasLostData  atomic.Bool   // true if the node has ever lost data
 	suspectCount atomic.Int64  // len(suspects), readable without the lock
@@ -212,16 +212,17 @@ func (tr *Tracker) StartsDigest(ids []kv.NodeID) uint64 {
 	return xxhash.Sum64(b)
 }
 
-// startsOf returns how often another node is known to have started.
+// startsOf returns the number of times that another node is known to have started.
 func (tr *Tracker) startsOf(id kv.NodeID) uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.startsOfLocked(id)
 }
 
-// HandleAnnouncement checks another node's history of starts for signs of data loss, and durably stores its
-// latest start and checkpoint. The reply has the ones stored before. It works even while this node is
-// unregistered or out of sync, so that a whole cluster can start.
+// HandleAnnouncement checks another node's history of starts for signs of data loss, and durably stores that
+// node's latest start and checkpoint. The reply contains the start and checkpoint that were stored
+// previously. It works even while this node is unregistered or out of sync, so that a whole cluster can
+// start.
 func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	if a.From == tr.config.Self {
 		return AnnounceReply{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
@@ -270,12 +271,13 @@ func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 // have changed.
 func (tr *Tracker) WakeAnnouncer() { notify.Set(tr.wake) }
 
-// startsOfLocked returns how often another node is known to have started. The caller must hold mu.
+// startsOfLocked returns the number of times that another node is known to have started. The caller must hold
+// mu.
 func (tr *Tracker) startsOfLocked(id kv.NodeID) uint64 { return tr.others[id].Start.Number }
 
-// BeforeUnsynced must return nil before the node acknowledges a write that is not synced. The first call
-// after a start writes a marker to disk, by which the next start detects a possible loss. Later calls are
-// cheap.
+// BeforeUnsynced must be called, and succeed, before the node acknowledges a write that is not synced to
+// disk. The first call in a process writes a marker to disk, which tells the node after a restart that such
+// writes may have been lost. Later calls are cheap.
 func (tr *Tracker) BeforeUnsynced() error {
 	if tr.unsynced.Load() {
 		return nil
@@ -316,7 +318,7 @@ func (tr *Tracker) checkUnsynced() error {
 	case b[0] != encodingVersion:
 		return fmt.Errorf("metadata entry %q has version %d, expected %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
 	case tr.config.OSBoot != "" && string(b[1:]) == tr.config.OSBoot:
-		tr.unsynced.Store(true) // the OS has not rebooted, so the previous process's writes may still be unsynced
+		tr.unsynced.Store(true) // no reboot: the previous process's writes survive, but may not be on disk yet
 		return nil
 	}
 	// Record the data loss before removing the marker of unsynced writes, so that a crash in between cannot

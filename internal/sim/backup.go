@@ -56,8 +56,8 @@ func (w *world) takePartitionBackup(k int) {
 }
 
 // checkBackup checks that the backed-up record r contains the acknowledged writes listed in due. A write may
-// be missing only if the backup reports every node that acknowledged it as unreachable. For a fallback node,
-// the replica that it stood in for counts too.
+// be missing only if the backup reports every node that acknowledged it as unreachable. A fallback node also
+// counts as unreachable if the replica that it stood in for is.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
@@ -70,7 +70,7 @@ func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unr
 	}
 }
 
-// saveEvery is the number of operations between two calls of saveRecord that copy a record.
+// saveEvery makes saveRecord copy a record for only one in this many operations.
 const saveEvery = 5
 
 // saveRecord copies the record of an operation's key from its first replica, as a backup would. It does so
@@ -100,9 +100,10 @@ func (w *world) saveRecord(r *check.Operation) {
 	}
 }
 
-// restoreSaved restores each record that saveRecord has copied at one of its replicas. All final checks must
-// still pass afterwards, whatever has been deleted and garbage-collected since the copy. It does nothing
-// after a split brain, because the two sides have numbered their garbage collection rounds independently.
+// restoreSaved takes each record that saveRecord has copied, and restores it to one of the key's replicas.
+// All final checks must still pass afterwards, whatever has been deleted and garbage-collected since the
+// copy. It does nothing after a split brain, because the two sides have numbered their garbage collection
+// rounds independently.
 func (w *world) restoreSaved() {
 	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.SplitBrain {
 		return
@@ -137,8 +138,9 @@ func (w *world) restoreRecord(m *machine, late admin.BackupRecord) admin.Restore
 }
 
 // restoreForeignBackup restores a backup of another cluster, as the restore command does. The backup's
-// tombstones are old enough to be garbage-collected immediately. All its records must be restored
-// nevertheless, and afterwards an older backup must not undo one of the deletes.
+// tombstones are old enough to be garbage-collected immediately, but that must not keep any of its records
+// from being restored. Afterwards, restoring an older backup must not bring back a value that one of those
+// tombstones deleted.
 func (w *world) restoreForeignBackup() {
 	fresh := w.findUnreapedPartition()
 	if !w.plan.RestoresForeign || len(w.violations) > 0 || w.history.SplitBrain || fresh < 0 {

@@ -315,11 +315,11 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 	}
 	w.addDot(r, done.Dot)
 	if r.WriteID.IsZero() {
-		r.WriteID = done.WriteID // the node that forwarded the write has generated the ID
+		r.WriteID = done.WriteID // the client sent no write ID, so record the one that the node generated
 	}
 	t := clientToken{etag: done.ETag, must: r.Must, may: r.May, floor: r.Floor.With(r.ID)}
 	// In runs with TTLs, a sibling may expire while the write is in progress. The reply then lists no other
-	// value, yet its context token does not cover the write, so that is checked too.
+	// value, although its context token does not cover the write. So such runs also check the token itself.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
 		// The write left no other value, so the returned context token covers the write and all siblings that
 		// it found. Those can only have been tombstones.

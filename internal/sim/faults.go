@@ -103,7 +103,7 @@ func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 // crashMachine crashes a machine's process, and damages its disk as the fault requires.
 func (w *world) crashMachine(f plan.Fault, m *machine) {
 	if slices.Contains([]plan.FaultKind{plan.Wipe, plan.ReplaceDisk, plan.Rollback}, f.Kind) && w.isLastMember(m) {
-		f.Kind = plan.Kill // spare the disk: a node that forgot it removed all others would wait for them forever
+		f.Kind = plan.Kill // keep the disk: without it, the last member would wait forever for the removed nodes
 	}
 	switch f.Kind {
 	case plan.Kill:
@@ -116,7 +116,7 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		m.newDirectory = m.replaced != nil // the wiped directory must claim to be newer than any directory that it replaced
+		m.newDirectory = m.replaced != nil // if the node had an earlier data directory, the empty one must supersede it too
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
 	default: // plan.Rollback: restore an older snapshot of the disk
@@ -167,7 +167,7 @@ func (w *world) restartMachine(m *machine) {
 	if m.downFaults > 0 || m.process != nil || m.notAdded {
 		return
 	}
-	m.writtenOff = false // the machine is restarting, so the operator expects it back again
+	m.writtenOff = false // a machine that restarts no longer counts as permanently lost
 	slow := m.disk.CommitTime.Swap(0)
 	defer m.disk.CommitTime.Store(slow)
 	err := m.start()
@@ -290,7 +290,7 @@ func (w *world) replaceDisk(m *machine) {
 func (w *world) startReplaced(m *machine) func() {
 	old := m.replaced
 	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.IsAdmitted()) {
-		return nil // other nodes need not reject the old directory until its replacement has served
+		return nil // the old directory is rejected only once its replacement has served as a member
 	}
 	old.disk.EndFaults()
 	w.checkDiskError(old.start())
@@ -324,7 +324,8 @@ func (m *machine) handleQuit(start int, why error) {
 			m.w.sched.Tracef("%s: %v", m.name, why)
 			gone := m.isRemoved()
 			w := m.w
-			// counts as data loss: the removed node may have accepted writes before it exited
+			// Record the exit as a data loss, because the removed node may have accepted writes before it
+			// exited.
 			if gone && (m.removalRequested || w.history.SplitBrain) {
 				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 			}
@@ -335,8 +336,8 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone {
 				return
 			}
-			// The exit is excused if any disk has failed, because such a node cannot record which of two data
-			// directories is the newer one.
+			// The exit is not a violation if any node's disk has failed, because that node cannot record
+			// which of two data directories is the newer one.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
 				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}

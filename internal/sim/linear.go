@@ -90,7 +90,7 @@ type linearRun struct {
 	running int // number of commands and background clients that have not finished
 	backups []*linearBackup
 
-	logKeyTaken bool // a test object already uses the key that stores the commit log: see chooseKey
+	logKeyTaken bool // a test object already uses the key that also holds its group's commit log: see chooseKey
 }
 
 // object is a key, or a few keys of one group (keys that can change atomically). Its history is checked on
@@ -153,9 +153,9 @@ func (r *linearRun) findKey(database int, label string) kv.Key {
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
 }
 
-// chooseKey returns the key for a new test object. In taggedDB, one single-key object may get the key whose
-// record also holds the commit log of all keys with that tag. That tests a value, collection items and a TTL
-// that share a record with the logged writes of other objects.
+// chooseKey returns the key for a new test object. In taggedDB, keys with the same tag share a commit log,
+// which is stored in the record of one ordinary key. At most one object gets that key, to test that its data
+// can share a record with the log.
 func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
 	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
 	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
@@ -285,7 +285,7 @@ func (r *linearRun) addRandomObject(databases ...int) *object {
 	return r.addObject(pickOne(r.rng, kinds...), database)
 }
 
-// sendCommand starts a command at a node. The callback named then runs when the command has ended.
+// sendCommand starts a command at a node. It calls the last argument when the command has ended.
 func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
 	op := &linear.Operation{Command: c, Node: m.index}
 	name := "command " + strconv.Itoa(r.nextID())
@@ -405,8 +405,8 @@ func (o *object) countUnknownWrites() (n int) {
 func (r *linearRun) waitForClients() { r.sched.Run(func() bool { return r.running == 0 }) }
 
 // auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have
-// been repaired, and after killing the replica that orders writes. Each read may reveal another record that
-// only some replicas have.
+// been repaired, and after killing the replica that orders writes. Each of these reads may expose a different
+// write that reached only some replicas.
 func (r *linearRun) auditAfterRecovery() {
 	r.waitForClients()
 	r.endFaults()
@@ -424,7 +424,8 @@ func (r *linearRun) auditAfterRecovery() {
 	auditAll(r.owners[1])
 }
 
-// checkBudget limits the search for one history to about a minute. Histories are kept short, so that a check takes milliseconds.
+// checkBudget is the maximum number of model steps for checking the linearizability of one history, which is
+// about a minute of search. Histories are kept short, so a check normally takes milliseconds.
 const checkBudget = 100_000_000
 
 // findViolation checks the history of every object. It returns a description of the first violation, or an

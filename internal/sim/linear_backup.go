@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// linearBackup is a backup of the run's partition. In the history it counts as a read of every object that
-// lasts as long as the backup took. The read's reply is the object's state after the backup has been restored
-// into a new cluster.
+// linearBackup is a backup of the run's partition. The linearizability check treats it as a read of every
+// object, lasting from the start to the end of the backup. The read's reply is the object's state after the
+// backup has been restored into a new cluster.
 type linearBackup struct {
 	begin, end time.Duration
 	records    []admin.BackupRecord
@@ -42,7 +42,7 @@ func (r *linearRun) playBackup() {
 	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
 	r.wait(r.between(0, 30*time.Millisecond))
 	switch r.rng.IntN(3) {
-	case 0: // the backup's source misses writes, and then receives some of their records by repair
+	case 0: // the replica to be backed up misses writes, and repair then delivers only some of them
 		r.startFault(plan.Isolate, source, nil, healTimeout)
 		r.waitForClients()
 		for range r.rng.IntN(3) {

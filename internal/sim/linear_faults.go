@@ -23,7 +23,7 @@ type injector struct {
 	repairOdds int
 	writes     int  // number of writes to all disks so far
 	repairs    int  // number of injected record repairs in progress
-	wiped      bool // a disk has been wiped; linearizability is guaranteed for only one lost disk
+	wiped      bool // a disk has been wiped; linearizability is not guaranteed if a second one is
 	round      int  // incremented by endFaults, which cancels the faults scheduled before it
 }
 

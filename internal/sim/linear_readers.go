@@ -27,7 +27,7 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		r.runWrite(neighbor, home) // warm-up, so that the home replica may acknowledge the next write once it is logged
+		r.runWrite(neighbor, home) // a warm-up write, after which the home may acknowledge writes as soon as they are logged
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}
 		if creates {

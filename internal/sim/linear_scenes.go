@@ -75,7 +75,7 @@ func (r *linearRun) playRandom() {
 		r.addRandomObject(databases...)
 	}
 	r.runRandomLoad(15)
-	if r.oneIn(4) { // run a second load while the tombstones and expired values of the first are garbage-collected
+	if r.oneIn(4) { // more client traffic, while the earlier tombstones and expired values are garbage-collected
 		r.endFaults()
 		r.wait(plan.IDMemory - r.between(0, 3*time.Second))
 		r.runRandomLoad(10)
@@ -139,7 +139,8 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.
 		r.triggers = without(r.triggers, trigger)
 		strike()
 	}
-	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // if the replica is only partitioned, let it finish its disk write
+	// a replica that was cut off rather than killed gets time to finish its disk write
+	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond))
 }
 
 // interruptTakeover stops the second replica while it is taking over as the home (the replica that orders
@@ -184,7 +185,8 @@ func (r *linearRun) playOrphan() {
 }
 
 // playSwitch makes a bucket linearizable while clients increment its counters. The replica that will order
-// its writes already does so for another bucket in the partition, and may miss some of the increments.
+// the bucket's writes already orders those of another bucket in the partition. That replica may miss some of
+// the increments.
 func (r *linearRun) playSwitch() {
 	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
 	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
@@ -208,8 +210,8 @@ func (r *linearRun) playSwitch() {
 	r.waitForClients()
 }
 
-// playOtherN lets the replica that normally orders writes miss some writes to one bucket. After it returns,
-// its first command is for a bucket with a different replication factor.
+// playOtherN lets the replica that normally orders writes miss some writes to one bucket. After that replica
+// returns, the first command that it receives is for a bucket with a different replication factor.
 func (r *linearRun) playOtherN() {
 	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
 	if r.oneIn(4) {

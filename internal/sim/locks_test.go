@@ -33,7 +33,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 			set := func() { wrong.clock.offset.Store(rng.Int64N(int64(20*time.Minute)) - int64(10*time.Minute)) }
 			set()
 			w.start()
-			var taken, tried time.Duration // when the lock was last granted, and when it may last have been granted
+			var taken, tried time.Duration // time of the last successful lock request, and of the last that may have succeeded
 			given := 0
 			for started := w.sched.Now(); w.sched.Now()-started < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
 				switch rng.IntN(40) {

@@ -50,7 +50,7 @@ type machine struct {
 
 	replaced        *machine // machine that holds this node's previous data directory, or nil
 	newDirectory    bool     // the data directory replaces another one, and has not been started yet
-	hasParticipated bool     // an earlier process has served as a member from the current data directory
+	hasParticipated bool     // the node has served as a member from this data directory before its last restart
 
 	process          *process // nil while the node is down
 	downFaults       int      // number of active faults that keep the process from starting

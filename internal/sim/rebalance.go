@@ -73,8 +73,8 @@ func (w *world) startNewMachine(m *machine) {
 	w.restartMachine(m)
 }
 
-// decommission stops a machine, as an operator must before removing it. Half of these machines restart anyway
-// when the fault ends, and then must not serve as members unless the removal was refused.
+// decommission stops a machine, as an operator must before removing it. In half of the cases, the machine
+// restarts anyway when the fault ends. It must then not serve as a member, unless its removal was refused.
 func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 	m.crash(loseNothing, true)

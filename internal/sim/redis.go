@@ -30,8 +30,8 @@ type redisPort struct {
 	serving  sync.WaitGroup
 }
 
-// newRedisPort returns a port that is not serving yet. It adjusts w and o, the settings of a node that is
-// about to open, so that the node can execute Redis commands for the keys whose writes it orders.
+// newRedisPort returns a Redis server that is not serving yet. It also modifies w and o, the settings of a
+// node that is about to start, so that the node can execute Redis commands as a key's home replica.
 func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 	w.Clock = core.NewClock(w.Now)
 	p := &redisPort{
@@ -87,9 +87,9 @@ type coreBuckets struct{ core *core.Core }
 // Table implements [resp.Buckets].
 func (b coreBuckets) Table() bucket.Table { return b.core.Buckets() }
 
-// Put implements [resp.Buckets], but creates no bucket: the simulation creates them all itself. Otherwise a
-// node that has lost its disk could create a bucket again before it has synced with the others, which would
-// reset the bucket's n and make it linearizable.
+// Put implements [resp.Buckets], but does nothing: the simulation creates all buckets itself. If Put created
+// them, a node that has lost its disk could recreate a bucket before learning of it from the others, and so
+// overwrite its n and linearizability settings.
 func (coreBuckets) Put(context.Context, string, bucket.Change) ([]string, error) {
 	return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node does not know the bucket yet"}
 }

@@ -125,7 +125,7 @@ func (w *world) checkFinalState() {
 			w.violatef("disk", "%s: value %v of %v cannot be read", m.name, v.Dot, v.slot.Key)
 		}
 	}
-	for k := range w.plan.Keys { // these reads come last because they take time, in which values expire
+	for k := range w.plan.Keys { // these reads come last, because values may expire while they run
 		if merged := mergeAll(byKey[w.key(k)], nil); !merged.Absent() && !w.isTypedKey(k) {
 			w.checkFinalReads(k, w.ownersOf(w.key(k), int(merged.NMax)), merged)
 		}
@@ -337,11 +337,10 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	return owners
 }
 
-// checkAgreement checks that all replicas of a key hold identical records.
-//
-// They may differ briefly while the members apply a round of tombstone garbage collection one after the
-// other. If they differ, it waits and compares again, and then accepts a common record that is smaller than
-// the argument merged. checkFinalReads detects whether that record has lost a value.
+// checkAgreement checks that all replicas of a key hold identical records. They may differ briefly, because
+// members apply a round of tombstone garbage collection one after the other. In that case it waits and
+// compares again, and accepts that garbage collection has left less than the expected record (merged).
+// checkFinalReads detects whether a value was lost.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return

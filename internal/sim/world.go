@@ -45,7 +45,7 @@ type world struct {
 
 	convergeTime     time.Duration        // time that the replicas took to converge after the faults ended
 	changeTime       time.Duration        // time that the last layout change took to finish after the faults ended
-	reaped           uint64               // records changed by garbage collection in processes that have since crashed
+	reaped           uint64               // number of records that processes garbage-collected before they crashed
 	reapedBeforeHeal uint64               // records changed by garbage collection before the faults ended
 	restored         int                  // number of values that the operator restored from quarantine
 	saved            []admin.BackupRecord // records that saveRecord has copied, to be restored at the end
@@ -185,7 +185,8 @@ func (w *world) stop() {
 	w.requests.Wait()
 }
 
-// failAttempts fails all client requests in progress at a crashed process with a lost connection.
+// failAttempts ends all client requests in progress at a crashed process, giving each a connection-lost
+// error.
 func (w *world) failAttempts(p *process) {
 	pending := make([]*attempt, 0, len(p.attempts))
 	for a := range p.attempts {

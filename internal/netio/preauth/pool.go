@@ -32,7 +32,7 @@ type Pool struct {
 type sourceGroup struct {
 	from  source
 	size  int
-	known bool // a client from this address had authenticated before this struct was created
+	known bool // the address was already among the KnownSources when this group was created
 }
 
 // New returns a pool for up to capacity connections.

@@ -54,8 +54,8 @@ func (c *conn) Write(b []byte) (int, error) {
 	return t.finish(c, "write", c.raw.Write(t.writeFunc))
 }
 
-// transfer holds the state of one Read or Write. Transfers are pooled together with their callbacks, which
-// each call would otherwise allocate.
+// transfer holds the state of one Read or Write. It is reused through a sync.Pool, together with its callback
+// functions, so that a call allocates nothing for them.
 type transfer struct {
 	bytes []byte
 	done  int

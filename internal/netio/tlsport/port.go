@@ -36,8 +36,8 @@ func (p *Port) NewPool(capacity int) *preauth.Pool {
 	return preauth.New(capacity, &p.Known)
 }
 
-// maxHandshakes limits the concurrent handshakes of a port. Beyond that number, handshakes are evicted,
-// starting with those from unknown addresses.
+// maxHandshakes limits the concurrent handshakes of a port. Beyond that number, pending handshakes are
+// aborted, first those from addresses that have never had an authenticated client.
 const maxHandshakes = 256
 
 // cpuSlots is a semaphore for the computation in handshakes. It limits all handshakes in the process to half
@@ -56,8 +56,8 @@ func New(config *tls.Config) *Port {
 }
 
 // Open returns the connection to use from now on: c itself, or a TLS connection over c if the client starts a
-// handshake. The handshake must finish within timeout. The caller keeps reading through in, which Open
-// switches to the TLS connection.
+// handshake. The handshake must finish within timeout. The argument in must be the buffered reader of c;
+// after a handshake, it reads from the TLS connection instead.
 //
 // Open waits for the first byte until the current deadline of c. A handshake changes that deadline.
 func (p *Port) Open(c net.Conn, in *bufio.Reader, timeout time.Duration) (net.Conn, error) {

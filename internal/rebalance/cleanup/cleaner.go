@@ -135,7 +135,7 @@ const (
 	// While the node is busy, a batch is delayed by busyDelay, up to maxBusyDelays times.
 	busyDelay     = 25 * time.Millisecond
 	maxBusyDelays = 4
-	// maxAttempts is how often a request is sent to an overloaded replica.
+	// maxAttempts is the maximum number of times that a request is sent to an overloaded replica.
 	maxAttempts = 10
 )
 
@@ -165,9 +165,9 @@ func (h *Cleaner) runPass(ctx context.Context, v ring.View) {
 
 var errFull = errors.New("the batch is full")
 
-// fillBatch appends to the batch the partition's next unowned records: those whose highest replication factor
-// is below the argument least. If the batch fills up, more is true and the scan can resume after the returned
-// key.
+// fillBatch appends to the batch the partition's next records that this node does not own. least is the
+// smallest replication factor at which the node is a replica, so these are the records with a lower factor.
+// If the batch fills up, more is true and the scan can resume after the returned key.
 func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -220,7 +220,7 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 // timers are firing (lag). Cleanup is not urgent, and must not slow down clients.
 func backoffAfter(took, lag time.Duration) time.Duration {
 	switch {
-	case lag == 0: // a timer lag of 0 means that the node has no clients
+	case lag == 0: // SchedulerLag reports 0 while the node has no clients
 		return 0
 	case lag < highLag:
 		return min(3*took, maxBackoff)
@@ -229,7 +229,8 @@ func backoffAfter(took, lag time.Duration) time.Duration {
 }
 
 const (
-	// highLag is the lateness of the node's timers at which clients notice that the node is busy.
+	// highLag is the scheduling delay, measured by how late timers fire, above which clients notice that the
+	// node is busy.
 	highLag = time.Millisecond
 	// maxBackoff caps the sleep between batches, so that a slow replica does not drag out the cleanup.
 	maxBackoff = time.Second

@@ -26,8 +26,8 @@ type MetadataStore interface {
 
 // partitionInfo is the stored metadata of a partition that has records in quarantine.
 type partitionInfo struct {
-	// reapNumber is the partition's round of tombstone garbage collection when its records were quarantined.
-	// If that happened several times, it is the lowest such number.
+	// reapNumber is the number of the partition's latest tombstone garbage collection round at the time its
+	// records were quarantined. If records were quarantined several times, it is the lowest such number.
 	reapNumber uint64
 	// since is when the first records were quarantined, or zero if that is unknown.
 	since time.Time

@@ -44,7 +44,7 @@ type Records interface {
 	// Discard removes a record from quarantine if it still has the given digest. Otherwise the error matches
 	// [ErrChanged].
 	Discard(ctx context.Context, slot kv.Slot, digest uint64) error
-	// ReapNumber returns the partition's current round of tombstone garbage collection.
+	// ReapNumber returns the number of the partition's latest round of tombstone garbage collection.
 	ReapNumber(partition uint16) uint64
 }
 
@@ -100,7 +100,7 @@ type Quarantine struct {
 	Config
 
 	wake  chan struct{} // signals Run that there may be new records to review
-	moves atomic.Uint64 // incremented whenever records may have been added, which forces a recount
+	moves atomic.Uint64 // incremented whenever records may have entered quarantine, to force a recount
 	held  atomic.Uint64 // number of records in quarantine
 
 	mu           sync.Mutex
@@ -247,8 +247,9 @@ func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 	return e, nil
 }
 
-// reasonFor returns why a record is still in quarantine. present is the node's current record of the key, and
-// oldReapNumber is the partition's round of tombstone garbage collection when it was quarantined.
+// reasonFor returns why a record is still in quarantine. present is the node's current record of the key.
+// oldReapNumber is the number of the partition's latest garbage collection round at the time the record was
+// quarantined.
 func (q *Quarantine) reasonFor(slot kv.Slot, quarantined, present kv.Record, oldReapNumber uint64) Reason {
 	missing, _ := q.pendingSources(slot.Partition)
 	reapNumber := q.Records.ReapNumber(slot.Partition)

@@ -33,7 +33,7 @@ func (q *Quarantine) markForRecount(partition uint16) {
 type progress struct {
 	records       uint64
 	moves         uint64      // value of Quarantine.moves when the records were counted
-	reviewedEpoch uint64      // sequence number of the data loss that the last review followed; 0 if not yet reviewed
+	reviewedEpoch uint64      // sequence number of the node's latest data loss at the last review; 0 if not yet reviewed
 	owners        []kv.NodeID // the partition's replicas at the last review; if they change, this node may own more keys
 	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
 }
@@ -145,8 +145,9 @@ func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state pro
 	return state, nil
 }
 
-// ownsPartition reports whether this node is an owner of a partition. If not, it never merges the partition,
-// and only the replicas can tell whether its quarantined records are known.
+// ownsPartition reports whether this node is a replica of a partition. If not, it never receives the
+// partition's current records, and must ask the replicas whether they already have the records that it holds
+// in quarantine.
 func (q *Quarantine) ownsPartition(partition uint16) bool {
 	return slices.Contains(q.Owners(partition, kv.MaxN), q.Self)
 }
@@ -183,8 +184,8 @@ func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (re
 	return out, nil
 }
 
-// forEachBatch calls fn with the quarantined records of a partition, in batches. Verdicts must be synced, and
-// a sync costs as much for one record as for many.
+// forEachBatch calls fn with the quarantined records of a partition, in batches. Decisions about the records
+// must be synced to disk, and one sync for a batch costs no more than for a single record.
 func (q *Quarantine) forEachBatch(ctx context.Context, partition uint16, fn func([]kv.Key, []kv.Record) error) error {
 	var keys []kv.Key
 	var records []kv.Record
@@ -255,10 +256,9 @@ func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, pr
 // writeIDMaxAge is the age at which every coordinator rejects a write ID, even allowing for clock skew.
 const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 
-// decideByOwners decides about a quarantined record that this node cannot merge, given the clock that the
-// key's replicas have seen. The record is dropped if they know it.
-//
-// A receipt, which deduplicates retries of an increment, is also dropped once its write ID is too old to be
+// decideByOwners decides whether to keep or drop a quarantined record that this node cannot merge. present
+// holds the vector clock of the key's replicas. The record is dropped if they have seen its writes. A
+// receipt, which deduplicates retries of an increment, is also dropped once its write ID is too old to be
 // retried. Until then it is kept, because this node may become a replica and merge the increment.
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()

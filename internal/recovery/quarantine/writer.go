@@ -181,9 +181,9 @@ func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition 
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// ensureOnQuorum returns once a quorum of replicas holds the values that a read returned (got). They may come
-// from a write that was never acknowledged. It uses the replication factor of those values, because that of
-// the old record may be larger than the key's current one.
+// ensureOnQuorum returns once a quorum of replicas holds the values in the read result got. That is needed
+// because a read may return a write that never reached a quorum. It uses the replication factor of those
+// values, because that of the old record may be larger than the key's current one.
 func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.GetResult) error {
 	o := optionsOf(old)
 	o.N = 1
@@ -343,8 +343,8 @@ func (w Writer) writeSingle(
 	return results, err
 }
 
-// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. If an
-// item's name is too long for its key, the sibling that stores the rest of the name is kept too.
+// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. An item
+// name that is too long for a storage key has its remainder stored in an extra sibling, which is kept too.
 func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
@@ -379,7 +379,8 @@ func (w Writer) writeIfAbsent(
 		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.expiredBefore); added {
-		// on an error the base value is not a number, so readers never saw the increments
+		// Number fails if the increments were added to a non-numeric value. Readers never saw them then, so
+		// they are not restored.
 		if n, _, err := old.Number(at.expiredBefore); err == nil {
 			op.Value = []byte(n.String())
 		}

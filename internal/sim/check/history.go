@@ -46,7 +46,7 @@ type Operation struct {
 	// holds, even writes that are not in the field May.
 	ReplacesAll bool
 
-	Number        uint64 // counter value that a query read, or the unique number that a take-number operation got
+	Number        uint64 // the counter value that a Query read, or the sequence number that a TakeNumber got
 	Fields        [plan.HashFields]int
 	Result        IDSet // writes whose values a read returned
 	Deleted       bool  // the read reported a tombstone
@@ -100,8 +100,8 @@ type History struct {
 	now           func() time.Duration
 
 	SplitBrain     bool // one side of a network partition has tried to remove nodes of the other
-	ReunitedAt     int  // sequence number at which a removed node last exited after a split brain
-	HomesEnabledAt int  // sequence number at which all members knew that the bucket is linearizable, or 0
+	ReunitedAt     int  // history sequence number of the latest exit of a node removed in a split brain
+	HomesEnabledAt int  // history sequence number from which all members knew the bucket was linearizable, or 0
 }
 
 // NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.

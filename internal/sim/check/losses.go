@@ -33,7 +33,8 @@ func (h *History) applyLosses(r *Operation) {
 				losers++
 			}
 		}
-		// if a member has left, it may have held an extra copy, so r.W disk losses suffice
+		// A member that left may have taken one of the copies with it, so losing r.W disks may then lose the
+		// write even if more nodes acknowledged it.
 		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W
 	}
 }
@@ -53,9 +54,9 @@ func (h *History) MayHaveLostWrites(k int) (loses bool) {
 	return loses
 }
 
-// mayReappear reports whether a value that the write r replaced may become visible again. That is allowed
-// only in runs with garbage collection, after a disk was undetectably rolled back to a snapshot that contains
-// the value. All evidence of the replacement may have been collected by then.
+// mayReappear reports whether a value that the write r replaced is allowed to become visible again. That is
+// so only in runs with garbage collection, after a disk was undetectably rolled back to a snapshot that
+// contains the value. All evidence of the replacement may have been collected by then.
 func (h *History) mayReappear(replaced int, r *Operation) bool {
 	if !h.aging {
 		return false

@@ -50,9 +50,10 @@ func (h *History) checkCounter(r *Operation) []Violation {
 	return out
 }
 
-// mayIncludeBase reports whether the counter that the query r returned may include the base value that a
-// PutNumber operation wrote. That is impossible if an increment was acknowledged before the first PutNumber,
-// and every other increment either was also acknowledged by then or began after that increment had ended.
+// mayIncludeBase reports whether the counter that the query r returned is allowed to include the base value
+// that a PutNumber operation wrote. It is not if r must reflect some increment X that was acknowledged before
+// the first PutNumber began, and every other increment was either acknowledged by then too, or began after X
+// had ended.
 func (h *History) mayIncludeBase(r *Operation) bool {
 	first, counts := h.firstPutNumber(r.Key)
 	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
@@ -88,7 +89,7 @@ func (h *History) fieldWrites(key, slot int) (all []*Operation) {
 }
 
 // checkField checks hash field i in the result of a query. Its value must come from a write to that field,
-// and no later write that the query must reflect may have replaced it.
+// and must not have been replaced by a later write that the query is required to see.
 func (h *History) checkField(r *Operation, i int) []Violation {
 	id, changes := r.Fields[i], h.fieldWrites(r.Key, i)
 	if id < 0 {
@@ -106,15 +107,15 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	return nil
 }
 
-// mayPrecedeValue reports whether the write w may be ordered before a value that was really written earlier,
-// and so fail to replace it. That can happen if w has a write ID and a fast clock gave the value a timestamp
-// later than that ID.
+// mayPrecedeValue reports whether the write w may fail to replace an earlier value because of clock skew.
+// That can happen if w has a write ID, and a fast clock gave the value a later timestamp than the one in that
+// ID.
 func (h *History) mayPrecedeValue(w *Operation) bool {
 	return w.HasWriteID && h.plan.HasClockFaults()
 }
 
-// checkMissingField checks that a hash field may be absent: every acknowledged write to the field needs a
-// removal that may have come after it.
+// checkMissingField checks a hash field that a query found absent. For every acknowledged write that set the
+// field, there must be a removal that may have come after it.
 func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
 	for _, set := range changes {
 		removed := func(w *Operation) bool {
@@ -127,9 +128,9 @@ func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) [
 	return nil
 }
 
-// CheckCopy checks that an atomic operation which copied a hash field did not read a stale value. It read the
-// value of write id (-1 for no value), and finished at the given virtual time. No write that replaced this
-// value may have been acknowledged before then.
+// CheckCopy checks that an atomic operation which copied a hash field did not read a stale value. id is the
+// write whose value it read (-1 for no value), and finished is the virtual time at which it finished. It is a
+// violation if a write that replaced this value was acknowledged before then.
 func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Violation {
 	for _, n := range h.fieldWrites(r.Key, 0) {
 		if n.Kind != plan.SetField || n.Outcome != OK || n.EndTime >= finished || n.ID == id || h.MayBeLost(n) {
@@ -159,7 +160,7 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		if w.Outcome != OK || w.Number <= r.Number { // count the requests that may have taken a sequence number no later than r
+		if w.Outcome != OK || w.Number <= r.Number { // count the requests that may have received r's sequence number or a lower one
 			possible++
 		}
 		if out := r.checkNumberOrder(w); out != nil {

@@ -117,8 +117,8 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			// Do not excuse the value as a temporary duplicate of a retried write: no disk has lost data, so
-			// the replicas know all retries by now.
+			// This cannot be a temporary duplicate of a retried write: no disk has lost data, so the replicas
+			// have seen all retries by now. Clear Reappeared, so that the violation is not excused as one.
 			out[i].Reappeared = nil
 		}
 	}

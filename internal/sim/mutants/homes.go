@@ -208,8 +208,9 @@ func homeBugs() []plantedBug {
 			new:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/internal/home/procedure.go", "	case !ok:\n", "	case !ok || true:\n"},
-				// This edit removes duplicate stored replies. A record with two replies to one request ID
-				// would not decode, and the run would end before a checker could catch the bug.
+				// This extra edit removes duplicates from the replies that a record caches for retries.
+				// Otherwise the planted bug would store two replies to one request ID, the record would fail
+				// to decode, and the run would end before a checker could catch the bug.
 				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
 					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
 			},

@@ -18,8 +18,8 @@ type plantedBug struct {
 	new    string
 	and    []edit // further edits that the bug needs
 	scene  string // the fault scenario added to half of the runs; if empty, each seed picks one
-	// watched adds a change-feed client to each run. Other bugs run without one, because its reads trigger
-	// read repair, which can hide a bug.
+	// watched adds a change-feed client to each run of this bug. It is off by default, because the client's
+	// reads trigger read repair, which can hide a bug.
 	watched bool
 
 	// pkg and test name a test that catches the bug, if random runs of the simulation hit it too rarely.
@@ -162,8 +162,8 @@ func requestBugs() []plantedBug {
 			file: "coordinator/internal/home/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
-			// Also disable the commit's check for a stored result of the first run, which would otherwise
-			// mask the bug.
+			// Also disable the check at commit time for a result that an earlier attempt of the same request
+			// has stored. That check would otherwise mask the bug.
 			and: []edit{{
 				"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {",
 			}},

@@ -1,7 +1,7 @@
 package main
 
-// earlyReplyBugs lists bugs to plant in the rules for early replies: a key's home replica may acknowledge a
-// write that a quorum has only in the commit log.
+// earlyReplyBugs lists bugs to plant in early replies. In an early reply, the replica that orders a key's
+// writes acknowledges a write once a quorum has logged it, before it is applied.
 func earlyReplyBugs() []plantedBug {
 	const linearizable, sim = "TestLinearizable", "./internal/sim"
 	const listed = "a listing shows every acknowledged write"

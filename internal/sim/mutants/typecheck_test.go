@@ -101,7 +101,8 @@ func (c *typeChecker) check(edited map[string][]byte) error {
 		}
 	}}
 	for dir, files := range packages {
-		_, _ = config.Check(dir, c.fset, slices.Collect(maps.Values(files)), nil) // errs has all errors, not only the first
+		// the result is only the first error; the Error callback collects all of them in errs
+		_, _ = config.Check(dir, c.fset, slices.Collect(maps.Values(files)), nil)
 	}
 	return errors.Join(errs...)
 }

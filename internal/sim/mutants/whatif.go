@@ -1,6 +1,6 @@
 package main
 
-// estimateBugs lists bugs in the estimate of stale reads.
+// estimateBugs lists bugs to plant in the code that estimates how often reads are stale.
 func estimateBugs() []plantedBug {
 	return []plantedBug{
 		{

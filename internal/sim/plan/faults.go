@@ -181,9 +181,10 @@ func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r
 	return w, r, false
 }
 
-// drawRoles picks three replicas of a key for [drawTargetedFaults]: victim loses its disk, behind misses the
-// write, and unreachable is cut off. It tries to avoid isolating a node while it receives the write or the
-// read. In a cluster of three, behind is the one node that victim must reach in order to restart.
+// drawRoles picks three replicas of a key for [drawTargetedFaults]. The results are the replica that loses
+// its disk (victim), the one that misses the write (behind), and the one that is cut off (unreachable). It
+// tries to avoid isolating a node while it receives the write or the read. In a cluster of three, behind is
+// the one node that victim must reach in order to restart.
 func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node

@@ -39,8 +39,9 @@ const TakeNumber OpKind = "take number"
 const CopyField OpKind = "copy field"
 
 // ChangeList atomically pushes or pops at one end of a list, and returns the sequence number of that change.
-// The number determines the change, so each call can verify that the list is the result of all earlier
-// changes. The constant's text is sent to the nodes, so changing it changes the trace.
+// Which push or pop it makes depends only on that number, so each call can verify that the list is the result
+// of all earlier changes. The string "shift" is sent to the nodes, so changing it would change the
+// simulation's trace.
 const ChangeList OpKind = "shift"
 
 // Increment adds one to a number, and returns the new value.
@@ -97,7 +98,7 @@ type Op struct {
 	Key            int
 	Kind           OpKind
 	N, R, W        int
-	ZoneQuorum     coordinator.Count // per-zone quorum to use instead of R and W, which then only give its minimum size
+	ZoneQuorum     coordinator.Count // if set, a per-zone quorum replaces R and W, which then hold its minimum size
 	Sloppy         bool
 	Async          bool
 	HedgeAll       bool

@@ -96,8 +96,9 @@ func Draw(seed uint64, cfg Config) Plan {
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,
 		Reap: reap.Rules{
 			After: time.Duration(rng.IntN(1000)) * time.Millisecond, FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
-			// Tombstones are kept as long as their write IDs, so this keeps them for the whole run. The final
-			// checks look for them, and some clusters take minutes to heal.
+			// A tombstone is not garbage-collected until its write ID is older than IDMemory, so an hour
+			// keeps tombstones for the whole run. The final checks look for them, and some clusters take
+			// minutes to heal.
 			IDMemory: time.Hour,
 		},
 	}

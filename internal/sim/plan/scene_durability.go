@@ -5,12 +5,11 @@ import (
 	"time"
 )
 
-// buildLost lets one replica miss a write and a second replica lose it, and then makes the third unreachable.
-// The second may have caught up from the third before that, but catching up only from the first must not make
-// it count toward read quorums.
+// buildLost lets replica A miss a write and replica B lose it, and then makes replica C unreachable. B may
+// have caught up from C before that. If it has caught up only from A, it must not count toward read quorums.
 //
-// In a cluster of three, the roles follow the node order, because a node can restart if it reaches only the
-// next node.
+// In a cluster of three, the roles are assigned by node index, because a restarting node can rejoin through a
+// single peer only if that peer has the next higher ID.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {

@@ -81,9 +81,9 @@ func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	}
 }
 
-// splitOwners considers the key's first three replicas before and after the next machine joins, and divides
-// them into two pairs. old is the outgoing replica and one that stays. fresh is the new replica and the other
-// one that stays.
+// splitOwners compares the key's first three replicas before and after a new machine joins, and divides these
+// four nodes into two pairs. old is the outgoing replica and one that stays. fresh is the new replica and the
+// other one that stays.
 func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
@@ -149,10 +149,10 @@ func (s *sceneBuilder) buildStuck() {
 	}
 }
 
-// buildSurplus makes a former replica hold the last copy of a write. During a topology change, only the
-// outgoing and the new replica receive writes, after the other replicas have merged from them. The old ring
-// layout cannot retire yet, because machine 0 is down. After machine 0 has returned, the new replica loses
-// its disk.
+// buildSurplus makes a former replica hold the last copy of a write. During a topology change, a network
+// partition separates the outgoing and the new replica from the others, so that only these two receive
+// writes. The old ring layout cannot retire yet, because machine 0 is down. After machine 0 has returned, the
+// new replica loses its disk.
 func (s *sceneBuilder) buildSurplus() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer := s.Nodes

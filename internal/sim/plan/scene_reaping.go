@@ -32,13 +32,13 @@ func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite adds two writes that race with a garbage collection round. The first goes through the
-// node that the round asks last, and reaches the other nodes late. That node may in turn receive the second
-// write and the round late.
+// addDelayedFirstWrite adds two writes that race with a garbage collection round. The first write is
+// coordinated by the last node that the round asks to confirm, and reaches the other nodes late. That last
+// node may also receive the second write and the round's request late.
 //
-// In one variant, a node that is waiting for the first write loses its disk, before or after the last node
-// has confirmed the round. It may then restart without a connection to the node that drives the round (the
-// argument reaper).
+// In one variant, a node that has not yet received the first write loses its disk, before or after the last
+// node has confirmed the round. It may then restart without a connection to the node that drives the round
+// (the argument reaper).
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()

@@ -80,8 +80,8 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	if !plays || len(candidates) == 0 || p.Nodes < 3 {
 		return p
 	}
-	p.Keys += 1 + rng.IntN(32) // the scenario uses the last key, so a random key count varies its partition
-	span := p.Length           // range of the scenario's start time; doubling it starts half of them after most faults
+	p.Keys += 1 + rng.IntN(32) // the scenario uses the last key, so this randomizes which partition it is in
+	span := p.Length           // the scenario starts within span; if doubled, half start after most faults
 	if !p.Aging {
 		span *= 2
 	}
@@ -104,9 +104,9 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene gives a fixed list of rare scenarios a chance in plans that would otherwise have none. It
-// returns the candidate scenarios and whether to play one. Each rare scenario has its own random generator,
-// so that appending one to the list does not change plans that already have one.
+// chooseRareScene may add one of a fixed list of rare scenarios to a plan that would otherwise have no
+// scenario. It returns the candidate scenarios and whether to play one. Each rare scenario has its own random
+// generator, so that extending the list does not change the plans that already get a scenario.
 func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
