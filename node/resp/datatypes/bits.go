@@ -195,7 +195,7 @@ func handleBitPos(c *command.Call) error {
 			return nil
 		}
 	}
-	if bit == 0 && len(c.Args) < 5 && first < end { // without an end argument, BITPOS treats the value as padded with zeros
+	if bit == 0 && len(c.Args) < 5 && first < end { // with no upper bound, BITPOS treats the value as padded with zeros
 		c.WriteInt(end)
 		return nil
 	}

@@ -313,7 +313,7 @@ func EmptyBucket(c *command.Call, bucket string) error {
 func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		return false, err // do not fall back to deleting key by key: this flush may still run later
+		return false, err // do not delete key by key instead: this flush may still run and delete newer keys
 	}
 	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }

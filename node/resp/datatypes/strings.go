@@ -385,8 +385,8 @@ func handleSetRange(c *command.Call) error {
 	return err
 }
 
-// checkValueSize returns an error if appending added bytes to a value of length before would exceed the size
-// limit. Appending zero bytes is always allowed.
+// checkValueSize returns an error if a value would exceed the size limit after growing. The argument before
+// is its current length, and added is the growth, both in bytes. Adding nothing is always allowed.
 func checkValueSize(c *command.Call, before int64, added int) error {
 	if added == 0 || before <= int64(c.Env.MaxValue-added) {
 		return nil
