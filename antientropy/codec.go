@@ -16,8 +16,10 @@ const messageVersion = 1
 
 // Limits that the decoders enforce. Senders stay far below them.
 const (
-	maxPartitions  = 1 << 12 // maximum partitions in one request
-	maxSummaries   = 1 << 13 // maximum inner tree nodes in one request; the reply with their leaf hashes then takes 1 MiB
+	maxPartitions = 1 << 12 // maximum partitions in one request
+	// maximum inner Merkle tree nodes in one request; at this limit, the reply with their leaf hashes is 1
+	// MiB
+	maxSummaries   = 1 << 13
 	maxParts       = 1 << 12 // maximum Merkle leaves, or slices of leaves, in one request
 	maxDigests     = 1 << 16 // maximum record digests listed for one Merkle leaf, or one slice of a leaf
 	maxBits        = 24      // the keys of a large Merkle leaf are split into at most 2^24 slices
@@ -58,8 +60,8 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	return r, closeMessage(rd, "compare request")
 }
 
-// appendPartitionGap appends one varint that packs a flag and a delta-encoded partition number. The delta
-// counts from *next, which the function then sets to partition+1.
+// appendPartitionGap appends one varint that holds the flag and the difference partition - *next. It then
+// sets *next to partition+1, ready for the next partition in an ascending list.
 func appendPartitionGap(dst []byte, next *uint64, partition uint16, flag bool) []byte {
 	step := (uint64(partition) - *next) << 1
 	if flag {
@@ -436,8 +438,8 @@ func readWindow(rd *wire.Reader) Window {
 	return w
 }
 
-// appendSummary encodes the Merkle hashes in s. It appends a bitmap that marks the non-zero hashes, and then
-// the bits that w selects from each of those hashes.
+// appendSummary encodes the Merkle hashes in s. It appends a bitmap that marks the non-zero hashes, followed
+// by those hashes, each cut down to the bits that w selects.
 func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
 	dst = binary.BigEndian.AppendUint16(dst, indexesToMask(s.Diff(merkle.Summary{})))
 	for _, n := range s {

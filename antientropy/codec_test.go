@@ -182,7 +182,7 @@ func (longClock) Append(dst []byte) []byte {
 		c[i] = vclock.Dot{Actor: vclock.Actor(i + 1), Counter: 1}
 	}
 	reply := KeysReply{Parts: []PartDiff{{Extra: []Entry{{Key: keyAt(1), Clock: c}}}}}.Append(dst)
-	// Append wrote an empty clock in place of the oversized one, so substitute the real one
+	// Append encoded the oversized vector clock as an empty one, in the last byte; replace that with c
 	return vclock.AppendClock(reply[:len(reply)-1], c)
 }
 

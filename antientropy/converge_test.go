@@ -83,7 +83,8 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 			c.wait(time.Duration(r.IntN(1e9))) // a random delay, so that steps rarely coincide with a node's timers
 		}
 		h.clearFaults()
-		c.wait(2*(30+8)*time.Second + 10*time.Second) // two anti-entropy intervals with jitter, plus time to retry postponed exchanges
+		// long enough for two periodic exchanges (30 s each, plus jitter) and for retries of postponed ones
+		c.wait(2*(30+8)*time.Second + 10*time.Second)
 		c.mustAgree("two cycles after the faults ended")
 		for _, n := range c.nodes {
 			if n.pendingPartitions() > 0 || n.suspectCount() > 0 {
@@ -144,8 +145,8 @@ func (h *history) step() {
 	}
 }
 
-// wipeRandomNode wipes the disk of a random node, unless any node is still catching up. Records that only the
-// wiped node had are lost everywhere, which does not count as divergence.
+// wipeRandomNode wipes the disk of a random node, unless any node is still catching up. The test accepts the
+// loss of records that only the wiped node had.
 func (h *history) wipeRandomNode() {
 	for _, n := range h.nodes {
 		if n.pendingPartitions() > 0 {
@@ -186,7 +187,7 @@ func (h *history) write() {
 }
 
 // receiveWrite merges a record sent by a coordinator. Like the real store, it ignores the write if the local
-// record is damaged: only a repair may replace that.
+// record is damaged, because only a repair may replace a damaged record.
 func (n *node) receiveWrite(k kv.Key, r kv.Record) {
 	if !n.isDamaged(k) {
 		n.merge(k, r)

@@ -21,11 +21,11 @@ type leafDiff struct {
 	remoteCount int // estimated number of the peer's records in the leaf
 }
 
-// partRecords is the intended maximum number of record digests that are sent for one key range. A message can
-// hold four times as many, which leaves room for a Merkle leaf that grows after the trees were compared.
+// partRecords is the target number of records in one key range, whose digests are sent to the peer together.
+// A message can hold four times as many, in case records are added after the range was chosen.
 const partRecords = maxDigests / 4
 
-// splitIntoRanges splits the Merkle leaf into key ranges of about partRecords records at most, so that the
+// splitIntoRanges splits the Merkle leaf into key ranges of up to roughly partRecords records, so that the
 // digests of each range fit into one message.
 func (s leafDiff) splitIntoRanges() []keyRange {
 	records := max(s.localCount, s.remoteCount)
@@ -58,8 +58,8 @@ func newTreeDiff(s sharedPartition, w Window, local merkle.Tree, d PartitionDiff
 	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: local, remote: d.Inner, inner: inner}
 }
 
-// nonEmptyLeaves returns, in ascending order, all leaves below the peer's non-empty inner nodes. It assumes
-// that the local tree is empty.
+// nonEmptyLeaves returns, in ascending order, the Merkle leaves in which the peer may have records: all
+// leaves below its non-empty inner nodes. It assumes that the local tree is empty.
 func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
@@ -98,8 +98,8 @@ func batchOfTrees(list []*treeDiff) int {
 	return len(list)
 }
 
-// batchOfLeaves returns how many Merkle leaves from the start of diffs one call can fetch. The argument most
-// limits their total number of records. The result is at least 1.
+// batchOfLeaves returns how many Merkle leaves from the start of diffs one call can fetch without exceeding
+// the record limit most. The result is at least 1.
 func batchOfLeaves(diffs []leafDiff, most int) int {
 	records := 0
 	for i, s := range diffs {
@@ -153,7 +153,7 @@ type keyDiff struct {
 // leaf.
 type keyRange struct {
 	part    Part
-	minN    uint8 // only records with at least this replication factor are on both nodes, and so are compared
+	minN    uint8 // the smallest replication factor at which both nodes store a record; records with a lower one are not compared
 	records int   // estimated number of records in the range, on whichever of the two nodes has more
 }
 
@@ -199,15 +199,15 @@ func (d keyDiff) combineWith(e keyDiff) keyDiff {
 	return d
 }
 
-// peerIsBehind reports whether the local vector clock strictly dominates the peer's, so that there is nothing
-// to pull. The peer's record may still have something that the clock does not show, such as a larger
-// replication factor. A later exchange finds that, because the records then still differ.
+// peerIsBehind reports whether the local vector clock is strictly newer than the peer's, in which case the
+// peer's record is not pulled. If that record has a change that clocks do not track, such as a larger
+// replication factor, a later exchange still finds the difference.
 func (d keyDiff) peerIsBehind() bool {
 	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
 
-// batchOfRanges returns how many key ranges from the start of list fit into one message. The argument most
-// limits their total number of records. The result is at least 1.
+// batchOfRanges returns how many key ranges from the start of list fit into one message without exceeding the
+// record limit most. The result is at least 1.
 func batchOfRanges(list []keyRange, most int) int {
 	records := 0
 	for i, p := range list {
@@ -228,11 +228,12 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 	return d
 }
 
-// lookupCost is how many records a scan can read in the time of one lookup by key.
+// lookupCost is the cost of looking up one record by key, as a multiple of the cost of reading one record in
+// a scan.
 const lookupCost = 16
 
-// batchForLookup returns how many keys from the start of list to reread with individual lookups. These are
-// the keys in the same Merkle leaf as the first. It returns 0 if scanning that leaf is cheaper.
+// batchForLookup returns how many keys at the start of list are in the same Merkle leaf, so that their
+// records can be reread with one lookup each. It returns 0 if scanning the whole leaf is cheaper.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
@@ -256,9 +257,9 @@ func batchForScan(list []keyDiff) int {
 	return n
 }
 
-// stillDiffers reports whether a key still differs when it is checked again: the peer still has its earlier
-// record and does not have the local one. The function held reports whether the peer now has a given digest.
-// d.localDigest must be up to date.
+// stillDiffers reports whether the two replicas of a key still differ: the peer's record is unchanged since
+// the first comparison, and is not equal to the local record. The function held reports whether the peer now
+// has a given digest. d.localDigest must be up to date.
 func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
 	if d.localDigest == 0 && d.remoteDigest == 0 || d.localDigest == d.remoteDigest {
 		return false

@@ -22,10 +22,10 @@ const (
 	childrenBatch    = 1 << 11 // maximum inner Merkle tree nodes whose children one message requests
 	listRecords      = 1 << 14 // maximum record digests sent in one message
 	listParts        = 1 << 10 // maximum Merkle leaves, or slices of leaves, compared in one message
-	maxKeyDiffs      = 1 << 15 // number of differing keys to collect before they are checked again and repaired
+	maxKeyDiffs      = 1 << 15 // an exchange collects up to this many differing keys, and then rechecks and repairs them as a batch
 	pullKeys         = 256     // maximum keys whose records one call transfers, in either direction
 	streamRecords    = 1 << 14 // approximate number of records in one call that fetches whole Merkle leaves
-	throttledRecords = 1 << 9  // maximum records compared or fetched by one call while catch-up is slowed down for clients
+	throttledRecords = 1 << 9  // maximum records compared or fetched by one call while copying is throttled to protect client latency
 )
 
 // syncResult says whether an anti-entropy exchange left both replicas of one partition equal.
@@ -64,20 +64,22 @@ type exchange struct {
 	bucket    string // repair only keys of this bucket; empty means all buckets
 	window    Window
 
-	hintDeadline   time.Time    // after this time, the exchange no longer waits for hinted handoff to finish
+	hintDeadline   time.Time    // the exchange waits for hinted handoff to finish only until this time
 	differed       []uint16     // partitions whose Merkle roots differed from the peer's, in ascending order
 	results        []syncResult // the result for each partition in shares; final once run has returned
-	partialResults []syncResult // for each partition in shares that is being repaired, the worst result of its leaves so far
-	peerStarts     uint64       // the peer's restart counter in its first reply, to detect a restart during the exchange
-	hasPeerStarts  bool
-	stats          exchangeStats
-	scratch        []byte
+	partialResults []syncResult // the worst result among the Merkle leaves repaired so far, for each partition in shares
+	// the restart counter from the peer's first reply; a different value later means that the peer has
+	// restarted
+	peerStarts    uint64
+	hasPeerStarts bool
+	stats         exchangeStats
+	scratch       []byte
 }
 
 // exchangeStats holds the counters of one exchange.
 type exchangeStats struct {
 	differ, repaired uint64 // numbers of keys that differed and that were repaired
-	records, bytes   uint64 // amount of data fetched as whole Merkle leaves, without comparing keys
+	records, bytes   uint64 // amount of data fetched in bulk (whole Merkle leaves), without a key-by-key comparison
 	comparedBytes    uint64 // size of the comparison requests and replies
 }
 
@@ -171,9 +173,9 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	return list, nil
 }
 
-// peerGoesFirst reports whether this node should skip a partition for now, because the peer is about to pull
-// it from this node. If both nodes need to pull it, the one with less than half as many records goes first,
-// or else the newer replica.
+// peerGoesFirst reports whether this node should postpone a partition, because the peer is about to pull it
+// from this node. If each node needs to pull from the other, a node with less than half of the other's
+// records pulls first. With similar record counts, the node that became a replica later pulls first.
 func (e *exchange) peerGoesFirst(partition uint16, localCount, remoteCount uint64) bool {
 	switch {
 	case !e.catchUp || remoteCount < localCount/2:
@@ -364,9 +366,9 @@ func (e *exchange) newFence() Fence {
 	return Fence{View: e.ownership.digest, HashVersion: merkle.HashVersion}
 }
 
-// A leaf that holds a large collection is too expensive to list when only a few of its records differ. Both
-// nodes therefore first compute the XOR of the digests in each slice of the leaf, and list only the slices
-// that differ.
+// Sending every record digest of a Merkle leaf is wasteful if the leaf holds a large collection and only a
+// few records differ. Both nodes therefore split the leaf into slices and compare one checksum per slice.
+// They send individual digests only for the slices that differ.
 
 const (
 	// a Merkle leaf with at least this many records is split into slices, whose checksums are compared first
@@ -514,8 +516,8 @@ func (e *exchange) filterBucket(list []keyDiff) []keyDiff {
 	})
 }
 
-// diffKeys compares key ranges with the peer, and stops once the number of differing keys reaches the
-// argument enough. It returns those keys and the ranges that it has not compared yet.
+// diffKeys compares key ranges with the peer, and stops early once it has found at least enough differing
+// keys. It returns those keys and the ranges that it has not compared yet.
 func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (found []keyDiff, rest []keyRange, err error) {
 	for len(list) > 0 && len(found) < enough {
 		if err := e.checkHints(); err != nil {

@@ -36,7 +36,8 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 		if bytes := after - before; bytes > 64<<10 {
 			t.Errorf("%d bytes of messages to find one item of %d", bytes, items)
 		}
-		if scans := (c.scanned.Load() - scanned) / items; scans > 11 { // five scans for each of the two pairs of nodes that differ
+		// two pairs of nodes differ, and each pair may scan the Merkle leaf five times
+		if scans := (c.scanned.Load() - scanned) / items; scans > 11 {
 			t.Errorf("the leaf was read %d times", scans)
 		}
 	})

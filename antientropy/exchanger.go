@@ -20,8 +20,8 @@ import (
 // These constants limit the number of partitions in one exchange while a node catches up on missing data.
 // Several such exchanges with the same peer run concurrently.
 const (
-	emptyBatch    = 2   // limit for partitions that are empty on this node, and so must be fetched in full
-	nonEmptyBatch = 256 // limit for partitions that have local records, and so probably differ little from the peer's
+	emptyBatch    = 2   // partitions per exchange, if they are empty on this node and so must be fetched in full
+	nonEmptyBatch = 256 // partitions per exchange, if they already have local records and so probably need little data
 )
 
 // Config configures an [Exchanger]. The interfaces, Self, View, Now, Random and Log are required. For all
@@ -41,7 +41,7 @@ type Config struct {
 	// instead of searching for writes that the hints will deliver anyway. It must not block, and may be nil.
 	Replaying func() bool
 	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
-	// if the node has no clients, and must not block. A nil function counts as returning 0.
+	// if the node has no clients, and must not block. If it is nil, the lag is taken to be 0.
 	SchedulerLag func() time.Duration
 	Now          func() time.Time
 	// Random returns 64 random bits. [New] calls it once.
@@ -50,8 +50,8 @@ type Config struct {
 
 	// Interval is the time between two exchanges with the same peer, with 25% jitter. The default is 30 s.
 	Interval time.Duration
-	// ShortInterval is the delay of the next exchange after a peer reconnects or a difference was repaired.
-	// The default is 1 s.
+	// ShortInterval replaces Interval as the delay before the next exchange when a peer has just reconnected
+	// or a difference was just repaired. The default is 1 s.
 	ShortInterval time.Duration
 	// RecheckDelay is how long a key must differ between two replicas before it is repaired. A difference
 	// that disappears sooner was a write in flight. The default is 1 s.
@@ -273,9 +273,9 @@ func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint
 	return errors.Join(errs...)
 }
 
-// runStripe runs one goroutine's share of a task. It splits the task's partitions into batches of the given
-// size, and runs an exchange for the batches with the indexes first, first+stride and so on. It stops at the
-// first error.
+// runStripe runs one goroutine's share of a task. The task's partitions form batches of the given size, and
+// runStripe runs one exchange for each of the batches first, first+stride, first+2*stride and so on. It stops
+// at the first error.
 func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, stride int) error {
 	for i := first * size; i < len(o.shares); i += stride * size {
 		end := min(i+size, len(o.shares))
@@ -321,8 +321,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			// Recording a partition as merged takes one disk write. Leave that to the exchanges that follow
-			// this root comparison, which run concurrently.
+			// This exchange compared only the Merkle roots, so do not record the partition as merged yet.
+			// That takes one disk write per partition, which the follow-up exchanges can do concurrently.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
@@ -338,8 +338,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	return err
 }
 
-// copyHomeEpochs copies from the peer the epochs that identify each key's current home, the replica that
-// orders its writes. It does so for all partitions that e has merged completely. See
+// copyHomeEpochs copies the peer's home epochs for all partitions that e has merged completely. A key's home
+// is the replica that orders its writes, and each new home takes a higher epoch. See
 // [SyncTracker.CopyHomeEpochs].
 func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	var merged []uint16
@@ -354,8 +354,8 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
 }
 
-// pendingMerge is a partition that this node must merge from a peer because it has lost data. The epoch
-// identifies which data loss the merge repairs.
+// pendingMerge is a partition that this node must merge from a peer because this node has lost data. The
+// epoch tells one such loss from another.
 type pendingMerge struct {
 	partition uint16
 	epoch     uint64

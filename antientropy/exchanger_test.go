@@ -284,7 +284,7 @@ func TestRepairsYieldToClients(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		pressed := 0
 		c.nodes[0].x.StoreBusy = func() bool { pressed++; return true }
-		c.nodes[1].setIsolated(true) // otherwise this node's own exchanges would repair the difference
+		c.nodes[1].setIsolated(true) // so that nodes[1] cannot repair the difference with exchanges of its own
 		c.load(10, 2)
 		c.nodes[1].write(keyAt(1), 2, nil)
 		e := &exchange{Exchanger: c.nodes[0].x}
@@ -394,7 +394,7 @@ func TestMergeIsNotCutShort(t *testing.T) {
 		for i := range 2500 {
 			c.nodes[1].write(kv.Key{Bucket: "b", Name: fmt.Sprint(i, long)}, 2, nil)
 		}
-		c.nodes[0].wipeDisk() // forces a catch-up; the loop below restores the records that the node had before
+		c.nodes[0].wipeDisk() // a wiped node must catch up; the loop below puts its old records back, so that it lacks only the new ones
 		for i := range 1500 {
 			c.nodes[0].merge(keyAt(i), kept[keyAt(i)])
 		}

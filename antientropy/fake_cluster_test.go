@@ -50,7 +50,7 @@ type cluster struct {
 // the fault.
 type faultRates struct {
 	refused, lostRequest, lostReply, busy uint64
-	partial                               uint64 // how often a pull fails in part, for every second key
+	partial                               uint64 // one pull in this many transfers only every second key
 }
 
 var (
@@ -62,7 +62,7 @@ func busyError(pause time.Duration) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: "busy", RetryAfter: pause}
 }
 
-// withCluster runs fn on a new cluster of size nodes, inside a synctest bubble.
+// withCluster runs fn on a new cluster with the given number of nodes (size), inside a synctest bubble.
 func withCluster(t *testing.T, seed uint64, size, partitions int, fn func(c *cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {

@@ -38,10 +38,11 @@ type node struct {
 	damaged      map[kv.Key]bool
 	valueless    map[kv.Key]bool // keys whose large values, stored outside their records, are lost
 	suspects     map[leafID]bool
-	sources      map[uint16][]kv.NodeID             // for each partition, the replicas from which this node must still pull it
-	expected     map[kv.NodeID]map[kv.Key]kv.Record // what each node held when this node was wiped; catching up must restore it
-	rebuilt      int
-	// returns the batch size and the pause that this node asks for when told to pull keys
+	sources      map[uint16][]kv.NodeID // for each partition, the replicas from which this node must still pull it
+	// the records of every node at the time this node's disk was wiped; catching up must restore them here
+	expected map[kv.NodeID]map[kv.Key]kv.Record
+	rebuilt  int
+	// returns how many keys this node accepts in the next repair request, and how long the sender should wait
 	capacity   func() (room int, pause time.Duration)
 	pulledKeys int
 	streamed   int
@@ -148,7 +149,7 @@ func (n *node) merge(k kv.Key, r kv.Record) {
 		return
 	}
 	if n.damaged[k] {
-		n.set(k, kv.Record{}.Merge(r)) // merging into an empty record drops the sender's actor ID, which is local to each replica
+		n.set(k, kv.Record{}.Merge(r)) // Merge clears the record's actor ID, which belongs to the sender and must not be stored here
 	} else if now := n.records[k]; !now.Covers(r) {
 		n.set(k, now.Merge(r))
 	}
@@ -293,7 +294,7 @@ func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 
 // corruptRecord makes a record unreadable, or deletes it if lost is set. It does not update the Merkle trees.
 func (n *node) corruptRecord(k kv.Key, lost bool) {
-	for _, o := range n.c.nodes { // nodes that catch up from this one can no longer be expected to get this record
+	for _, o := range n.c.nodes { // the record is lost here, so stop requiring it on nodes that are catching up from this one
 		o.mu.Lock()
 		delete(o.expected[n.id], k)
 		o.mu.Unlock()
@@ -467,8 +468,8 @@ func (n *node) RecordMerge(partition uint16, source kv.NodeID, starts, epoch uin
 	return nil
 }
 
-// snapshotSources saves the current records of all nodes. When this node later records a merge from a source,
-// it must have at least the saved records of that source.
+// snapshotSources saves the current records of all nodes. When this node later claims to have caught up from
+// a peer, the test checks that it has that peer's saved records.
 func (n *node) snapshotSources() {
 	promised := make(map[kv.NodeID]map[kv.Key]kv.Record)
 	for _, o := range n.c.nodes {
@@ -479,7 +480,8 @@ func (n *node) snapshotSources() {
 	n.expected = promised
 }
 
-// setCapacity sets the batch size and the pause that the node asks for when a peer tells it to pull keys.
+// setCapacity sets how the node responds to repair requests: how many keys it accepts in the next one, and
+// how long the sender should wait.
 func (n *node) setCapacity(room func() (keys int, pause time.Duration)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -496,7 +498,7 @@ func (n *node) currentCapacity() (keys int, pause time.Duration) {
 // other replicas.
 func (n *node) wipeDisk() {
 	n.snapshotSources()
-	for _, o := range n.c.nodes { // nodes that catch up from this one can no longer be expected to get the wiped records
+	for _, o := range n.c.nodes { // the records are lost here, so stop requiring them on nodes that are catching up from this one
 		o.mu.Lock()
 		delete(o.expected, n.id)
 		o.mu.Unlock()

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// feedInterval is how long changed keys are collected before they are sent, so that a hot key is pulled
-	// only once per interval.
+	// feedInterval is how long changed keys are collected before a new replica is asked to pull them, so that
+	// a hot key is pulled only once per interval.
 	feedInterval = 100 * time.Millisecond
 	// feedKeys limits the keys that a node is asked to pull in one request. maxQueuedKeys limits the keys
 	// queued for one node.
@@ -38,12 +38,12 @@ type Feeder struct {
 	// RequestRepair makes the node "to" pull keys from this node.
 	RequestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error
 
-	active   atomic.Bool // true while at least one node (a follower) is copying a partition from this one
+	active   atomic.Bool // true while at least one node is copying a partition from this one
 	keysSent atomic.Uint64
 	wake     chan struct{}
 
 	mu        sync.Mutex
-	view      uint64 // digest of the ring layouts that were known when the followers (copying nodes) were added
+	view      uint64 // digest of the ring layouts under which the other nodes began to copy from this one
 	followers map[uint16][]kv.NodeID
 	queues    map[kv.NodeID]keyQueue
 }
@@ -123,8 +123,8 @@ func (f *Feeder) Run(ctx context.Context) {
 	}
 }
 
-// takeQueues removes and returns the keys queued for each copying node. If the ring layouts have changed, it
-// forgets all those nodes and returns false.
+// takeQueues removes and returns the changed keys that are queued for each node which copies from this one.
+// If the ring layouts have changed, it stops tracking those nodes and returns false.
 func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	now := f.View().Digest()
 	f.mu.Lock()

@@ -32,8 +32,8 @@ func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (miss
 	partitions = slices.Clone(partitions)
 	slices.Sort(partitions)
 	partitions = slices.Compact(partitions)
-	// Merge from the fallback nodes before the replicas. If hinted handoff moves a record to its replica in
-	// the meantime, the second step still finds it.
+	// Merge from the fallback nodes first. If hinted handoff moves a record from a fallback node to its
+	// replica in the meantime, the merge from the replicas below still finds it.
 	missed = x.mergeFallback(ctx, partitions)
 	peers := x.ownerships.forView(x.View()).peers
 	open := make([][]uint16, len(peers))
@@ -154,8 +154,8 @@ func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	})
 }
 
-// pullFallback pulls a batch of records that the peer holds on behalf of other replicas. For each record that
-// fails, it adds the partition to the list lost, which it returns.
+// pullFallback pulls a batch of records that the peer holds on behalf of other replicas. It returns lost,
+// extended by the partition of each record that it could not pull.
 func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, lost []uint16) []uint16 {
 	keys := make([]kv.Key, len(group))
 	for i, k := range group {

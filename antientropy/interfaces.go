@@ -11,9 +11,9 @@ import (
 // Local reads the records that this node stores as a replica, but not those that it holds for other nodes in
 // a sloppy quorum. It must be safe for concurrent use, and must not wait for writes.
 type Local interface {
-	// Tree returns the Merkle tree over those records of a partition whose replication factor (n_max) is at
-	// least the given value. The tree must be an atomic snapshot. The store has one tree per replication
-	// factor, and reading those one after another could miss a record that moves between them.
+	// Tree returns the Merkle tree over those records of a partition whose replication factor is least or
+	// higher. The result must be an atomic snapshot: the store keeps one tree per replication factor, and
+	// reading them one by one could miss a record whose factor changes.
 	Tree(partition uint16, least uint8) merkle.Tree
 	// Summary returns the inner node hashes and the record count of the tree that Tree would return. It is
 	// very cheap if the partition has not changed since the last call.
@@ -80,7 +80,8 @@ type SyncTracker interface {
 	// records may be merged into the node.
 	Registered() bool
 	// PendingSources returns the replicas from which this node must still merge a partition after losing
-	// data, or nil if there are none. The result epoch identifies which data loss the merges repair.
+	// data, or nil if there are none. The returned epoch identifies the data loss, and must be passed to
+	// RecordMerge.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 	// RecordMerge records that this node has durably stored everything that source had in the partition when
 	// the merge began. The argument starts is the restart counter of source at that time, and epoch is the
@@ -116,12 +117,12 @@ type Mover interface {
 	// set, it includes the records that the other node holds on behalf of unreachable replicas. The result
 	// held reports, per key, whether this node now durably has everything that the other node has.
 	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
-	// PullLeaves fetches and merges all records in the given Merkle leaves of which this node is a replica.
-	// If it succeeds, all of them are durable here.
+	// PullLeaves fetches and merges the records in the given Merkle leaves, limited to those that this node
+	// should store. If it succeeds, all of them are durable here.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
-	// RequestRepair makes the node "to" pull keys from the node "from". The result held reports, per key,
-	// whether the pulling node now has the record durably. The result room is the number of keys that it
-	// accepts in the next request. If that is 0, the caller should first wait for the duration pause.
+	// RequestRepair makes the node "to" pull keys from the node "from". For each key, held reports whether
+	// the pulling node now has the record durably. That node accepts room keys in the next request. If room
+	// is 0, the caller should first wait for the returned pause.
 	RequestRepair(
 		ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool,
 	) (held []bool, room int, pause time.Duration, err error)
@@ -134,7 +135,7 @@ type FallbackStore interface {
 	// must not block.
 	FallbackTargets() []kv.NodeID
 	// ScanFallback calls fn for each record of a partition that this node holds on behalf of the replica
-	// target. The order is stable, and the scan resumes behind the key passed as after. Errors are handled as
-	// in [Local.ScanOutlines].
+	// target. The order is the same on every call, and the scan starts with the key that follows after.
+	// Errors are handled as in [Local.ScanOutlines].
 	ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

@@ -49,9 +49,10 @@ type Refusal uint8
 
 // These values are part of the wire format.
 const (
-	RefusedView         Refusal = 1 // the nodes disagree about the ring layouts
-	RefusedHashVersion  Refusal = 2 // the nodes use different hash versions, so one needs an upgrade
-	RefusedUnregistered Refusal = 3 // the responder has just started and has not ruled out a rollback of its disk
+	RefusedView        Refusal = 1 // the nodes disagree about the ring layouts
+	RefusedHashVersion Refusal = 2 // the nodes use different hash versions, so one needs an upgrade
+	// the responder has just started, and does not know yet whether its disk was restored to an older state
+	RefusedUnregistered Refusal = 3
 
 	lastRefusal = RefusedUnregistered
 )
@@ -96,8 +97,8 @@ type CompareReply struct {
 	// restarted, possibly with different data on its disk.
 	Starts uint64
 	Window Window
-	// Behind lists, in ascending order, the partitions in which the responder is catching up and has yet to
-	// pull from the requester. The requester therefore need not send it those records.
+	// Behind lists, in ascending order, the partitions that the responder is about to pull from the requester
+	// in order to catch up. The requester therefore need not send it their records.
 	Behind []uint16
 	// Differ lists the partitions whose roots differ, in ascending order.
 	Differ []PartitionDiff
@@ -142,10 +143,10 @@ type Part struct {
 	Index     uint32
 }
 
-// containsKey reports whether k, which must be in the part's Merkle leaf, falls into the part's slice of that
-// leaf. The slice is chosen by the middle bits of [kv.Key.Spread], because the two ends of the key's hash
-// already choose the partition and the leaf. Using Spread distributes the elements of one collection over all
-// slices.
+// containsKey reports whether k belongs to the slice of a Merkle leaf that p selects. The key must be in that
+// leaf. The slice depends on the middle bits of [kv.Key.Spread], because the highest and lowest bits of a
+// key's hash are already used to choose its partition and leaf. Spread also distributes the elements of one
+// collection over all slices.
 func (p Part) containsKey(k kv.Key) bool {
 	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A record's n_max is the largest replication factor that it was ever written with. The record is stored on
-// the first n_max owners of its partition in every active ring layout. Two nodes therefore both store it
-// exactly if n_max is large enough to include whichever of them comes later in the owner list.
+// A record is stored on the first n_max nodes of its partition's preference list, in every active ring
+// layout. Its n_max is the largest replication factor that it was ever written with. Two nodes therefore
+// share exactly those records whose n_max reaches whichever node is further down the list.
 
 // ownerRank returns a node's zero-based position in the partition's preference list, taking the lowest over
 // all active ring layouts. It returns false if the node is in none of these lists.

@@ -147,8 +147,8 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
 	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
 	err := r.runExchange(ctx, e)
-	// Compare every partition with differing Merkle roots again in the second pass. The first pass compares
-	// only 16 bits of the lower hashes, and may have missed the difference.
+	// If a partition's Merkle roots differed, compare it again in the second pass. Below the root, the first
+	// pass compares only 16 bits of each hash, so it may have missed the difference.
 	for _, p := range e.differed {
 		r.changed = insertSorted(r.changed, p)
 	}

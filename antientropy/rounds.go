@@ -11,15 +11,16 @@ import (
 )
 
 const (
-	// shortRound decides when a new replica has caught up: if one pass (round) over its partitions takes at
-	// most this long, the proposed ring layout may become active. The replica then lacks only the writes made
-	// during that pass.
+	// shortRound decides when a new replica has caught up. The replica copies its partitions in repeated
+	// passes. Once a pass takes at most this long, it lacks only the writes made during that pass, and the
+	// proposed ring layout may become active.
 	shortRound = 3 * time.Second
 	// roundInterval is the pause between a new replica's passes over its partitions, once it has caught up
 	// and waits for the proposed ring layout to become active.
 	roundInterval = 5 * time.Second
-	// gentlePeriod is how long the final merge of all partitions stays throttled after a new ring layout
-	// becomes active. All replicas start that merge at the same time, which clients would otherwise notice.
+	// gentlePeriod is how long the final copy of a rebalancing stays throttled after the new ring layout
+	// becomes active. All replicas start that copy at the same time, so at full speed it would slow down
+	// client requests.
 	gentlePeriod = 4 * time.Second
 )
 
@@ -37,7 +38,7 @@ type mergeRounds struct {
 	proposed bool // a new ring layout is proposed, and only one layout is active
 	owned    int
 	pending  map[uint16][]kv.NodeID // for each partition, the replicas from which it must still be pulled in the current pass
-	gained   map[uint16]bool        // partitions of which the proposed ring layout assigns this node additional records
+	gained   map[uint16]bool        // partitions in which this node will store more records under the proposed ring layout
 	// newOwners holds the replicas that the newest ring layout adds, for each partition that this node
 	// already owned.
 	newOwners    map[uint16][]kv.NodeID
@@ -103,9 +104,10 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	return took, len(r.pending) == 0
 }
 
-// finishIfDone ends the current round (pass over all partitions) if no merge is pending. For a proposed ring
-// layout, the node has caught up if the round took at most shortRound. A busy node may never be that fast, so
-// it is also enough that the round took more than half as long as the previous one. The caller must hold mu.
+// finishIfDone ends the current pass over the partitions if no merge is pending. While a ring layout is only
+// proposed, the node counts as caught up if the pass took at most shortRound, or if passes have stopped
+// getting much shorter: this one took more than half as long as the previous one. The second rule is for busy
+// nodes, which may never meet the first. The caller must hold mu.
 func (r *mergeRounds) finishIfDone(now time.Time) {
 	if len(r.pending) > 0 {
 		return
@@ -147,9 +149,8 @@ func (r *mergeRounds) blocksRetirement() bool {
 	return !r.proposed && len(r.pending) > 0
 }
 
-// isNewOwner reports whether owner became a replica of the partition later than this node. Such a replica
-// holds a slightly stale copy. Merging from it before it has caught up would only fetch records that have
-// since been replaced.
+// isNewOwner reports whether owner became a replica of the partition later than this node. Until such a
+// replica has caught up, its copy is slightly stale, so merging from it would only fetch outdated records.
 func (r *mergeRounds) isNewOwner(partition uint16, owner kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -170,7 +170,7 @@ func TestSyncedIsTrue(t *testing.T) {
 				c.checkSynced(seed, after, held)
 			}
 			c.setFaults(faultRates{})
-			c.wait(2 * time.Minute) // a call lost just now takes 30 s to time out, and the retry comes another 30 s later
+			c.wait(2 * time.Minute) // a call that was dropped just before the faults ended takes 30 s to time out, and is retried 30 s later
 			if synced := c.checkSynced(seed, after, held); synced != size {
 				c.t.Errorf("seed %d: %d of %d nodes are synced in the end", seed, synced, size)
 			}

@@ -11,7 +11,7 @@ import (
 
 const (
 	// maxScanGap is the number of unwanted records that a scan may read to get from one wanted Merkle leaf to
-	// the next. Starting a new scan costs about as much.
+	// the next. Starting a new scan costs about as much as reading that many.
 	maxScanGap = 16
 	// maxScanRecords limits the number of records that one scan over several Merkle leaves reads.
 	maxScanRecords = 4096

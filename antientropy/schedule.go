@@ -36,8 +36,8 @@ type peerPlan struct {
 	marks     []uint16  // partitions in which the peer has missed writes, to be repaired immediately; in ascending order
 	recheck   []uint16  // partitions to compare again at recheckAt, in ascending order
 	recheckAt time.Time
-	rechecks  int // how many times in a row repaired or unfinished partitions were compared again
-	exchanges int // number of routine tasks so far; selects which 16 bits of the Merkle hashes to compare
+	rechecks  int // number of consecutive follow-up comparisons after a repair; each one doubles the delay before the next
+	exchanges int // number of routine exchanges started with this peer; used to rotate which 16 bits of the Merkle hashes are compared
 	// random is the state of the random generator for jitter. Each peer has its own, so that the order of
 	// events across peers does not affect it.
 	random uint64
@@ -132,7 +132,8 @@ func (s *schedule) addSuspect(self kv.NodeID, partition uint16, leaf uint8) {
 }
 
 // takeRepairedSuspects removes and returns the damaged Merkle leaves that have now been merged from all other
-// replicas. It does not return a leaf that was reported again and still awaits that second repair.
+// replicas. It omits a leaf in which more damage was reported meanwhile, because that leaf needs another
+// repair.
 func (s *schedule) takeRepairedSuspects() []leafID {
 	var over []leafID
 	s.suspects = slices.DeleteFunc(s.suspects, func(d *suspectLeaf) bool {
@@ -177,9 +178,9 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	return tasks
 }
 
-// catchUpTasks returns the tasks to start now that fetch this node's missing data. The result inProgress
-// reports whether any peer is supplying that data without failures, or will do so after it has copied from
-// this node.
+// catchUpTasks returns the tasks to start now in order to fetch this node's missing data. inProgress is true
+// if catching up is under way: a peer that has the data is not failing, or this node is waiting for a peer to
+// finish its own copy first.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]
@@ -308,7 +309,8 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 	p.regular.running = false
 	unsettled := o.partitionsWith(resultRepaired, resultUnfinished)
 	switch {
-	// the ring layouts have changed, and updateOwnership has already scheduled an exchange of all partitions
+	// the ring layouts changed during the task, so ignore its results; updateOwnership has already scheduled
+	// a full exchange
 	case o.ownership.digest != s.ownership.digest:
 	case o.err != nil:
 		p.regular.backOff(now, p.addJitter, s)

@@ -266,7 +266,7 @@ func TestScheduleOfSuspectLeaves(t *testing.T) {
 	if !tasks[0].catchUp || len(tasks[0].suspects) != 1 {
 		t.Errorf("%+v", tasks[0])
 	}
-	p.addSuspect(1, 4, 201) // the running task started before this damage was found, so it must not count as repairing it
+	p.addSuspect(1, 4, 201) // report damage while the task is running; the task started earlier, so it must not count as the repair
 	p.finishAll(tasks, resultEqual, nil)
 	if over := p.takeRepairedSuspects(); len(over) > 0 {
 		t.Errorf("cleared after merging one of two replicas: %v", over)
@@ -310,7 +310,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 	if !p.updateOwnership(p.now, newOwnershipMap(viewOf(t, two), 1)) || p.updateOwnership(p.now, p.ownership) {
 		t.Error("updateOwnership must report a change exactly once")
 	}
-	p.finishAll(tasks, resultEqual, nil) // one of these tasks has a peer that has left the cluster
+	p.finishAll(tasks, resultEqual, nil) // the peer of one of these tasks is no longer in the cluster
 	p.markDivergent(3, []uint16{1})
 	for range 5 {
 		tasks = p.after(time.Second)

@@ -119,12 +119,12 @@ func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID
 	return out
 }
 
-// checkLeaf verifies the records of one Merkle leaf. If the leaf is damaged, it marks it as suspect (possibly
-// missing records), rebuilds its hashes, and schedules a repair from the other replicas.
+// checkLeaf verifies the records of one Merkle leaf. If the leaf is damaged, checkLeaf marks it as suspect
+// (possibly missing records), rebuilds its hashes, and schedules a repair from the other replicas.
 //
-// An intact leaf that is already suspect is also scheduled for repair, because a new write may have replaced
-// the damaged record without restoring its contents. For any other leaf, checkLeaf verifies the large values
-// that are stored outside the records.
+// A leaf that passes the check but was marked as suspect earlier is repaired too: a new write may have
+// overwritten the damaged record, which hides the damage but does not restore the lost values. For any other
+// leaf, checkLeaf verifies the large values that are stored outside the records.
 func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	if ctx.Err() != nil {
 		return
@@ -151,8 +151,8 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 }
 
-// rebuildLeaf recomputes a leaf from its readable records and waits for the result. Only then do the trees
-// show the loss, so that an exchange can find the missing records.
+// rebuildLeaf recomputes the hashes of a Merkle leaf from its readable records, and waits for the result.
+// Until then the hashes still include the lost records, so anti-entropy cannot see that they are missing.
 func (x *Exchanger) rebuildLeaf(ctx context.Context, id leafID) error {
 	done := make(chan error, 1)
 	if err := x.Node.RebuildLeaf(id.partition, id.leaf, func(err error) { done <- err }); err != nil {

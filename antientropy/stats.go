@@ -81,7 +81,7 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 		case v == resultUnfinished:
 			s.Postponed++
 			continue
-		case v == resultEqual && !e.catchUp: // catching up only pulls, so it does not show that the peer has all local records
+		case v == resultEqual && !e.catchUp: // a catch-up exchange only pulls, so it cannot prove that the two replicas are equal
 			s.Clean++
 			// skip a partition that the two nodes no longer both replicate
 			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() {
@@ -116,8 +116,8 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.stats.Scrub.ValuesRepaired += uint64(repaired)
 }
 
-// updateOwnership adjusts the combinations of peer and partition for which the last successful comparison is
-// tracked. It drops those that are not in ownership, and adds new ones with the given time.
+// updateOwnership updates c.clean, which holds the time at which each partition was last found equal with
+// each peer. It drops the pairs of peer and partition that are not in ownership, and sets new pairs to now.
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -20,9 +20,9 @@ var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.
 
 const (
 	fullSpeed  = len(speeds) - 1
-	firstSpeed = 1 // index into speeds at which throttling starts when client requests first appear
-	// hurriedSpeed is the slowest level in speeds that is used while rebalancing must not pause. See
-	// [mergeRounds.mustHurry].
+	firstSpeed = 1 // index into speeds of the level at which copying runs when client requests first appear
+	// hurriedSpeed is an index into speeds. Copying never drops below this level while rebalancing is urgent.
+	// See [mergeRounds.mustHurry].
 	hurriedSpeed = 2
 	// busyStreams limits the concurrent exchanges with one peer while client requests are being served.
 	busyStreams = 2
@@ -97,9 +97,9 @@ func (t *throttle) isResting() bool {
 	return speeds[t.regulator.speed].rest > 0
 }
 
-// streamLimit returns how many exchanges with one peer should run concurrently, at most the given number.
-// While there are clients, the throttle mostly admits one batch at a time. A few large exchanges are then
-// faster than many small ones, because they need fewer round trips.
+// streamLimit returns how many exchanges with one peer should run concurrently: most, or fewer while clients
+// are being served. The throttle then usually admits only one batch at a time, and a few large exchanges need
+// fewer round trips than many small ones.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()

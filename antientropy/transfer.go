@@ -17,8 +17,8 @@ const (
 	maxPause              = 2 * time.Second
 	maxBusyReplies        = 8  // consecutive busy replies before an exchange gives up
 	transferTimeoutFactor = 6  // a call that transfers records may take this many times [Config.Timeout]
-	maxYieldPauses        = 20 // maximum number of pauses for a busy local store; the call then proceeds anyway
-	firstPushKeys         = 64 // number of keys that a peer is first asked to pull, before it has reported how many it accepts
+	maxYieldPauses        = 20 // maximum number of times that a call to the peer is delayed because the local store is busy
+	firstPushKeys         = 64 // number of keys in the first repair request to a peer; its replies set the size of later requests
 )
 
 // errBusy aborts an exchange if the peer keeps replying that it is too busy to pull records.
@@ -49,7 +49,7 @@ func (e *exchange) repairLocal(ctx context.Context, list []keyDiff) error {
 		return err
 	}
 	for i := range list {
-		list[i].pushed = true // catching up only pulls, so treat the local record as already sent
+		list[i].pushed = true // a node that is catching up never sends records, so skip the push by marking it as done
 	}
 	e.recordResults(list)
 	return nil
@@ -219,7 +219,8 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 }
 
 // yieldToClients waits for up to a second while clients keep the local store busy. It does not wait while the
-// node catches up on missing data, because the copying itself then keeps the store busy, and is paced by it.
+// node catches up on missing data, because the store is then busy with that copy, which cannot outrun the
+// store anyway.
 func (e *exchange) yieldToClients(ctx context.Context) error {
 	for i := 0; i < maxYieldPauses && !e.catchUp && e.StoreBusy(); i++ {
 		if err := deadline.Sleep(ctx, firstPause); err != nil {

@@ -23,8 +23,8 @@ type System struct {
 	// Variants are the ways of using the system, such as with or without synced writes. They are measured one
 	// after another on the same processes.
 	Variants []Variant
-	// Start starts the system's processes on the named data set, and keeps any data from earlier starts. The
-	// name is valid as a directory name.
+	// Start starts the system's processes on the data set named by store, and keeps any data from earlier
+	// starts. That name is safe to use as a directory name.
 	Start func(ctx context.Context, store string) (Instance, error)
 	// Tokens makes each write carry the causal context token from the last reply for its key.
 	Tokens bool
@@ -145,7 +145,7 @@ type measurement struct {
 	system System
 	round  int
 	cells  map[string]*cell
-	tokens map[string]*Tokens // the keys' causal context tokens, by system and data set
+	tokens map[string]*Tokens // the causal context token of each key, in one table per system and data set
 }
 
 // run measures the system under all workloads, one data set (value size) at a time.
@@ -168,8 +168,8 @@ func (m *measurement) run(ctx context.Context) error {
 }
 
 // withInstance starts the system on the data set for a value size, calls do, and stops the system. A system
-// is thus restarted between filling it and measuring it, which removes side effects of the filling. For
-// example, each etcd read copies a buffer as large as the biggest earlier batch of writes.
+// is thus restarted after it is filled, so that the bulk writes do not distort the measurement. In etcd, for
+// example, they enlarge a buffer that every later read copies.
 func (m *measurement) withInstance(ctx context.Context, size int, do func(Instance) error) (err error) {
 	in, err := m.system.Start(ctx, fmt.Sprintf("values-%d", size))
 	if err != nil {
@@ -221,8 +221,8 @@ func (m *measurement) fillStore(ctx context.Context, in Instance, size int) erro
 
 const preloadConnections = 64
 
-// warmCaches puts a freshly started system under load until its caches are full. A real store runs for
-// months, and is restarted here only because the systems take turns.
+// warmCaches puts a freshly started system under load until its caches are full. Cold caches would be
+// unrealistic: a production store runs for months, whereas the benchmark restarts it often.
 func (m *measurement) warmCaches(ctx context.Context, in Instance, row Row) error {
 	if m.Settle == 0 {
 		return nil

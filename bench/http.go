@@ -181,8 +181,9 @@ func (c *httpConn) roundTrip() (status int, err error) {
 	return c.response.StatusCode(), nil
 }
 
-// extendDeadline moves the connection's deadline forward, but not for every request, because that would reset
-// a timer each time. A request thus times out after between one and two times the configured timeout.
+// extendDeadline moves the connection's deadline forward only occasionally, because doing so for every
+// request would reset a timer each time. The effective timeout of a request is therefore between one and two
+// times the configured one.
 func (c *httpConn) extendDeadline() error {
 	now := time.Now()
 	if c.deadline.Sub(now) > c.Timeout {

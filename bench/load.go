@@ -108,7 +108,7 @@ type load struct {
 	values    []byte
 	recorders []*recorder
 
-	start, from, end time.Time // start of the warm-up, start of the measurement, and end of the run
+	start, from, end time.Time // in order: the start of the warm-up, the start of the measurement, and the end of the run
 	timeline         []Interval
 	cpu              cpuMeter
 }
@@ -309,8 +309,8 @@ func (w *worker) doOperation(op Operation) error {
 	return w.readKey(key)
 }
 
-// acknowledgedKeys returns the number of keys, minus the newest ones whose inserts may still be in flight.
-// Each connection has at most one such insert.
+// acknowledgedKeys returns the number of keys that are safe to read. It leaves out the newest ones, one per
+// connection, because their inserts may still be in flight.
 func (w *worker) acknowledgedKeys() int64 {
 	return max(w.Keys, w.size.Load()-int64(w.Connections))
 }

@@ -30,7 +30,7 @@ type fakeStore struct {
 	fail     error          // if set, returned by every request
 	dials    int
 	open     int
-	blind    int // number of overwrites that did not carry the key's latest context token
+	blind    int // number of writes to an existing key that did not carry its latest context token
 }
 
 func newFakeStore(latency time.Duration) *fakeStore {

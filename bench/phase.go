@@ -13,8 +13,8 @@ type Phase struct {
 	CPU        *CPU    `json:"cpu,omitempty"`
 	// PeerCalls is the number of calls from the coordinating nodes to other nodes per successful request.
 	PeerCalls float64 `json:"peer_calls_per_request,omitempty"`
-	// Extra is the fraction of calls between nodes that were made because another call was late, or to probe
-	// whether a slow node has recovered.
+	// Extra is the fraction of calls between nodes that were hedged requests (sent because another replica
+	// was late) or probes of whether a slow node has recovered.
 	Extra float64 `json:"extra_calls,omitempty"`
 
 	Timeline []Interval `json:"-"`

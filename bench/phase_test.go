@@ -11,7 +11,7 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		// the counters include the warm-up, so they are 20% higher
+		// NewPhase must subtract the warm-up, for which the call counter above includes an extra 20%
 		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) {
 			t.Errorf("%+v", p)
 		}

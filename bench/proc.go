@@ -112,7 +112,7 @@ type cpuMeter struct {
 	pids  []int
 	spent cpuTimes
 	costs Costs
-	ok    bool // whether all CPU times could be read; a failure to read costs does not clear it
+	ok    bool // whether all CPU times could be read; unaffected by errors in reading the system call and I/O counters
 }
 
 type cpuTimes struct{ servers, self, all time.Duration }

@@ -83,8 +83,9 @@ type ReportCell struct {
 	Others     float64 `json:"other_cores"` // cores used by other processes during the measurement
 	Failed     int64   `json:"failed"`      // failed requests, summed over all repetitions of the measurement
 	Missing    int64   `json:"missing"`     // reads that found no value, summed over all repetitions of the measurement
-	// OfSkeleton is this throughput divided by that of the skeleton (the minimal reference store) with the
-	// same durability. StarlingOver is Starling's throughput divided by this one. Zero means not measured.
+	// OfSkeleton is this system's throughput divided by that of the skeleton (the minimal reference store)
+	// with the same sync setting. StarlingOver is Starling's throughput divided by this system's. Zero means
+	// not measured.
 	OfSkeleton   float64 `json:"of_skeleton"`
 	StarlingOver float64 `json:"starling_over"`
 	Curve        []Point `json:"percentiles"`

@@ -106,9 +106,8 @@ func (t *tester) findRaces() {
 // partitionsPerBatch limits how many partitions the convergence check holds in memory.
 const partitionsPerBatch = 128
 
-// checkConvergence waits until each record has been observed to be equal on all its replicas at least once.
-// It does not require all records to be equal at the same time, because tombstone garbage collection keeps
-// changing them.
+// checkConvergence waits until, for each record, all replicas have been seen to agree at least once.
+// Different records may agree at different times, because tombstone garbage collection keeps changing them.
 func (t *tester) checkConvergence(ctx context.Context) history.Verdict {
 	start, records, left := time.Now(), 0, make(map[string]history.Replicas)
 	var c schema.Cluster
@@ -146,8 +145,8 @@ func (t *tester) checkConvergence(ctx context.Context) history.Verdict {
 const dumpTimeout = 2 * time.Minute
 
 // dumpPartitions returns the hash that each member holds for each of the run's records in the partitions
-// [first, last]. It also passes the records to the checker which verifies that no two writes share a dot
-// (write identifier).
+// [first, last]. It also feeds the records to the check that no two writes share a dot (a version
+// identifier).
 func (t *tester) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()

@@ -25,7 +25,7 @@ import (
 // fields from name through inFlight. The other fields belong to the goroutine that injects faults.
 type host struct {
 	name, url string
-	admin     string // URL of the admin port; empty if the run may not use it
+	admin     string // URL of the admin port; empty if the chaos run has no access to it
 	redis     string // address of the Redis port, on the node's loopback interface
 	client    *client.Client
 	serving   atomic.Bool   // whether the workloads send requests to the node
@@ -115,9 +115,9 @@ func (t *tester) logPath(h *host) string { return filepath.Join(t.Report, h.name
 
 func (t *tester) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
 
-// startNode starts a node's process, with the arguments in prefix before its command line, and does not wait
-// until it is ready. The workloads use the node immediately, because a node that is not ready must reject
-// requests by itself.
+// startNode starts a node's process, with prefix prepended to its command line, and does not wait until it is
+// ready. The workloads send it requests immediately, since a node that is not ready is expected to reject
+// them.
 func (t *tester) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -231,8 +231,8 @@ func (t *tester) stopLocalCluster(ctx context.Context) (err error) {
 	return err
 }
 
-// Staging describes an existing cluster to test, in place of one that the run starts itself. The run only
-// writes to new buckets there, unless one of the fields allows more.
+// Staging describes an existing cluster to test, in place of one that the run starts itself. By default the
+// run only writes to new buckets there; the fields below permit more.
 type Staging struct {
 	// Endpoints are the URLs of the nodes that receive load and faults.
 	Endpoints []string

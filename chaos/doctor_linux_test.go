@@ -89,7 +89,8 @@ func (c *doctorCluster) testNodeDown(t *testing.T) {
 	// This client sends no write IDs (used to detect retries), so the tombstones of its deletes can be
 	// garbage-collected immediately.
 	w := &rawClient{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
-	keys := strings.Fields("a b c d e f g h") // enough keys that, for some, the first replica is not n3, the node that is killed below
+	// with this many keys, some have a first replica other than n3, the node that is killed below
+	keys := strings.Fields("a b c d e f g h")
 	for _, key := range keys {
 		w.mustSend(http.MethodPut, "/kv/carts/"+key+"?overwrite=true", "milk")
 	}

@@ -48,8 +48,8 @@ func (t *tester) fillDisk(ctx context.Context, in injection) (activeFault, error
 	probe := func(ctx context.Context) error { return t.probeWrite(ctx, in.faultRecord, h, h, 1) }
 	return activeFault{
 		during: func(ctx context.Context) {
-			// Until the node notices the full disk, it may legitimately write to space that its files have
-			// preallocated.
+			// Wait until the node reports a full disk. Before that, writes may still succeed, using space
+			// that its files have preallocated.
 			for t.storeState(ctx, h) != "full" && deadline.Sleep(ctx, pollInterval) == nil {
 				continue
 			}
@@ -117,7 +117,7 @@ func (t *tester) storeState(ctx context.Context, h *host) string {
 // two other replicas form a quorum.
 func (t *tester) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
 	self := slices.Index(e.members, h)
-	// A node that is joining or leaving may be the first replica of no partition.
+	// While a node is joining or leaving, it may not be the first replica of any partition.
 	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) {
 		return fmt.Errorf("%s is not the first replica of any partition", h.name)
 	}

@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// changeRequestTimeout is longer than a node needs to accept a request to change the cluster's membership.
+// changeRequestTimeout limits a request to change the cluster's membership. It is longer than a node needs to
+// accept one.
 const changeRequestTimeout = 35 * time.Second
 
 // changeLayout requests a membership change. Successive calls add, replace and remove a node in turn. Any
@@ -90,8 +91,8 @@ func (t *tester) requestChange(ctx context.Context, at *host, change string, nam
 	return body.Close()
 }
 
-// finishChange waits until the node that is leaving is out of the cluster, and frees its host for a later
-// node. It does nothing if that argument is nil.
+// finishChange waits until the node on the host leaving is out of the cluster, and frees that host for a
+// later node. It does nothing if leaving is nil.
 func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	if leaving == nil {
 		return nil

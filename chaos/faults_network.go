@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	flapInterval = 700 * time.Millisecond // chosen not to be a multiple of any timer in a node
+	// how often the network fault is switched on or off; not a multiple of any timer interval in a node
+	flapInterval = 700 * time.Millisecond
 	linkDelay    = 50 * time.Millisecond
 	noiseShare   = 0.01
 	corruptShare = 0.001 // fraction of packets to corrupt; lower than noiseShare, because each one closes a TLS connection

@@ -47,8 +47,8 @@ func (t *tester) restartEmpty(_ context.Context, in injection) (activeFault, err
 }
 
 // snapshotAge is how old a snapshot of a running node's data must be before the other nodes are certain to
-// detect a rollback to it. A rollback to a younger snapshot may go undetected (see docs/recovery.md), so
-// shorter faults stop the node before they copy its directory.
+// detect a rollback to it (see docs/recovery.md). A rollback fault that lasts less than this copies the
+// directory of a stopped node instead.
 const snapshotAge = 25 * time.Second
 
 // restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it

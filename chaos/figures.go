@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/chaos/schedule"
 )
 
-// Figure is a measurement, such as a latency. It depends on the speed of the machine, so a figure that misses
-// its goal does not count as a violation.
+// Figure is a measurement, such as a latency. It depends on the speed of the machine, so missing its goal
+// does not count as a violation of a guarantee.
 type Figure struct {
 	Text string `json:"text"`
 	// Missed describes the goal if the figure misses it, and is empty otherwise.
@@ -123,7 +123,7 @@ func violationsFigure(verdicts []history.Verdict) Figure {
 
 // samplesBetween returns the recorded plain gets, puts and deletes whose start time is in [from, to).
 func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
-	// The samples are only approximately sorted by end time, so start the search a second early.
+	// The samples are sorted by end time, but only approximately, so search from one second before from.
 	first, _ := slices.BinarySearchFunc(samples, from-time.Second, func(s sample, at time.Duration) int { return int(s.End - at) })
 	for _, s := range samples[first:] {
 		if s.End > to+time.Minute {
@@ -137,8 +137,8 @@ func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
 }
 
 // availabilityFigures returns the success rate of requests during network partitions. It counts only requests
-// sent to a node that could reach a quorum of the key's replicas. It ignores requests that started so late
-// that the healing of the partition could have rescued them.
+// sent to a node that could reach a quorum of the key's replicas. It ignores requests sent less than one
+// timeout before the network healed, because they may have succeeded only after that.
 func availabilityFigures(samples []sample, episodes []*faultRecord) []Figure {
 	const grace, goal = 2 * time.Second, 0.999
 	good, all := 0, 0

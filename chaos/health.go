@@ -103,8 +103,8 @@ func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host
 	})
 }
 
-// awaitHealthy waits until the cluster can tolerate the next fault. Losing a second disk before the first has
-// been repopulated would legitimately lose writes.
+// awaitHealthy waits until the cluster can tolerate the next fault. If a second disk were wiped before the
+// first had been repopulated, even a correct cluster could lose writes.
 func (t *tester) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
 
 // checkSeesAll returns nil if the node h considers all members alive.

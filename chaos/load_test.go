@@ -40,8 +40,9 @@ type load struct {
 	lastFailure   error
 }
 
-// newPace returns the rate limiter that all writers of a load share. An unthrottled load occupies two CPUs,
-// and stores more keys the longer rebalancing takes. There is no limit if the environment has TRIALS=all.
+// newPace returns the rate limiter that all writers of a load share. Without a limit, the load would occupy
+// two CPUs, and would pile up keys during a slow rebalancing. The environment variable TRIALS=all removes the
+// limit.
 func newPace() *rate.Limiter {
 	if trials.All() {
 		return rate.NewLimiter(rate.Inf, writers)
@@ -303,11 +304,13 @@ type register struct {
 	name string
 
 	mu       sync.Mutex
-	begun    int         // sequence number of the latest write that was started
-	deleting int         // sequence number of the latest delete that was started
-	acked    int         // sequence number of the latest write that was acknowledged
-	deleted  bool        // whether the latest acknowledged write was a delete
-	replaced map[int]int // maps a write's sequence number to that of the acknowledged write which replaced its value
+	begun    int  // sequence number of the latest write that was started
+	deleting int  // sequence number of the latest delete that was started
+	acked    int  // sequence number of the latest write that was acknowledged
+	deleted  bool // whether the latest acknowledged write was a delete
+	// for each overwritten value, maps the sequence number of its write to that of the acknowledged write
+	// that replaced it
+	replaced map[int]int
 }
 
 // readRequirement is the latest acknowledged write at the time a read starts. The read must reflect that

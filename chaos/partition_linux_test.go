@@ -121,7 +121,7 @@ func (p *partitionedFleet) joinAndChangeWeight() {
 	p.T.Logf("leave %s: %v\n%s", joins.Name, err, out)
 	if err == nil {
 		joins.Wait()
-	} else { // the weight change on the other side won, so the new node never joined
+	} else { // the weight change on the other side of the network partition won, so the new node never joined
 		joins.Stop()
 	}
 	p.free = append(p.free, joins.Slot)

@@ -36,8 +36,8 @@ var redisBuckets = []string{
 }
 
 const (
-	// redisTimeout is longer than the harness pauses a node by default, so that clients receive the reply
-	// that the node sends after it resumes.
+	// redisTimeout limits one Redis command. It is longer than the default fault that suspends a node, so
+	// that clients receive the reply that the node sends after it resumes.
 	redisTimeout = 10 * time.Second
 	redisTags    = 4 // number of distinct Redis hash tags; few, so that several test objects share a tag
 	maxBurst     = 3
@@ -48,7 +48,7 @@ const (
 	maxAcknowledged  = 100
 	maxHistory       = 300 // maximum number of commands in an object's history, including rejected ones
 	maxUnknownWrites = 3
-	maxUndecided     = 6 // maximum number of an object's running commands plus its writes with an unknown outcome
+	maxUndecided     = 6 // limit per object on the sum of commands in flight and writes with an unknown outcome
 )
 
 // redisKind describes a type of test object, such as a queue. The report has a separate result for each kind.
@@ -111,7 +111,7 @@ type redisObject struct {
 	key            string
 	kind, database int
 	history        []*linear.Operation
-	backupReads    []*linear.Operation // the object's contents in each restored backup, each recorded as a read operation
+	backupReads    []*linear.Operation // what each restored backup held for this object, recorded as one read operation per backup
 	running        []*host             // the nodes that are executing a command on the object
 	// setup is a command that must succeed before any other is sent for this object. It is nil if there is
 	// none, or once it has succeeded. setupAt is the time of that success.
@@ -249,8 +249,8 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	// Allow only one running command per node, so that a hung node cannot use up all maxUndecided commands of
-	// the object.
+	// Allow only one command in flight per node for this object. Otherwise commands stuck on a hung node
+	// could reach the limit maxUndecided, and block those for healthy nodes.
 	case l.active[o.kind] != o, slices.Contains(o.running, h), len(o.running)+o.unknownWrites >= maxUndecided:
 		return nil
 	case o.setup == nil:
@@ -306,8 +306,8 @@ type redisConn struct {
 	client linear.Conn
 }
 
-// connectRedis opens a connection and selects a database. Each command gets a new connection, because a command on a
-// connection that broke earlier would count as one with an unknown outcome.
+// connectRedis opens a connection and selects a database. Each command gets a new connection: a reused one
+// might already be broken, which would needlessly make the command's outcome unknown.
 func (t *tester) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
 	var socket net.Conn
 	dial := func() (err error) {
@@ -396,7 +396,7 @@ func (l *redisWorkload) checkRemaining(ctx context.Context) []history.Verdict {
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
 		if err := retry(ctx, func() error { return l.finishObject(ctx, o) }); err != nil {
 			l.verdicts[o.kind].AddViolationf("%s cannot be read after the last fault: %v", o.key, err)
-			break // give up, because reading each remaining object might also take minutes to time out
+			break // give up, because the read of each remaining object might also take minutes to time out
 		}
 	}
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {

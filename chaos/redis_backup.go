@@ -24,8 +24,8 @@ const (
 	// restorePauseFactor is the pause after a restore, as a multiple of the restore's duration. Restores take
 	// longer as the data grows.
 	restorePauseFactor = 4
-	// These timeouts are far above the usual durations, because a backup waits up to two minutes for a node
-	// and has a lower priority than client requests.
+	// These timeouts are far above the usual durations, because a backup may wait up to two minutes for a
+	// node, and yields to client requests.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
 	// inconsistentWarning is part of the warning that "starling backup create" prints if it could not take a
 	// consistent snapshot of keys that change together atomically.
@@ -48,8 +48,8 @@ func (b *backupResults) finalVerdict() history.Verdict {
 }
 
 // checkBackup takes an incremental backup, regardless of any fault in progress, and restores it into a new
-// cluster. The linearizability checker treats each restored object as the result of a read that lasted as
-// long as the backup. checkBackup returns how long the restore took.
+// cluster. Each restored object enters the linearizability check as a read that started and ended with the
+// backup. checkBackup returns how long the restore took.
 func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	endpoints := make([]string, 0, len(l.t.hosts))
 	for _, h := range l.t.hosts {
@@ -114,8 +114,8 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 	return nil
 }
 
-// existedDuring reports whether the object was set up before the backup started, and first used before it
-// ended.
+// existedDuring reports whether the object's setup command succeeded before the backup started, and its first
+// command began before the backup ended.
 func (o *redisObject) existedDuring(backup history.Span) bool {
 	return o.setup == nil && o.setupAt < backup.Start && len(o.history) > 0 && o.history[0].Begin < backup.End
 }

@@ -27,8 +27,8 @@ type Setup struct {
 	// the request did not succeed.
 	Request func(ctx context.Context, method, url string) (io.ReadCloser, error)
 
-	// Program is the starling binary that the nodes run, with the environment Env. Dir is the directory for
-	// their data.
+	// Program is the path of the starling binary that the nodes run, and Dir is the directory for their data.
+	// Env is their environment.
 	Program, Dir string
 	Env          []string
 	// IsolationErr explains why this process does not have its own network and mount namespaces. It is nil if
@@ -70,8 +70,8 @@ type faultRecord struct {
 	partition *schedule.Partition
 	owners    [][]int
 
-	// The phases of the fault, as times since the start of the run. The fault is in full effect from
-	// injectEnd to healStart.
+	// When each phase began, measured from the start of the run. restStart is the start of the fault-free
+	// period before the fault. The fault is in full effect from injectEnd to healStart.
 	restStart, injectStart, injectEnd, healStart, recoveredAt time.Duration
 }
 

@@ -24,7 +24,7 @@ import (
 // The Redis databases that the load uses, one for each way of ordering writes. A key's home is the replica
 // that orders its writes.
 const (
-	taggedDB = 0 // each key has its own home, the replica that orders its writes
+	taggedDB = 0 // keys with the same hash tag share a home, the replica that orders their writes
 	plainDB  = 1 // no replica orders the writes, until the test makes the bucket linearizable after the first upgrade
 	queueDB  = 8 // one replica orders the writes of all keys, which can change together atomically
 
@@ -80,7 +80,7 @@ type mixedClient struct {
 	name, url string
 	dbs       map[int]*redis.Client
 	rounds    int
-	watched   atomic.Int64 // number of this client's latest round of commands whose change the watcher has received
+	watched   atomic.Int64 // the latest iteration of this client's command loop for which the watcher has received an event
 }
 
 func (c *mixedClient) key(name string) string { return name + ":" + c.name }
@@ -97,8 +97,8 @@ func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 		}
 		l.clients = append(l.clients, c)
 	}
-	// The first command creates the bucket, with the properties that the watcher and the create-only writes
-	// rely on.
+	// This first command implicitly creates the database's bucket, with the properties that the watcher and
+	// the create-only writes rely on.
 	if err := l.clients[0].expect(t.Context(), "OK", "SET", "total", 0); err != nil {
 		t.Fatal(err)
 	}

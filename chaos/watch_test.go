@@ -28,10 +28,12 @@ import (
 const (
 	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
-	hotKeys       = 20       // number of keys that are rewritten constantly, so that a replayed event would show an older value
-	otherKeys     = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
-	deleted       = math.MaxInt
-	watchTimeout  = 4 * time.Minute
+	// number of keys that are rewritten constantly, so that an event delivered late would show up as a stale
+	// value
+	hotKeys      = 20
+	otherKeys    = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
+	deleted      = math.MaxInt
+	watchTimeout = 4 * time.Minute
 )
 
 // willBeDeleted reports whether the test eventually deletes the key with the given number.
@@ -49,7 +51,8 @@ func TestEveryWayToWatch(t *testing.T) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
-	// Node 1 is never killed: a Redis subscriber loses the messages that are sent while it is disconnected.
+	// The Redis client uses nodes[0], which is never killed, because a Redis subscriber loses the messages
+	// that are sent while it is disconnected.
 	w := &versionWriter{t: t, versions: make([]int, watchedKeys), redis: redis.NewClient(&redis.Options{
 		Addr: nodes[0].Redis, ReadTimeout: time.Minute,
 	})}
@@ -70,7 +73,7 @@ func TestEveryWayToWatch(t *testing.T) {
 		})
 	}
 	awaitViews(t, views, func(v *watchView) bool { return v.events > 0 })
-	nodes[1].Kill() // kill it while the watchers are still receiving the keys that existed when they started
+	nodes[1].Kill() // kill this node while the watchers are still receiving their initial list of keys
 	awaitViews(t, views, func(v *watchView) bool { return slices.Equal(v.versions, w.versions) })
 	clustertest.StartAll(nodes[1])
 

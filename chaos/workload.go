@@ -94,9 +94,9 @@ func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 	})
 }
 
-// noIDSuffix marks the keys that are written without a write ID, by which nodes detect retries. Nodes keep a
-// tombstone with a write ID for four minutes, so in a short run only the tombstones of these keys are
-// garbage-collected.
+// noIDSuffix marks the keys that are written without a write ID (which nodes use to detect retries). A
+// tombstone that has a write ID is kept for four minutes, so only these keys can have their tombstones
+// garbage-collected during a short run.
 const noIDSuffix = "-bare"
 
 // workloadTransport removes the write ID from requests for keys with noIDSuffix. It also removes Retry-After
@@ -187,8 +187,8 @@ func partitionOf(hash uint64, partitions int) int {
 	return int(hash >> (64 - bits.TrailingZeros(uint(partitions))))
 }
 
-// runOperation runs one random operation on the node h. The width of each case's range is that operation's
-// share in percent.
+// runOperation runs one random operation on the node h. It draws a number below 100, and each case below
+// covers a range as wide as that operation's percentage.
 func (w *workload) runOperation(ctx context.Context, h *host) {
 	switch n := rand.IntN(100); {
 	case n < 30:
@@ -391,8 +391,8 @@ func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 	return err
 }
 
-// deleteOld deletes a write-once key. The key is never written again, so its tombstone is garbage-collected
-// while stale copies of the value may still exist.
+// deleteOld deletes a write-once key. The key is never written again, so its tombstone gets
+// garbage-collected, which tests that a stale replica cannot bring the value back.
 func (w *workload) deleteOld(ctx context.Context, h *host) {
 	if k := w.pickOld(true); k != nil {
 		if s, err := w.readKey(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
@@ -409,8 +409,8 @@ func (w *workload) updateRegister(ctx context.Context, h *host) {
 		return
 	}
 	err = w.writeKey(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
-	// Check the replica's dots (write identifiers) for duplicates right away. The key is rewritten often, so
-	// a duplicate would be gone long before the final check.
+	// Check now that no two writes share a dot (a version identifier). The key is overwritten often, so a
+	// duplicate would be gone long before the final check.
 	if err == nil && h.admin != "" {
 		var held struct {
 			Record *kvjson.Record `json:"record"`

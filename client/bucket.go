@@ -44,8 +44,8 @@ type Bucket struct {
 	Name string
 	// Strict reports whether the bucket's default quorums guarantee that a read sees all earlier writes.
 	Strict bool
-	// NInUse lists the replication factors with which existing values may have been written, if there are
-	// several because N was changed. A request that does not set N must then reach a quorum for each of them.
+	// NInUse is set if the replication factor N was changed. It lists the factors with which existing values
+	// may have been written. A request that does not set N must reach a quorum for each of them.
 	NInUse []int
 	// NPending lists the nodes that have not yet migrated their values to the bucket's current replication
 	// factor N. When it is empty, requests need a quorum only for N.

@@ -50,10 +50,10 @@ type Discovery string
 
 // The settings for [Config.Discovery].
 const (
-	// DiscoveryOn lets the client find and use other nodes even where that is off by default, such as with a
-	// [Config.Transport]. That transport must connect to the host named in the URL. The client verifies which
-	// node is at a discovered address before its first use, but only the client's own transport repeats the
-	// check for every connection.
+	// DiscoveryOn lets the client find and use other nodes even in configurations where discovery is off by
+	// default, such as with a custom [Config.Transport]. That transport must connect to the host named in the
+	// URL. With a custom transport, the client verifies which node is at a discovered address only before its
+	// first use, not for every connection.
 	DiscoveryOn Discovery = "on"
 	// DiscoveryOff restricts the client to the endpoints that it was given.
 	DiscoveryOff Discovery = "off"
@@ -180,7 +180,7 @@ func newTransport(d *dialer) *http.Transport {
 		Proxy:               proxyFor,
 		DialContext:         d.DialContext,
 		DialTLSContext:      d.DialTLSContext,
-		TLSClientConfig:     d.tls, // used only through a proxy; direct TLS connections use DialTLSContext
+		TLSClientConfig:     d.tls, // applies only to connections through a proxy; direct TLS connections use DialTLSContext
 		TLSHandshakeTimeout: dialTimeout,
 		IdleConnTimeout:     idleTimeout,
 		MaxIdleConnsPerHost: idlePerHost,

@@ -131,8 +131,8 @@ func (d *dialer) lastLookup(host string) lookup {
 	return d.names[host]
 }
 
-// resolvesTo reports whether the last DNS lookup of its first argument included the second. Both have the
-// form host:port.
+// resolvesTo reports whether the last DNS lookup of the host name in from returned the address in to. Both
+// have the form host:port.
 func (d *dialer) resolvesTo(from, to string) bool {
 	host, port, err := net.SplitHostPort(from)
 	return err == nil && slices.ContainsFunc(d.lastLookup(host).addresses, func(a net.IPAddr) bool {

@@ -24,8 +24,9 @@ const (
 const (
 	roundTimeout  = 10 * time.Second
 	rosterTimeout = 3 * time.Second // time limit for one node's response
-	maxProbes     = 16              // maximum number of failed endpoints to probe, and of possible replacements
-	maxSearches   = 4               // maximum number of possible replacement nodes that are probed concurrently
+	// maximum number of failed endpoints, and separately of replacement candidates, that one search probes
+	maxProbes   = 16
+	maxSearches = 4 // maximum number of possible replacement nodes that are probed concurrently
 )
 
 // discoveryState schedules the periodic searches (rounds) for nodes that can replace failed endpoints.
@@ -35,12 +36,12 @@ type discoveryState struct {
 	mu      sync.Mutex
 	timer   *time.Timer        // starts the next search for nodes; nil if discovery is off or stopped
 	due     time.Time          // start time of the next search for nodes; zero if it is not scheduled yet
-	pause   time.Duration      // delay between the next search for nodes and the one after it, if an endpoint is still failing
+	pause   time.Duration      // backoff delay that will follow the next search for nodes, if an endpoint is still failing then
 	cancel  context.CancelFunc // cancels the running search for nodes; nil if none is running
 	running sync.WaitGroup
 
-	// lastRoster is the member list that was received last. Only lists from the cluster that responded first
-	// are accepted, because an address may since have been reused by another cluster.
+	// lastRoster is the most recently received member list. The first list determines the cluster's ID. Later
+	// lists with another ID are ignored, because another cluster may have taken over an address.
 	lastRoster roster
 }
 
@@ -129,7 +130,7 @@ func (c *Client) runDiscoveryRound() {
 }
 
 // discoverNodes fetches the member list from one healthy endpoint, checks whether the failed endpoints have
-// recovered, and looks for substitutes for the rest.
+// recovered, and looks for nodes to replace those that have not.
 func (c *Client) discoverNodes(ctx context.Context) {
 	var probes sync.WaitGroup
 	defer probes.Wait()

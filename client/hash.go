@@ -71,7 +71,7 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 	switch len(names) {
 	case 0:
 		return map[string]string{}, nil
-	case 1: // for a single name, the node would return the bare value instead of a map
+	case 1: // repeat the name, because for a single name the node would return the bare value instead of a map
 		names = []string{names[0], names[0]}
 	}
 	all, _, err := h.loadPage(ctx, url.Values{"field": names}, r)

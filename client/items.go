@@ -156,7 +156,7 @@ func identity[V any](v V) V { return v }
 const maxPage = 1000
 
 // paginate iterates over the range s of a collection's items. The function load fetches one page, and returns
-// its items and the name at which the next page starts.
+// its items and the name after which the next page starts, or "" on the last page.
 func paginate[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		page, left := url.Values{}, s.Limit

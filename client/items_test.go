@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The client sends the attempt number only if it generated the write id. With the program's own id, there may
-// have been earlier attempts that the client does not know of.
+// The client sends the attempt number only if it generated the write id itself. If the caller supplied the
+// id, there may have been earlier attempts that the client does not know of.
 func TestAttemptsAreCounted(t *testing.T) {
 	var told []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -55,7 +55,8 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 	e := p.endpoints[best]
 	p.turn = (best + 1) % len(p.endpoints)
 	if e.failures > 0 {
-		// this request retries the failed endpoint; make other requests avoid it in the meantime
+		// this request tests whether the failed endpoint has recovered; keep other requests away from it
+		// meanwhile
 		e.suspect = now.Add(penaltyFor(e.failures))
 	}
 	return e, max(0, e.busy.Sub(now))
@@ -163,9 +164,10 @@ func (p *pool) needsSubstitute() bool {
 }
 
 // markRecovered records that e responds again, and that it belongs to the given cluster if that is not empty.
-// If e was passed to New, it is used again instead of the discovered node that replaced it. The exception is
-// an IP address that now reports a different cluster while the replacement works, because the address may
-// have been reassigned. Host names are trusted to lead to the right cluster.
+//
+// If e was passed to New, it takes back its place from the discovered node that replaced it. The exception is
+// when e is an IP address that now reports a different cluster, and the replacement still works: the address
+// may have been reassigned. Host names are trusted to lead to the right cluster.
 func (p *pool) markRecovered(e *endpoint, cluster string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -201,8 +203,8 @@ func (p *pool) retainSubstitutes(nodes []node) {
 	}
 }
 
-// unusedNodes returns the nodes whose addresses are not already endpoints. The function resolvesTo reports
-// whether an endpoint's host name resolves to an address.
+// unusedNodes returns those of the given nodes that no endpoint points to yet. The function resolvesTo
+// reports whether an endpoint's host name resolves to an address.
 func (p *pool) unusedNodes(nodes []node, resolvesTo func(host, address string) bool) []node {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -141,7 +141,7 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 	}
 	retryAfter := min(failure.RetryAfter, maxRetryAfter)
 	switch {
-	case req.op == opList: // do not avoid the node: even if it cannot list keys yet, it serves all other requests
+	case req.op == opList: // a failed key listing does not count against the node, which can still serve other kinds of requests
 		c.pool.markResponded(e, c.cfg.Now(), 0)
 	case failure.Code != kv.CodeNotReady:
 		c.pool.markResponded(e, c.cfg.Now(), retryAfter)

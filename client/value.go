@@ -237,7 +237,7 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 		return w, nil
 	}
 	w.Context = ContextOf(err)
-	// the caller asked for a write, so report the failed read as a write that was not applied
+	// this read was only the first step of a write, so report its failure as a write that was not applied
 	if failed, ok := errors.AsType[*Error](err); ok {
 		failed.Op, failed.Outcome, failed.WriteID = op, kv.NotApplied, w.WriteID
 	}

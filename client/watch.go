@@ -133,9 +133,9 @@ func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch) (p cha
 	return p, nil
 }
 
-// fetchLargeValues reads the values that were too large to include in their events. Such a read may be newer
-// than the rest of the page, so only the last event of that key is kept. If the value is gone by now, the
-// event is dropped, because a later event will report the change.
+// fetchLargeValues reads the values that were too large to include in their events. A value read now may be
+// newer than all events on the page, so only the last event for its key is kept. If the value no longer
+// exists, the event is dropped, because a later event will report the change.
 func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []eventJSON) ([]eventJSON, error) {
 	last := make(map[jsontext.Text]int, len(events))
 	for i := range events {
@@ -171,8 +171,8 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 	return o, err
 }
 
-// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get the
-// previous page's cursor, which is the argument before.
+// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get
+// before, the previous page's cursor, so that a watch resumed from them does not skip the rest of the page.
 func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	in := p.Events[i]
 	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}

@@ -148,8 +148,8 @@ func (c *cluster) start(i int) time.Duration {
 	return time.Since(begun)
 }
 
-// allRunning reports whether all nodes are running. The first nodes cannot be admitted before the others are
-// up.
+// allRunning reports whether all nodes have been started. Until then, the cluster cannot admit those that
+// were started first.
 func (c *cluster) allRunning() bool {
 	for _, m := range c.nodes {
 		if m.Core == nil {
@@ -184,7 +184,8 @@ func (c *cluster) baselineRate(keys int) float64 {
 	return rate
 }
 
-// firstSalt is mixed into the values that are written first, to distinguish them from later overwrites.
+// firstSalt is mixed into the initial value of each key, so that it differs from the values of later
+// overwrites.
 const firstSalt = "first"
 
 // fill stores the same 100-byte records on each of the given nodes, as a coordinator would. It returns the
@@ -233,7 +234,7 @@ func (c *cluster) storeRecords(from, to int, salt string, stores []*storage.Stor
 	return float64(to-from) / time.Since(begun).Seconds()
 }
 
-// recordOf returns the record of key k after a new write has replaced the values in the record before.
+// recordOf returns the record that results from overwriting key k, whose current record is before.
 func recordOf(k int, salt string, before kv.Record) kv.Record {
 	value := make([]byte, 100)
 	copy(value, fmt.Sprintf("%s value %d", salt, k))

@@ -38,9 +38,12 @@ Example:
   starling bench change --keys 1000000 --duration 60s --set durability=async --json change.json`
 }
 
-// Upper limits that a join should meet. changeP99 is the p99 latency as a multiple of that before the join.
-// changeBoth is the seconds for which the old and the new ring layout are both active. changeMoved is the
-// records moved as a multiple of the minimum.
+// Upper limits that a node's join should meet:
+//
+//   - changeP99: the p99 latency during the join, as a multiple of the p99 before it.
+//   - changeBoth: the time, in seconds, for which the old and the new ring layout are both active.
+//   - changeMoved: the records that the new node fetches, as a multiple of the records that it ends up
+//     holding.
 const (
 	changeP99, changeBoth, changeMoved = 2.0, 10.0, 1.1
 )
@@ -131,7 +134,7 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 				return err
 			}),
 		func(ctx context.Context) (err error) {
-			if !kill { // skipped after a kill, because the restart resets the node's count of fetched records
+			if !kill { // if the new node was killed, its count of fetched records was reset, so the ratio is unknown
 				part.Moved, err = t.movedRatio(ctx, newNode)
 			}
 			t.base.PIDs = append(t.base.PIDs, newNode.PID) // count the new node's CPU time from now on

@@ -197,7 +197,7 @@ func comparisonTable(r *bench.Report) (t Table) {
 	return t
 }
 
-// peerPorts is the offset from the first port at which the ports of etcd, Redis and NATS begin.
+// peerPorts is added to the benchmark's base port to get the first port for etcd, Redis and NATS.
 const peerPorts = 500
 
 // allSystems returns all systems to compare, in the order of measurement. They use the ports from base

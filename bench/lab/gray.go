@@ -47,12 +47,12 @@ Examples:
   starling bench gray --faults stalled --duration 5s`
 }
 
-// graySlice is the length of the intervals in which latency is summarized, and thus the resolution of the
-// measured time to detect a fault.
+// graySlice is the length of the intervals for which latency is reported. The time that the cluster takes to
+// detect a fault is measured in these steps.
 const graySlice = 250 * time.Millisecond
 
-// Upper limits during a fault: the p99 and p99.9 latencies as multiples of the healthy ones, and the fraction
-// of calls between nodes that are hedges or probes.
+// Goals for a cluster with one degraded node. They limit the p99 and p99.9 latencies, as multiples of those
+// in a healthy cluster, and the fraction of calls between nodes that are hedged requests or health probes.
 const (
 	grayP99, grayP999, grayExtra = 1.5, 2.0, 0.05
 )

@@ -41,8 +41,8 @@ Examples:
   starling bench growth --of nodes --overwrites 2 --set durability=async --json growth.json`
 }
 
-// Upper limits for how much the CPU time per request may grow as keys are added, and as nodes are added. Each
-// is a multiple of the time in the first cluster measured.
+// Goals for how much the CPU time per request may grow as keys are added, and as nodes are added. Each limit
+// is a multiple of the CPU time per request in the first (baseline) cluster.
 const (
 	growthKeys, growthNodes = 1.6, 1.2
 )
@@ -61,7 +61,8 @@ type GrowthRow struct {
 	Of    string `json:"of"` // the dimension that grows: "keys", "nodes" or "nodes, routed"
 	Nodes int    `json:"nodes"`
 	Keys  int64  `json:"keys"`
-	// CPU time per request relative to the first cluster in this series, comparing runs of the same round
+	// CPU time per request as a multiple of that of the first (baseline) cluster, measured in the same
+	// repetition
 	Growth float64 `json:"over_first"`
 	Calls  float64 `json:"peer_calls_per_request"`
 	Idle   float64 `json:"idle_cores"`
@@ -161,8 +162,8 @@ func (c *Growth) measureIdle(ctx context.Context, rows []GrowthRow) error {
 	return inSequence(sample, sleepStep(c.Idle), sample)(ctx)
 }
 
-// measureRound puts one cluster under load while the others are idle. It subtracts the idle clusters' CPU
-// time from the time reported for unrelated processes.
+// measureRound puts one cluster under load while the others are idle. The CPU time of the idle clusters is
+// not counted as interference from other processes.
 func (r *GrowthRow) measureRound(ctx context.Context, clusters []*trial) error {
 	var resting []int
 	for _, t := range clusters {

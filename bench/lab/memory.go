@@ -63,7 +63,7 @@ type MemoryLine struct {
 	What     string         `json:"what"`
 	Keys     int64          `json:"keys"`
 	Resident bench.Resident `json:"resident"`
-	Most     int64          `json:"most_anonymous"` // highest anonymous memory since the previous sample
+	Most     int64          `json:"most_anonymous"` // peak anonymous (not file-backed) memory since the previous sample, in bytes
 	// Live is the size of the Go heap after a forced garbage collection.
 	Live float64 `json:"live_heap"`
 }
@@ -75,7 +75,7 @@ type memoryTrial struct {
 	report *MemoryReport
 
 	mu   sync.Mutex // guards peak and report.Looks
-	peak int64      // highest anonymous memory since the last sample
+	peak int64      // peak anonymous (not file-backed) memory since the last sample, in bytes
 }
 
 // Measure runs the experiment.

@@ -43,8 +43,8 @@ const (
 	overloadReturn  = 2.0 // maximum seconds until latency recovers after the overload ends
 )
 
-// overloadSlice is the length of the intervals in which latency is summarized, and thus the resolution of the
-// measured recovery time.
+// overloadSlice is the length of the intervals for which latency is reported. The recovery time is measured
+// in these steps.
 const overloadSlice = 100 * time.Millisecond
 
 // OverloadReport is the JSON report of [Overload].

@@ -111,7 +111,7 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// metricIsZero returns a condition that holds when the named metric is 0 on all watched nodes.
+// metricIsZero returns a condition that holds when the named metric is 0 on all nodes in t.adminURLs.
 func (t *trial) metricIsZero(counter string) func(context.Context) (bool, error) {
 	return func(ctx context.Context) (bool, error) {
 		m, err := bench.Scrape(ctx, t.adminURLs...)

@@ -275,8 +275,8 @@ type Recovery struct {
 	WorstMS float64 `json:"worst_ms"` // highest p99 latency of any interval of the measurement
 }
 
-// findRecovery returns when latency recovered during p. From then on, the p99 latency stayed at or below its
-// highest value in the healthy period.
+// findRecovery returns the time in p from which the p99 latency stayed at or below the worst p99 of the
+// healthy period.
 func findRecovery(p, healthy *bench.Phase) Recovery {
 	at, ok := bench.RecoveryTime(p.Timeline, bench.WorstP99(healthy.Timeline))
 	return Recovery{at, ok, bench.WorstP99(p.Timeline)}

@@ -45,10 +45,9 @@ type WhatIfRow struct {
 	R      int    `json:"r"`
 	Reads  uint64 `json:"reads"`
 	Writes uint64 `json:"writes"`
-	// Missed counts the reads that lacked a write acknowledged before the read was sent. MissedByAnswer
-	// counts those that lacked a write acknowledged before the response arrived. The node served the read
-	// between those two times, so the stale reads that "starling whatif" estimates should lie between the two
-	// counts.
+	// Missed counts the reads that did not see a write acknowledged before the read was sent. MissedByAnswer
+	// counts those that did not see a write acknowledged before the read's response arrived. A node serves a
+	// read between those two times, so the estimate of "starling whatif" should lie between the two counts.
 	Missed         uint64 `json:"missed"`
 	MissedByAnswer uint64 `json:"missed_by_answer"`
 
@@ -124,7 +123,7 @@ func (r *WhatIfRow) fractionOfReads(reads uint64) float64 {
 	return float64(reads) / float64(max(1, r.Reads))
 }
 
-// countingLoad writes rising numbers to each key, and counts the reads that return an outdated one.
+// countingLoad writes increasing numbers to each key, and counts the reads that return an outdated number.
 type countingLoad struct {
 	link  bench.HTTP
 	acked []atomic.Uint64 // for each key, the last value whose write was acknowledged

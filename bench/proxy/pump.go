@@ -152,8 +152,8 @@ func (c *pair) forwardRequests(seed uint64) error {
 
 func frameID(frame []byte) uint64 { return binary.BigEndian.Uint64(frame[frameLength+2:]) }
 
-// noteRequest records when a request was forwarded. The map is cleared when it grows large, because some
-// replies take another connection or never come.
+// noteRequest records when a request was forwarded. It clears the map when that grows large, because an entry
+// would stay forever if its reply uses another connection or never comes.
 func (c *pair) noteRequest(id uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,10 +14,10 @@ import (
 
 const (
 	memTable  = 64 << 20
-	memTables = 2 // in addition to the active memtable
-	// maxUpdates is the maximum number of updates in one transaction, whose size badger limits to 15% of a
-	// memtable. To stay below that size, a value has at most maxValue bytes, and a key at most the 4 KiB of
-	// an HTTP request header.
+	memTables = 2 // number of badger memtables besides the one that receives writes
+	// maxUpdates is the maximum number of updates in one transaction. Badger limits a transaction to 15% of a
+	// memtable. A full transaction fits, because a value has at most maxValue bytes, and a key is limited by
+	// the 4 KiB of an HTTP request header.
 	maxUpdates = 1024
 	maxValue   = 4 << 10
 )

@@ -116,7 +116,8 @@ func (k *Key) causalPasts() []IDs {
 	return past
 }
 
-// expectation sorts the writes to a key by whether one particular read may, must or must not return them.
+// expectation classifies the writes to a key by whether one particular read may, must or must not return
+// them.
 type expectation struct {
 	possible IDs // puts that may have taken effect before the read ended
 	required IDs // puts that were acknowledged before the read began

@@ -157,7 +157,8 @@ func TestScrub(t *testing.T) {
 	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
 	clustertest.StartAll(victim.Node)
 
-	// Wait for one complete scrub cycle, so that the damage cannot be found by the check at startup instead.
+	// Wait for one complete scrub cycle before corrupting the file, so that the periodic scrub finds the
+	// damage, not the check at startup.
 	const leaves = 1024 * 256
 	before := victim.metric("process_cpu_seconds_total")
 	clustertest.Await(t, "the first cycle ends", func() bool {

@@ -27,7 +27,8 @@ var calm = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay
 const (
 	watcherCount = 20
 	writerCount  = 16
-	// watchedKeys is a fifth of the number of writes in a full run, so that most writes replace a value.
+	// watchedKeys is the number of distinct keys. A full run makes five times as many writes, so most of them
+	// replace a value.
 	watchedKeys = 20_000
 )
 

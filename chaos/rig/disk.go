@@ -69,8 +69,8 @@ func (d *Disk) Mount(ctx context.Context) error {
 	if err := runCommand(context.WithoutCancel(ctx), "mount", "--no-mtab", "-o", "loop", d.imagePath(), d.dir); err != nil {
 		return err
 	}
-	// All ioctls use the handle opened below. Verify the mount first: on an empty mount point, they would
-	// freeze or shut down the machine's own file system.
+	// Verify the mount before opening the handle that all ioctls use. If nothing were mounted here, those
+	// ioctls would freeze or shut down the machine's own file system.
 	inner, err := deviceOf(d.dir)
 	if outer, _ := deviceOf(d.imagePath()); err != nil || inner == outer {
 		return errors.Join(fmt.Errorf("%s is not mounted", d.dir), err)

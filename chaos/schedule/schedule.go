@@ -44,8 +44,8 @@ const (
 var (
 	partitionKinds = []Kind{Cut, OneWay, Bridge, Flap}
 	noiseKinds     = []Kind{Delay, Loss, Duplicate, Corrupt}
-	// exclusiveKinds are the faults that can be combined only with delayed, lost, duplicated or corrupted
-	// packets. The cluster guarantees nothing if it loses a disk while other nodes are unreachable.
+	// exclusiveKinds are the faults that may be combined only with packet noise (delay, loss, duplication or
+	// corruption). The cluster guarantees nothing if it loses a disk while other nodes are unreachable.
 	exclusiveKinds = []Kind{KillAll, PowerCut, RestartEmpty, RestartOld}
 )
 
@@ -117,8 +117,8 @@ func DefaultMixes() []Mix {
 type Schedule struct {
 	Seed  uint64
 	Mixes []Mix
-	// Holds lists how long faults last. Each pass (round) through the configured faults uses the next entry.
-	// If it is empty, each fault lasts a random 2 to 8 s.
+	// Holds lists fault durations. The first pass through the configured faults uses the first entry, the
+	// second pass the next, and so on. If it is empty, each fault lasts a random 2 to 8 s.
 	Holds []time.Duration
 }
 
@@ -132,8 +132,8 @@ type Fault struct {
 // Part is the portion of a [Fault] that belongs to one kind, such as the kill in kill+cut.
 type Part struct {
 	Kind Kind
-	// Variant increases by one with each fault of this kind, so that the injector can cycle through the
-	// kind's variants.
+	// Variant increases by one each time this kind of fault occurs. A kind that can be injected in several
+	// ways uses it to try each in turn.
 	Variant int
 
 	seed  uint64

@@ -82,8 +82,8 @@ var simulationRows = []row{
 	},
 }
 
-// smallCluster holds the flags that reduce the cluster size and the load, for short runs whose results depend
-// on neither.
+// smallCluster holds the flags that reduce the cluster size and the load. Short runs use it if their results
+// do not depend on either.
 const smallCluster = " --nodes 3 --rate 50 --set partitions=64"
 
 func chaosCommand(row int) string {

@@ -75,8 +75,8 @@ func checkTestsRan(command, output string) error {
 	return nil
 }
 
-// transcript collects a command's output and records when it began. The time before that is spent compiling,
-// and must not count toward the estimated duration of a full run.
+// transcript collects a command's output and records when the first output arrived. The time before that is
+// spent compiling, and must not count toward the estimated duration of a full run.
 type transcript struct {
 	text       bytes.Buffer
 	firstWrite time.Time
