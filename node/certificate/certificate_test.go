@@ -178,8 +178,8 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// While reading the certificate files hangs, as on a dead network mount, TLS handshakes must use the
-// previously loaded certificate.
+// TLS handshakes must keep using the previously loaded certificate while a read of the certificate files
+// hangs, as on a dead network mount.
 func TestHungFiles(t *testing.T) {
 	certFile, keyFile := filepath.Join(t.TempDir(), "cert.pem"), filepath.Join(t.TempDir(), "key.pem")
 	now := time.Now()

@@ -27,8 +27,8 @@ func (c *Core) AccessTable() access.Table { return c.accessTable.Current() }
 func (c *Core) AccessAdmin() admin.Access { return newAccessAdmin(c) }
 
 const (
-	// accessSyncTimeout limits how long a change to the access table is retried on live nodes that have not
-	// acknowledged it.
+	// accessSyncTimeout limits how long this node keeps resending a change of the access table to live nodes
+	// that have not acknowledged it.
 	accessSyncTimeout    = 8 * time.Second
 	accessSyncRetryDelay = 100 * time.Millisecond
 )

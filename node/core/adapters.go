@@ -69,9 +69,9 @@ func (p repairAdapter) RecordMerge(partition uint16, source kv.NodeID, starts, e
 	return nil
 }
 
-// CopyHomeEpochs copies the source's home epochs where they are higher. A home is the replica that orders a
-// key's writes, and its epoch lets this node reject a former home. CopyHomeEpochs is the last step of merging
-// whole partitions, so it also calls onMerged.
+// CopyHomeEpochs raises this node's home epochs to those of the source node. An epoch is the leadership term
+// of a home, the replica that orders a key's writes, and lets this node reject former homes. CopyHomeEpochs
+// is the last step of merging whole partitions, so it also runs the callback of [Core.OnMerged].
 func (p repairAdapter) CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	heeded, err := p.client.HomeEpochs(ctx, source, partitions)
 	for i := 0; i < len(heeded) && err == nil; i++ {
@@ -86,7 +86,7 @@ func (p repairAdapter) CopyHomeEpochs(ctx context.Context, source kv.NodeID, par
 // ReapNumber returns the number of the partition's latest tombstone garbage collection round.
 func (p repairAdapter) ReapNumber(partition uint16) uint64 { return p.replica.ReapNumber(partition) }
 
-// Root returns one hash of the roots of all the partition's Merkle trees.
+// Root returns a hash that combines the roots of all the partition's Merkle trees.
 func (p repairAdapter) Root(partition uint16) uint64 {
 	var sum uint64
 	for _, t := range p.Store.Trees(partition) {
@@ -107,7 +107,7 @@ func (p repairAdapter) InSync(partition uint16) bool {
 // Restoring reports whether a backup is being restored, which suspends garbage collection.
 func (p repairAdapter) Restoring() bool { return p.restore.inProgress(p.world.Now()) }
 
-// StartsDigest returns a digest of how often each member has started, as far as this node knows.
+// StartsDigest returns a digest of the members' restart counters, as far as this node knows them.
 func (p repairAdapter) StartsDigest() uint64 {
 	members := p.View().Members()
 	ids := make([]kv.NodeID, len(members))
@@ -134,9 +134,9 @@ func (p hintPlacement) Owners(partition uint16, n int) []kv.NodeID {
 // Digest returns a digest of the ring layouts from which Owners takes the replicas.
 func (p hintPlacement) Digest() uint64 { return p.ActiveView().Digest() }
 
-// suspectLeaves tracks the Merkle tree leaves whose records may be damaged. The recovery tracker keeps the
-// marks in memory. The store also persists a mark if the damage could not be detected again after a restart.
-// It implements [antientropy.SuspectLeaves].
+// suspectLeaves tracks the Merkle tree leaves whose records may be damaged. The recovery tracker marks such
+// leaves in memory. If the damage would be undetectable after a restart, the store also keeps the mark on
+// disk. It implements [antientropy.SuspectLeaves].
 type suspectLeaves struct{ *Core }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged.
@@ -150,7 +150,7 @@ func (d suspectLeaves) IsSuspect(partition uint16, leaf uint8) bool {
 }
 
 // ClearSuspect marks a repaired Merkle tree leaf as undamaged. The store serializes this with reports of new
-// damage, so that these are not cleared by mistake.
+// damage, so that a concurrent report is not lost.
 func (d suspectLeaves) ClearSuspect(partition uint16, leaf uint8) {
 	if err := d.store.TrustLeaf(partition, leaf); err != nil {
 		d.world.Log.Debug("could not record that a leaf was repaired; it will be repaired again after a restart",
@@ -176,9 +176,9 @@ func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) 
 	if to == p.self {
 		return p.member.Confirm(ctx, req)
 	}
-	// First make the member reject former homes (replicas that ordered the partition's writes), by raising
-	// its epoch. Once the records are removed, a former home that holds none of them could otherwise start a
-	// new log from stale data.
+	// First raise the member's epoch, so that it rejects former homes (replicas that used to order the
+	// partition's writes). Otherwise, once garbage collection has removed the records, a former home that
+	// missed them could resume writing from stale data.
 	if number := p.epochOf(req.Partition); number != 0 {
 		if err := p.RaiseHomeEpoch(ctx, to, req.Partition, number); err != nil {
 			return reap.Reply{}, err

@@ -19,7 +19,7 @@ import (
 )
 
 // admission decides when a node may start to accept records. Two conditions must hold: enough members have
-// stored the number of the node's current start, and the node has learned their reap numbers.
+// stored the node's current restart counter, and the node has learned their reap numbers.
 //
 // A reap number counts the rounds of tombstone garbage collection in a partition. A node with an emptied disk
 // has forgotten its reap numbers, and would accept delayed messages that bring deleted data back.
@@ -51,7 +51,7 @@ func newAdmission(c *Core) *admission {
 // Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
-// Registered reports whether the node accepts requests. A joining node must also have learned every member's
+// Registered is like Ready, but for a joining node it also requires that the node has learned every member's
 // progress in tombstone garbage collection.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
@@ -61,7 +61,7 @@ func (a *admission) MarkSuspect(partition uint16, leaf uint8) {
 	a.core.repairs.exchanger.ScheduleCheck(partition, leaf)
 }
 
-// close stops the node from accepting records until the members have acknowledged its startup again.
+// close makes the node refuse records until the members have once more acknowledged its startup.
 func (a *admission) close() {
 	a.open.Store(false)
 	a.wake()
@@ -69,10 +69,10 @@ func (a *admission) close() {
 
 func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announceStart tells a member that this node has started. The member's acknowledgment counts only after this
-// node has fetched the member's ring layouts, bucket table, access table, clocks and tombstone garbage
-// collection rounds, because a rolled-back disk lacks most of them. The layouts also determine how many
-// acknowledgments are needed.
+// announceStart tells a member that this node has started. Before the member's acknowledgment counts, this
+// node fetches the cluster state that a rolled-back disk may lack: the member's ring layouts, bucket and
+// access tables, clock readings, and progress in tombstone garbage collection. The layouts also determine how
+// many acknowledgments are needed.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)
@@ -102,8 +102,8 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 	return nil
 }
 
-// fetchReapNumbers asks a member for each partition's latest tombstone garbage collection round, and keeps
-// the highest round seen in memory.
+// fetchReapNumbers asks a member for the number of each partition's latest tombstone garbage collection
+// round. It remembers the highest number per partition, in memory only.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
 	numbers, err := a.core.client.ReapNumbers(ctx, member)
 	if err != nil {
@@ -119,8 +119,8 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 }
 
 // needsReapNumbers reports whether this node is joining the cluster and must still ask some member for its
-// reap numbers (the latest tombstone garbage collection round of each partition). Rounds before the join was
-// proposed did not include this node, so only replies since then count.
+// reap numbers (the latest tombstone garbage collection round of each partition). Only replies received after
+// the join was proposed count, because until then rounds could run without this node.
 func (a *admission) needsReapNumbers() bool {
 	if a.isMember.Load() {
 		return false
@@ -169,11 +169,11 @@ const (
 	reapSyncRetryDelay, reapSyncTimeout = 250 * time.Millisecond, 10 * time.Second
 )
 
-// Run lets the node accept records as soon as enough members have acknowledged its startup. It keeps watching
-// until ctx is done.
+// Run lets the node accept records as soon as enough members have acknowledged its startup. It keeps running
+// until ctx is done, because the node may have to be admitted again.
 func (a *admission) Run(ctx context.Context) {
 	for {
-		var poll <-chan time.Time // stays nil, and so blocks, while there is nothing to retry
+		var poll <-chan time.Time // a nil channel, which never fires, unless there is something to retry
 		switch {
 		case !a.open.Load():
 			poll = time.After(admissionPollInterval)
@@ -203,8 +203,8 @@ func (a *admission) Run(ctx context.Context) {
 	}
 }
 
-// storeReapNumbers durably raises each partition's tombstone garbage collection round to the highest that a
-// member has reported.
+// storeReapNumbers durably raises each partition's counter of tombstone garbage collection rounds to the
+// highest value that a member has reported.
 func (a *admission) storeReapNumbers(ctx context.Context) error {
 	a.mu.Lock()
 	numbers := maps.Clone(a.reapNumbers)

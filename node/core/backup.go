@@ -51,7 +51,7 @@ func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]ba
 	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
 		out[i] = backup.Summary{Partition: int(p), Reap: b.replica.StoredReapNumber(p)}
-		out[i].Tree = b.store.Tree(p, 0) // must be read after the garbage collection round above
+		out[i].Tree = b.store.Tree(p, 0) // the tree must be read after StoredReapNumber, not before
 		out[i].Unreachable, out[i].Preceding = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
@@ -77,7 +77,8 @@ func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	return out
 }
 
-// Deletes returns how often each bucket has been deleted. It omits buckets that were never deleted.
+// Deletes returns the number of times that each bucket has been deleted. It omits buckets that were never
+// deleted.
 func (b backupService) Deletes() map[string]uint64 {
 	out := make(map[string]uint64)
 	table := b.bucketTable.Current()
@@ -89,7 +90,7 @@ func (b backupService) Deletes() map[string]uint64 {
 	return out
 }
 
-// countDeletions returns how often a bucket has been deleted.
+// countDeletions returns the number of times that a bucket has been deleted.
 func countDeletions(e bucket.Entry) uint64 {
 	if e.Generation == 0 || e.Deleted {
 		return e.Generation
@@ -169,8 +170,8 @@ func (b backupService) slotOf(key kv.Key) kv.Slot {
 	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
 }
 
-// readCurrent returns the latest record of a key and its values. It retries if a value is overwritten in
-// between.
+// readCurrent returns the latest record of a key and its values. It retries if a value is overwritten between
+// reading the record and reading that value.
 func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
 	for {
 		if r, err = b.store.GetUncached(b.slotOf(key)); err != nil {
@@ -253,10 +254,10 @@ func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
 // Client requests take priority over backups. While the node has clients, a backup pauses after each bit of
 // work, and the pauses grow with the scheduler lag (the delay of timers).
 const (
-	workQuantum = time.Millisecond // amount of backup work between two pauses
-	// maxPauseFactor limits a backup's pause to this multiple of the time that it has just worked. Throttling
-	// also starts at this factor when client requests arrive. It is high because receiving a record costs
-	// several times as much as reading it here.
+	workQuantum = time.Millisecond // how long a backup works between two pauses
+	// maxPauseFactor limits a backup's pause to this multiple of the time that it has just worked. It is also
+	// the initial multiple when client requests begin to arrive. It is high because the receiver of a record
+	// spends several times as long on it as this node spends reading it.
 	maxPauseFactor = 32
 	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
 	// dead if it is silent for minutes.
@@ -273,7 +274,7 @@ type pacer struct {
 	mu         sync.Mutex
 	factor     int       // a backup pauses this many times as long as it has worked; 0 while there are no clients
 	adjustedAt time.Time // when factor last changed
-	resumeAt   time.Time // when the pauses that all backup streams have accumulated so far end
+	resumeAt   time.Time // time at which the combined pauses of all backup streams end
 }
 
 // nextPause returns how long a backup stream must pause after it has worked for the given time. lag is how
@@ -301,15 +302,15 @@ func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duratio
 	return pause
 }
 
-// pacedStream measures the work of one backup stream, so that the pacer can slow it down.
+// pacedStream measures how long one backup stream works between pauses, so that the pacer can slow it down.
 type pacedStream struct {
 	core   *Core
 	began  time.Time
 	worked time.Duration
 }
 
-// pauseIfDue stops timing the backup stream's work. It sleeps if the stream has worked for at least
-// workQuantum since its last pause.
+// pauseIfDue adds the time since resumeWork to the stream's working time. It sleeps if the stream has worked
+// for at least workQuantum since its last pause.
 func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	now := time.Now()
 	if s.worked += now.Sub(s.began); s.worked < workQuantum {
@@ -320,5 +321,5 @@ func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	return deadline.Sleep(ctx, pause)
 }
 
-// resumeWork starts to measure the stream's work again.
+// resumeWork marks the start of a stretch of backup work, whose duration the next pauseIfDue measures.
 func (s *pacedStream) resumeWork() { s.began = time.Now() }

@@ -17,9 +17,9 @@ func newBucketAdmin(c *Core) bucketAdmin {
 	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "bucket properties", table: c.bucketTable, send: c.client.SyncBuckets}}
 }
 
-// lookUpBucket returns the properties of a bucket. It fails with a retryable error while a new node has not
-// received the bucket table, and while a starting node has not synchronized its clock and would get expiry
-// times wrong.
+// lookUpBucket returns the properties of a bucket. It fails with a retryable error in two cases: a new node
+// has not received the bucket table yet, or a starting node has not synchronized its clock and would get
+// expiry times wrong.
 func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	if !c.knowsTables() {
 		return bucket.Entry{}, &kv.Error{

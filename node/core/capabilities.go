@@ -22,9 +22,9 @@ import (
 type capability struct {
 	feature string // name of the feature in error messages to clients
 	enabled func() bool
-	// presumed is true if the previous release supports the feature too. An upgrade never skips a release, so
-	// an unreachable member can be presumed to support it, and must not block requests that a quorum could
-	// serve.
+	// presumed is true if an unreachable member may be assumed to support the feature, so that it does not
+	// block requests that a quorum could serve. That is safe if the previous release has the feature too,
+	// because an upgrade never skips a release.
 	presumed bool
 	enable   func() error
 	// query asks a member whether it supports the feature, and whether it has already enabled it.
@@ -47,8 +47,8 @@ func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 
 // allowItems returns nil if all members can store counters, collections and expiry times.
 func (c *Core) allowItems(ctx context.Context) error {
-	// Reject the request if the clock is not synchronized yet. The request may have computed an expiry time
-	// from that clock, which could be adjusted while the members are queried.
+	// Check the clock before querying the members. The request may have computed an expiry time from an
+	// unsynchronized clock, which a later check would miss if the clock were synchronized during the queries.
 	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}
@@ -58,8 +58,8 @@ func (c *Core) allowItems(ctx context.Context) error {
 // allowLists returns nil if all members can store lists and streams.
 func (c *Core) allowLists(ctx context.Context) error {
 	a := c.schemaCapability(kv.SchemaLists, "lists and streams")
-	// Lists came in the same release as linearizable buckets (SchemaHomes). If those are enabled, all members
-	// support lists too.
+	// Lists were added in the same release as linearizable buckets (SchemaHomes). If such buckets are
+	// enabled, all members therefore support lists too.
 	if !a.enabled() && c.store.HasSchema(kv.SchemaHomes) {
 		return a.markEnabled()
 	}
@@ -67,8 +67,8 @@ func (c *Core) allowLists(ctx context.Context) error {
 }
 
 // allowLarge returns nil if all members can store long item names and very large atomic changes. Otherwise it
-// returns the same "too large" error as release 0.3, on which callers split a command into smaller ones where
-// they can.
+// returns the same "too large" error as release 0.3. Callers react to that error by splitting a command into
+// smaller ones where they can.
 func (c *Core) allowLarge(ctx context.Context) error {
 	if c.store.HasSchema(kv.SchemaLarge) {
 		return nil
@@ -160,9 +160,9 @@ func (a capability) notReadyError(format string, args ...any) error {
 	}
 }
 
-// A bucket whose name ends in [kv.GroupSlot] may be created only if no member runs release 0.3. The first
-// command of a Redis client creates such a bucket, possibly while a member is down. A node therefore asks the
-// members for their release early, and remembers the replies.
+// A bucket whose name ends in [kv.GroupSlot] may be created only if no member runs release 0.3. A Redis
+// client's first command creates such a bucket, possibly while a member is down and cannot be asked. A node
+// therefore asks the members in advance which release they run, and remembers the replies.
 
 // upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero
 // value is empty, and safe for concurrent use.

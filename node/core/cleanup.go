@@ -13,20 +13,19 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// cleanupAdapter serves the cleanup after a rebalancing, which removes the records that this node is not a
-// replica of anymore. It connects that cleanup to the store and to the other nodes, and implements
-// [cleanup.Local] and [cleanup.Peers].
+// cleanupAdapter connects the cleanup after a rebalancing to the store and to the other nodes. That cleanup
+// removes the records that this node does not own anymore. cleanupAdapter implements [cleanup.Local] and
+// [cleanup.Peers].
 type cleanupAdapter struct{ repairAdapter }
 
-// Count returns the number of records in the partition whose replication factor is less than the argument
-// below.
+// Count returns the number of the partition's records with a replication factor n < below.
 func (s cleanupAdapter) Count(partition uint16, below uint8) uint64 {
 	return s.store.CountBelow(partition, below)
 }
 
-// Scan calls fn with the records of a partition, and reports damaged Merkle tree leaves to anti-entropy.
-// Anti-entropy compares those leaves with the other replicas. It removes damaged records that this node does
-// not own, because no replica would send a replacement.
+// Scan calls fn with the records of a partition, and reports damaged Merkle tree leaves to anti-entropy,
+// which compares them with the other replicas. Anti-entropy deletes a damaged record that this node does not
+// own, because no replica would send a replacement.
 func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	err := s.repairAdapter.Scan(partition, after, fn)
 	for _, leaf := range storage.DamagedLeaves(err) {
@@ -102,9 +101,9 @@ func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) (
 // countHeldForOthers returns the number of records that this node must hand off before it may leave the
 // cluster: quarantined records, and records that it holds as a fallback node in a sloppy quorum.
 //
-// For a leaving node, it also counts records left over from an earlier rebalancing, because they may be the
-// last copies. It also checks the disk before it returns zero, instead of trusting the counters. Other nodes
-// skip that check, which is slow after many deletions.
+// If this node is leaving, the count includes records left over from an earlier rebalancing, because they may
+// be the last copies. A leaving node also confirms a count of zero by scanning the disk. Other nodes skip
+// that scan, which is slow after many deletions.
 //
 // Hints are not counted. A hint refers to a record that this node owns, and all other replicas merge those
 // records before the node may leave.

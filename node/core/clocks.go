@@ -56,10 +56,11 @@ type clockSync struct {
 	warned   string
 }
 
-// systemOffset returns how far the system clock is ahead of the node's monotonic clock. On a busy machine,
-// milliseconds can pass between reading the two clocks, so it takes several samples and uses the one with the
-// shortest gap. Otherwise the timestamps of two nodes would be off by that much, and an overwrite could leave
-// siblings behind.
+// systemOffset returns how far the system clock is ahead of the node's monotonic clock.
+//
+// On a busy machine, milliseconds can pass between reading the two clocks, so it takes several samples and
+// uses the one in which the readings were closest together. An error here would skew this node's timestamps
+// against those of other nodes, and an overwrite could then leave siblings behind.
 func (c *clockSync) systemOffset() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()

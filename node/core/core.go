@@ -73,14 +73,15 @@ type Options struct {
 	FormerID kv.NodeID
 	// JoinManual prevents a node that is not a member from joining the cluster automatically.
 	JoinManual bool
-	// RequireAuth turns authentication on for the cluster, unless an operator has ever turned it on or off.
+	// RequireAuth turns authentication on for the cluster. It has no effect once an operator has explicitly
+	// turned authentication on or off.
 	RequireAuth bool
 	Repairs     RepairOptions
 	// Runner executes procedures: Redis commands and scripts that run atomically at one replica. If it is
 	// nil, the node executes none.
 	Runner coordinator.Runner
-	// Turn is passed on to [coordinator.Config]. A simulation uses it to order requests that resume at the
-	// same instant.
+	// Turn is passed on to [coordinator.Config]. A simulation uses it to give a deterministic order to
+	// requests that wake up at the same instant.
 	Turn func(place uint64)
 	// Scripts caches the Lua scripts of Redis clients. If it is nil, the core creates an empty cache.
 	Scripts *lua.Cache
@@ -196,7 +197,8 @@ func (c *Core) openViews() (err error) {
 	if err == nil {
 		c.views.SetForeignCheck(func(in ring.View) bool { return c.pendingLayouts.IsForeign(in, c.id) })
 	}
-	// Register this callback first, so that later callbacks already see which nodes have left the cluster.
+	// Register this callback first, so that the other OnChange callbacks run after departed nodes have been
+	// recorded.
 	c.views.OnChange(func(ring.View) { c.recordDepartures() })
 	return err
 }
@@ -238,7 +240,8 @@ func (c *Core) openLedger() (err error) {
 }
 
 // markSuspect schedules a check of a possibly damaged Merkle tree leaf. If lost is true, the disk has
-// definitely lost records, and the leaf is also distrusted until it is repaired.
+// definitely lost records, and the leaf is also marked as damaged in the recovery tracker until it is
+// repaired.
 func (c *Core) markSuspect(partition uint16, leaf uint8, lost bool) {
 	if lost {
 		c.ledger.MarkSuspect(partition, leaf)
@@ -308,8 +311,8 @@ func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 // left the cluster.
 func (c *Core) PendingLayouts() *membership.PendingLayouts { return c.pendingLayouts }
 
-// Registered reports whether the node accepts records, like [Core.IsAdmitted]. A joining node must also have
-// learned every member's progress in tombstone garbage collection.
+// Registered is like [Core.IsAdmitted], but for a joining node it also requires that the node has learned
+// every member's progress in tombstone garbage collection.
 func (c *Core) Registered() bool { return c.admission.Registered() }
 
 // Coordinator returns the coordinator, which executes client requests. It is nil before Connect.

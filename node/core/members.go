@@ -24,7 +24,7 @@ type Discovery interface {
 }
 
 // allNodes returns every node that may serve requests, sorted by id: members, joining nodes, and other live
-// nodes. For a member that gossip has never seen, it uses the entry in the ring layouts.
+// nodes. If gossip has never seen a member, that member's details come from the ring layouts.
 func (c *Core) allNodes() []ring.Member {
 	ahead := c.pendingLayouts.PendingView()
 	all := slices.Concat(c.discovery.KnownNodes(ahead), ahead.Members())

@@ -27,7 +27,7 @@ import (
 type migration struct {
 	bucketAdmin
 
-	announced map[string]announcement // the latest change of the replication factor that all nodes know, by bucket name
+	announced map[string]announcement // by bucket name, the latest change of replication factor that has reached all nodes
 }
 
 // announcement records when this node first saw that all nodes know a bucket's new replication factor.
@@ -87,8 +87,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	return err
 }
 
-// oldWritesDrained reports whether all writes that used a bucket's old replication factor must have finished.
-// The waiting period for them starts when a call first finds that all nodes know the new factor.
+// oldWritesDrained reports whether enough time has passed for all writes that used a bucket's old replication
+// factor to have finished. The time counts from the first call that finds that all nodes know the new factor.
 func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.Entry) bool {
 	if h := m.announced[name]; h.version == e.Last {
 		return time.Since(h.since) >= m.drainPeriod()

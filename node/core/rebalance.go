@@ -63,11 +63,12 @@ func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 
 // Learn merges another node's active ring layouts (view) and proposed changes (pending) into this node's own.
 //
-// It merges pending first, so that a node listed only in the proposed layout does not seem to have left. It
-// merges pending again after view, because view may withdraw a competing proposal that had taken precedence.
+// It merges pending both before and after view. The first merge keeps a node that only the proposed layout
+// lists from seeming to have left. The second is needed because view may withdraw a competing proposal that
+// won the first merge.
 //
-// If pending removes this node, and the two sides of a network partition have removed each other, Learn fails
-// unless the sender's side wins.
+// If the two sides of a network partition have removed each other, pending may remove this node. Learn then
+// fails, unless the sender's side wins that conflict.
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
@@ -87,7 +88,7 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 	s := l.currentStatus()
 	s.Bytes, s.MaxN = l.store.Size(), uint64(l.store.MaxN())
 	s.Progress = l.repairs.rebalancer.Progress()
-	s.Free = math.MaxInt64 // a store that does not check its free space counts as unlimited
+	s.Free = math.MaxInt64 // report unlimited free space unless the store measures it
 	if l.opts.Storage.Free != nil {
 		free := l.store.Stats().Free
 		s.Free = free - min(free, l.opts.Storage.LowWater)
@@ -95,8 +96,8 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 	return s
 }
 
-// currentStatus returns the node's rebalancing status. It reports how far the node has caught up with the
-// ring layouts, including the proposed one, whose digest is in the field PendingView.
+// currentStatus returns the node's rebalancing status: how far it has caught up with the active and proposed
+// ring layouts. The result's field PendingView is the digest of those layouts.
 func (l layoutService) currentStatus() rebalance.Status {
 	ahead := l.pendingLayouts.PendingView().Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
@@ -165,8 +166,8 @@ var errMinority = errors.New("no majority of the members is reachable, and the o
 // accepted.
 func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) error {
 	view, before := layoutService{c}.durableLayouts()
-	// If nodes are removed without a majority and no new ring layout is proposed, the removal takes effect
-	// here before any member is contacted.
+	// If nodes are removed without a majority and no new ring layout is proposed, the removal takes effect on
+	// this node before any member is contacted.
 	if minority && p.Proposed == nil {
 		p = p.Decided(view, before, []kv.NodeID{c.id})
 	}
@@ -192,9 +193,10 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	return errors.Join(err, c.withdrawProposal(p.Proposed))
 }
 
-// withdrawProposal cancels a proposed ring layout, unless it has become active. A member can safely decide
-// that locally, because the old layout stays in use until all members have confirmed the new one. A node that
-// is not a member cannot, so it leaves the proposal to the members that have received it.
+// withdrawProposal cancels a proposed ring layout, unless it has become active. A member can safely cancel it
+// without asking the others, because the old layout stays in use until all members have confirmed the new
+// one. On a node that is not a member, withdrawProposal does nothing, and leaves the proposal to the members
+// that have received it.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return nil
@@ -223,7 +225,8 @@ func (c *Core) watchLayouts() {
 		c.quitIfGone()
 		c.onLayoutChange()
 	})
-	// Gossip started earlier, and may already have reported this node's removal.
+	// Gossip was running before these callbacks were registered, and may already have reported this node's
+	// removal.
 	c.quitIfGone()
 	c.quarantineIfNotJoining()
 }

@@ -45,7 +45,7 @@ func (m pubsubRelay) PublishBatches(ctx context.Context, batches []resp.Batch) {
 	})
 }
 
-// SubscriberCounts sends a PUBSUB query to all other live nodes, and returns the replies of those that responded.
+// SubscriberCounts sends a PUBSUB query to all other live nodes, and returns the replies that it receives.
 func (m pubsubRelay) SubscriberCounts(ctx context.Context, words []byte) (replies [][]byte) {
 	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) ([]byte, error) {
 		return m.client.Audience(ctx, id, words)
@@ -170,8 +170,8 @@ func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 }
 
 // Heartbeat tells a key's home (the replica that orders its writes) that this node's blocked Redis clients
-// are still waiting, except those whose tickets are listed in gone. It reports whether the home still has
-// them queued.
+// are still waiting, except those whose ids are listed in gone. It reports whether the home still has the
+// waiting clients queued.
 func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
 	return w.client.SendHeartbeat(ctx, to, peer.Heartbeat{Number: visit, Gone: gone})
 }

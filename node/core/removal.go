@@ -75,9 +75,11 @@ func (c *Core) quitIfGone() {
 	}
 }
 
-// quarantineIfNotJoining moves all records to quarantine if the node copied them to join the cluster and the
-// join was cancelled. A node that is not a member may forward requests, but must hold no records. It takes no
-// part in tombstone garbage collection, so its copies could bring deleted values back if it joined later.
+// quarantineIfNotJoining moves all records to quarantine if the node fetched them for a join that was then
+// cancelled.
+//
+// A node that is not a member may forward requests, but must hold no records. It takes no part in tombstone
+// garbage collection, so its copies could bring deleted values back if it joined later.
 func (c *Core) quarantineIfNotJoining() {
 	ahead := c.pendingLayouts.PendingView()
 	_, member := ahead.Member(c.id)
@@ -173,12 +175,12 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 }
 
 // resolveMutualRemoval handles the case that the two sides of a network partition have removed each other.
-// The node rival reports that the members listed in the last argument have removed this node. One side must
+// rival is a node of the other side, and by lists the members that have removed this node. One side must
 // leave the cluster, and [ring.Prospect.Yields] decides which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	// Sync with the members before accepting this node's removal. They may have removed the other side too,
-	// without this node knowing yet.
+	// Before accepting that this node's side has lost, sync with its members. They may have removed the other
+	// side without this node knowing yet, which could change the outcome.
 	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()
@@ -194,9 +196,9 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
 
-// forgetMinorityLayouts runs when a data directory starts again under a new node id. It discards the stored
-// ring layouts if the former node's side of a network partition had removed other nodes without a majority.
-// That side may have lost, and the new node belongs to the winning side.
+// forgetMinorityLayouts runs when a data directory is reused under a new node id. It discards the stored ring
+// layouts if, during a network partition, the old node's side had removed other nodes without a majority.
+// Only one side survives such a split, and the new node must use the layouts of the surviving side.
 func (c *Core) forgetMinorityLayouts() error {
 	entry := metadataEntry{c.metadata(), metadataPendingLayout}
 	stored, err := entry.Load()

@@ -29,8 +29,8 @@ type RepairOptions struct {
 	// verification pass over the whole disk.
 	Exchange, SecondLook, Scrub time.Duration
 	// Chapter is the minimum time between two checkpoints. A node reports each checkpoint to the other
-	// members, so that they can detect if its disk is later rolled back. A rollback by less than Chapter may
-	// go unnoticed; see package recovery for other such cases. The default is 10 s.
+	// members, so that they can detect if its disk is later rolled back. A rollback by less than this time
+	// may go unnoticed; package recovery lists the other undetectable cases. The default is 10 s.
 	Chapter time.Duration
 	// Patience is how long a starting node waits for the members that could tell whether its disk was rolled
 	// back. Zero means forever. See package recovery.
@@ -170,8 +170,8 @@ func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n
 func (c *Core) ReapStats() reap.Stats { return c.repairs.reaper.Stats() }
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
-// quarantine, where they are not served. It then raises the node's restart counter above the argument beyond,
-// and returns the new count.
+// quarantine, where they are not served. It then raises the node's restart counter to at least beyond+1, and
+// returns the new count.
 func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
 	if _, err := c.repairs.quarantine.QuarantineAll(ctx); err != nil {
@@ -218,7 +218,7 @@ type RepairStats struct {
 	AntiEntropy antientropy.Stats
 	Reap        reap.Stats
 	Cleanup     cleanup.Stats
-	FedKeys     uint64 // number of newly written keys that were reported to nodes copying partitions from this node
+	FedKeys     uint64 // number of newly written keys that this node has announced to nodes that are copying its partitions
 	Quarantined uint64 // number of records that are set aside after a disk rollback
 }
 

@@ -241,10 +241,10 @@ func TestPullWholePartition(t *testing.T) {
 	}
 }
 
-// A node must reject pulled records if the source is at an earlier tombstone garbage collection round. The
-// source then advances to the node's round and reads them again. A source whose startup the cluster has not
-// acknowledged must not advance, because it may have forgotten that it confirmed the round. Its records stay
-// rejected.
+// A node must reject pulled records if the source is behind it in tombstone garbage collection. The source
+// then advances to the node's garbage collection round and reads the records again. The exception is a source
+// whose startup the cluster has not acknowledged yet: it may have forgotten that it confirmed the round, so
+// it must not advance, and its records stay rejected.
 func TestPullRaisesSourceReapNumber(t *testing.T) {
 	keys := numberedKeys(3)
 	for _, leaves := range []bool{false, true} {
@@ -448,9 +448,9 @@ func TestRepairRequests(t *testing.T) {
 	}
 }
 
-// Before a member confirms a tombstone garbage collection round, it must learn the latest epoch of the
-// partition's home, the replica that orders writes. Otherwise it could act as an outdated home, and start a
-// new log from stale data once the log record is removed.
+// Before a member confirms a tombstone garbage collection round, it must learn the latest epoch (leadership
+// term) of the partition's home, the replica that orders writes. Otherwise the member could still act as a
+// home itself, and resume writing from stale data once the newer records are garbage-collected.
 func TestReapingRaisesEpochs(t *testing.T) {
 	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]

@@ -69,13 +69,15 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRe
 }
 
 // decideFate compares a record from a backup with the local record of the same key, and decides whether to
-// merge it. reapNumber is the partition's garbage collection round at the time of the backup.
+// merge it. reapNumber is the number of the partition's latest tombstone garbage collection round at the time
+// of the backup.
 func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin.RestoreOutcome {
 	partition := uint16(b.PartitionOf(l.Key))
 	current := b.replica.ReapNumber(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
-		// The bucket was deleted after the backup, so treat the record as deleted. To do that, pretend that
-		// tombstones were garbage-collected since the backup.
+		// The bucket was deleted after the backup, so treat the record as deleted. A round number that
+		// differs from the current one has that effect, because it implies that the record's tombstone may
+		// have been garbage-collected.
 		reapNumber = current + 1
 	}
 	present, err := b.readLocal(l.Key)
@@ -115,8 +117,8 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			// Tombstones were garbage-collected in the meantime, so decide again. Passing any round number
-			// other than the current one tells decideFate that.
+			// Tombstones were garbage-collected since the record was checked, so check it again. A round
+			// number that differs from the current one tells decideFate that garbage collection has run.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.RestoreOutcome{
@@ -243,9 +245,10 @@ const (
 // epochs in a backup may come from another cluster, so they say nothing about which write was later. The
 // functions below keep such epochs from making a restore replace newer data.
 
-// raiseEpochs raises this node's epochs (the terms of the replicas that order writes) to those in the backup
-// records, and waits for writes in progress. After that, every client write is either stored already, where
-// [mustKeep] sees it, or wins a merge against the backup by its higher epoch.
+// raiseEpochs raises this node's epochs (leadership terms in linearizable buckets) to those in the backup
+// records, and waits for writes in progress. After that, the restore cannot overwrite a client's write:
+// earlier writes are stored, where [mustKeep] protects them, and later ones win a merge by their higher
+// epoch.
 func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
@@ -260,7 +263,7 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRe
 	return b.replica.RaiseHomeEpochs(ctx, epochs)
 }
 
-// mustKeep reports whether merging the backup record saved into the local record present could lose
+// mustKeep reports whether merging a backup record (saved) into the local record (present) could lose
 // something: a newer write, the stored reply to a later request, or pending writes that may have been
 // committed.
 func mustKeep(present, saved kv.Record) bool {
@@ -271,8 +274,8 @@ func mustKeep(present, saved kv.Record) bool {
 		len(present.Pending()) > 0 && kv.CompareVersions(present, saved) != 0
 }
 
-// dropOutdatedWrites edits a backed-up log record, which lists the pending writes of an atomic change to
-// several keys. It removes the writes that would replace newer data when they are applied.
+// dropOutdatedWrites edits a log record from a backup. Such a record lists the pending writes of an atomic
+// change to several keys, and dropOutdatedWrites removes those that would replace newer data.
 func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
@@ -288,8 +291,8 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 		if err != nil {
 			return err
 		}
-		// In a backup from release 0.3, the pending writes include one to the log record itself. Keep it,
-		// because the caller has already checked that record.
+		// In a backup from release 0.3, one of the pending writes targets the log record itself. Keep that
+		// write, because the caller has already checked the log record.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}

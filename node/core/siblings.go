@@ -13,13 +13,13 @@ import (
 // maxSiblingKeys is the number of keys with siblings that a node remembers.
 const maxSiblingKeys = 1000
 
-// siblingTracker remembers the most recent local keys that were stored with siblings, so that the console can
-// list them. The zero value is empty, and safe for concurrent use.
+// siblingTracker remembers the keys that this node most recently stored with siblings, so that the console
+// can list them. The zero value is empty, and safe for concurrent use.
 type siblingTracker struct {
 	mu    sync.Mutex
 	since map[kv.Key]time.Time // when each key was last stored with siblings
 	order []kv.Key             // the keys in order of arrival; a ring buffer once it is full
-	next  int                  // index of the oldest key in the slice above; that key is evicted next
+	next  int                  // index in order of the oldest key, which is evicted next
 }
 
 // noteRecord remembers the key of a record that the store is about to commit, if the record has siblings. It

@@ -35,13 +35,14 @@ import (
 // over.
 
 const (
-	// snapshotAttempts is how often a backup tries to take a consistent snapshot. After that, it gets the
-	// last one, marked as Unsettled.
+	// snapshotAttempts is the number of times that a backup tries to take a consistent snapshot. If none is
+	// consistent, the backup gets the last one, marked as Unsettled.
 	snapshotAttempts = 5
 	// snapshotIdleTime is how long an unused snapshot is kept. It is long because the backup command may
 	// stall for five minutes while it waits for an object store.
 	snapshotIdleTime = 10 * time.Minute
-	// maxSnapshots limits the open snapshots. A backup needs one snapshot for every 64 partitions or fewer.
+	// maxSnapshots limits the number of open snapshots. A backup needs one snapshot per batch of up to 64
+	// partitions.
 	maxSnapshots = 8192
 )
 
@@ -142,8 +143,9 @@ func (b backupService) homedReplicaCounts() []int {
 }
 
 // mergedQuorum reports whether this node has merged a partition from enough replicas to overlap every
-// majority, given the nodes that it missed. That must hold for each replication factor and each active ring
-// layout. This node's own store does not count while it recovers from data loss.
+// majority. missed names the replicas from which it could not merge. The overlap must hold for each
+// replication factor and each active ring layout. This node's own store does not count while it recovers from
+// data loss.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
@@ -163,9 +165,9 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	return true
 }
 
-// changedByOtherHome reports whether a record in the given Merkle tree leaves was changed between two
-// snapshots by another home (the replica that orders a key's writes). It recognizes another home by an epoch
-// that differs from the given one.
+// changedByOtherHome reports whether, between two snapshots, another node changed a record in the given
+// Merkle tree leaves while acting as its home (the replica that orders a key's writes). It recognizes such a
+// change by an epoch (leadership term) that differs from the given one.
 func changedByOtherHome(
 	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
 ) (bool, error) {

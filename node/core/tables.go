@@ -29,8 +29,8 @@ type tableSyncer[T tablesync.Table[T]] struct {
 const (
 	// syncTimeout limits how long a table sync waits for a node that appears to be alive.
 	syncTimeout = 2 * time.Second
-	// A node syncs a table with the next node every syncInterval. It checks every livenessPollInterval
-	// whether a node has come back up, and syncs with that node immediately.
+	// Every syncInterval, a node syncs a table with one other node, chosen round-robin. It checks every
+	// livenessPollInterval whether a node has come back up, and syncs with that node immediately.
 	syncInterval, livenessPollInterval = 10 * time.Second, time.Second
 )
 
@@ -185,14 +185,14 @@ func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error
 	return s.syncAll(ctx), nil
 }
 
-// TableStatus describes how current the node's bucket and access tables are, shortly after its start.
+// TableStatus describes whether the bucket and access tables of a recently started node are up to date.
 type TableStatus struct {
 	Known       bool // the node has received the bucket and access tables at some time, or founded the cluster
 	Synced      bool // the node has synced those tables with at least one member since startup
 	OthersAlive bool // at least one other node appears to be alive
 }
 
-// TableStatus reports how current the node's bucket and access tables are.
+// TableStatus reports whether the node's bucket and access tables are up to date.
 func (c *Core) TableStatus() TableStatus {
 	return TableStatus{
 		Known: c.knowsTables(), Synced: c.admission.tablesSynced.Load(),

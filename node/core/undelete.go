@@ -29,8 +29,8 @@ import (
 
 const (
 	undeleteWorkers = 16 // number of keys that one request restores concurrently
-	// undeleteItems and undeleteBytes limit one write of collection items. Each replica stores the items
-	// atomically while other writes wait.
+	// undeleteItems and undeleteBytes limit the number and total size of the collection items in one write,
+	// because other writes wait while a replica stores them atomically.
 	undeleteItems = 250
 	undeleteBytes = coordinator.MaxMutationBytes / 4
 	// undeleteAttempts limits the retries of a write of items that conflicts with concurrent client writes.
@@ -47,9 +47,9 @@ type currentValues struct {
 // compareValues compares a record from a backup with the current values of its key. If it finds that values
 // were deleted ([admin.RestoreDeleted]), it also returns the values to write again.
 //
-// Under last write wins, a value is restored only if the key has none. With siblings, it is also restored
-// beside newer values, unless the cluster knows that it was overwritten. A counter is never restored beside
-// newer values, because increments would then go to only one of them.
+// Under last write wins, a value is restored only if the key has none. In a bucket that keeps siblings, it is
+// restored even beside newer values, unless the cluster knows that it was overwritten. A counter is never
+// restored beside newer values, because increments would then go to only one of the siblings.
 func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.RestoreStatus, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
@@ -113,8 +113,7 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
-	// The records of a list or a stream refer to one another, so they are restored all together or not at
-	// all.
+	// The records of a list or a stream refer to one another, so either all of them are restored or none.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return admin.RestoreDeleted, nil
 	}
@@ -189,7 +188,8 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	if !slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
 		return nil
 	}
-	if u.batch = u.records[0].Batch; u.batch == nil { // the backup command of release 0.3 does not group records into batches by key
+	// a record has no batch if the backup command is of release 0.3, which does not group records by key
+	if u.batch = u.records[0].Batch; u.batch == nil {
 		if backup.IsListOrStream(u.records[0].Key) {
 			return errChainWithoutBatch
 		}
@@ -302,7 +302,8 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	}
 	for _, v := range missing {
 		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
-		// restore the TTL only if the key has no collection items, which would expire with it
+		// The TTL applies to the whole key, so restore it only if the key has no collection items that would
+		// expire too.
 		if v.Value.Expires != 0 && !u.holdsItems() {
 			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
 		}
@@ -383,7 +384,8 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 }
 
 // findMissingItems reads the given collection items from a quorum. It returns the indexes of the missing
-// items and the operations that restore them. For all other items, it records the result of the restore.
+// items and the operations that restore them. It marks each item that does exist as either present or
+// superseded by a newer value.
 func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (missing []int, ops []coordinator.Op, err error) {
 	look := coordinator.Query{Options: u.options, Key: u.key, NoValues: true}
 	for _, i := range positions {

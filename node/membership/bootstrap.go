@@ -20,10 +20,10 @@ const stableTime = time.Second
 // the bootstrapping node while that node knows no ring layout. If the cluster cannot be created yet, it
 // returns no members and a description of what it is waiting for.
 //
-// A cluster must never have two first layouts. No other node learns of the first layout until it is durable
-// here, so a node that crashed before then can safely retry with its stored cluster id. A node that lost the
-// layout along with its disk must not retry. It detects that case because other nodes already belong to a
-// cluster.
+// A cluster's initial layout must be created only once. No other node learns of it until it is on this node's
+// disk, so after an earlier crash this node can safely retry with its stored cluster id. A node that lost the
+// layout along with its disk must not retry. It recognizes that case by the other nodes already belonging to
+// a cluster.
 func chooseFounders(self identity, expect int, live []Peer) (members []Peer, waitReason string) {
 	ids := make(map[kv.NodeID]bool)
 	for _, p := range live {

@@ -79,7 +79,7 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 		if _, bound := c.views.Cluster(); bound {
 			t.Error("a cluster was created")
 		}
-		// Restarting one of the two bootstrapping nodes without Bootstrap must let the cluster form.
+		// Two nodes have Bootstrap set. Restarting one of them without it must let the cluster form.
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()

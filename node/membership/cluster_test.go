@@ -224,8 +224,7 @@ func peerOf(n, other *node) membership.Peer {
 	return membership.Peer{}
 }
 
-// allKnowStart reports whether all the other nodes have learned of n's latest restart, by its restart
-// counter.
+// allKnowStart reports whether all the other nodes know n's current restart counter.
 func allKnowStart(n *node, others ...*node) bool {
 	for _, o := range others {
 		if peerOf(o, n).Start != n.cfg.Start {

@@ -186,8 +186,8 @@ type binding struct {
 	start uint64
 }
 
-// listsAlive reports whether the sender of s considers the process b alive. If not, the sender has refused
-// that node, considers it dead, or has not learned of its restart.
+// listsAlive reports whether the sender of s considers the process b alive. If not, the sender has refused b,
+// considers it dead, or still knows the same node's previous process.
 func (s gossipState) listsAlive(b binding) bool { return slices.Contains(s.live, b) }
 
 func bindingsOf(peers []Peer) []binding {

@@ -20,7 +20,7 @@ import (
 type Config struct {
 	Name  string    // node name chosen by the operator: [A-Za-z0-9._-]{1,64}
 	ID    kv.NodeID // node id stored in the data directory
-	Start uint64    // start number: a durable counter that increases with each process start
+	Start uint64    // restart counter: stored on disk, and increased each time the process starts
 
 	// Bind is the IP address and port on which gossip listens for UDP and TCP. Port 0 picks a free port. Bind
 	// is ignored if Transport is set.
@@ -54,13 +54,14 @@ type Config struct {
 	// SharesName means that this node is replacing a member with the same name. The name must not be longer
 	// than [MaxSharedNameLen].
 	SharesName bool
-	// LearnLayoutFirst makes this node store the ring layout before it stops because a member already has its
-	// name. On its next start, the node then knows which member it may replace.
+	// LearnLayoutFirst applies when this node must stop because a member already has its name. It makes the
+	// node store the ring layout before stopping, so that on its next start it knows which member it may
+	// replace.
 	LearnLayoutFirst bool
 
-	// Bootstrap makes this node create a new cluster, unless it already knows a ring layout. It waits until
-	// Expect nodes are alive, including itself, and creates a ring with the number of partitions in the field
-	// Partitions. Bootstrap must be set on exactly one node of a cluster.
+	// Bootstrap makes this node create a new cluster, unless it already knows a ring layout. The node waits
+	// until Expect nodes are alive, including itself. The field Partitions sets the ring's number of
+	// partitions. Bootstrap must be set on exactly one node of a cluster.
 	Bootstrap  bool
 	Expect     int
 	Partitions int
@@ -186,8 +187,8 @@ const (
 )
 
 // memberlistConfig returns the configuration for memberlist, based on its LAN defaults. With these, a node
-// sends one probe a second, and an unresponsive node is declared dead after about 5 to 8 seconds, allowing
-// for problems at the probing node.
+// sends one probe a second, and declares an unresponsive node dead after about 5 to 8 seconds. Memberlist
+// allows for the possibility that the probing node itself is at fault.
 func (c *Config) memberlistConfig() (*memberlist.Config, error) {
 	keys := gossipKeys(c.Secrets)
 	ring, err := memberlist.NewKeyring(keys, keys[0])

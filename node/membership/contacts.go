@@ -14,16 +14,16 @@ import (
 )
 
 // contactLoop keeps this node in touch with all others, because memberlist forgets a dead node entirely after
-// 30 seconds. It starts memberlist state exchanges (push/pull) with the seeds, with nodes that are not alive,
-// with nodes that know different ring layouts, and with nodes for which either side's information may be
-// stale.
+// 30 seconds. It starts memberlist state exchanges (push/pull) with the seeds, and with any node that is not
+// alive or knows different ring layouts. It also does so when this node and another may have stale
+// information about each other.
 type contactLoop struct {
 	*Gossip
 	schedule       *contactSchedule
 	reached        map[string]bool // seeds that have replied at least once
 	results        chan contactResult
 	inFlight       int
-	started        bool // whether the first contacts with the addresses known at startup have been scheduled
+	started        bool // whether the first round of contacts after startup has been scheduled
 	isolationTimer problemTimer
 }
 
@@ -32,8 +32,8 @@ type contactResult struct {
 	err     error
 }
 
-// These values of [contactRequest.cause] say why a node is contacted. If the reason is that the node knows
-// different ring layouts, the value is instead derived from the digests of both nodes' layouts.
+// These values of [contactRequest.cause] say why a node is contacted. A third reason, that the node knows
+// different ring layouts, has no constant: its value is derived from both nodes' layout digests.
 const (
 	causeMissing = 0
 	causeStale   = 1
@@ -167,8 +167,9 @@ func (g *Gossip) lookupAddress(address string) ([]string, error) {
 	return found, err
 }
 
-// staleTracker records the live nodes for which gossip information may be out of date, either here or on that
-// node. A direct state exchange corrects this. It is safe for concurrent use.
+// staleTracker records the live nodes about which this node may have stale gossip information, or which may
+// have stale information about this node. A direct state exchange corrects both. It is safe for concurrent
+// use.
 type staleTracker struct {
 	mu       sync.Mutex
 	newer    map[string]announcement // restart announcements that memberlist may have discarded as duplicates, by node name

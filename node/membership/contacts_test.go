@@ -42,7 +42,8 @@ func TestContactSchedule(t *testing.T) {
 	// A request for the same address with a different cause must reset its backoff.
 	both[1].cause = 8
 	expect(5*time.Second, both, []string{"y"}, 6500*time.Millisecond)
-	// An address that is not requested anymore is dropped, but only after its contact has finished.
+	// An address that is removed from the wanted contacts is dropped from the schedule, but only after its
+	// contact in progress has finished.
 	expect(6*time.Second, nil, nil, 0)
 	if len(a.entries) != 1 || !a.entries["y"].busy {
 		t.Errorf("entries %v, want only y", a.entries)
@@ -55,8 +56,8 @@ func TestContactSchedule(t *testing.T) {
 	}
 }
 
-// As long as an address is requested, it must be contacted again at most maxBackoff after its previous
-// contact ended. The number of concurrent contacts must never exceed the limit.
+// As long as an address stays on the list of wanted contacts, it must be contacted again at most maxBackoff
+// after its previous contact ended. The number of concurrent contacts must never exceed the limit.
 func TestContactScheduleKeepsTrying(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))

@@ -107,7 +107,7 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) { d.recordPeer(n) }
 func (d delegate) recordPeer(n *memberlist.Node) {
 	m, err := decodeMetadata(n.Meta)
 	if err != nil || n.Name == d.cfg.gossipName() {
-		return // ignore bad metadata, which NotifyAlive has rejected, and this node, which refreshSelf records
+		return // skip bad metadata (NotifyAlive has rejected it) and this node itself (refreshSelf records it)
 	}
 	p := newPeer(n.Name, n.Address(), m)
 	if before, ok := d.table.snapshot().findByName(n.Name); !ok || before.State != Alive {
@@ -152,9 +152,8 @@ func (d delegate) LocalState(join bool) []byte {
 	return s.encode()
 }
 
-// encodeView returns the encoded ring layouts, or nil if they are too large for gossip. They then still
-// spread, because a replica sends its layouts whenever it rejects a request that was routed by different
-// ones.
+// encodeView returns the encoded ring layouts, or nil if they are too large for gossip. Such layouts still
+// spread, because a replica sends its own whenever it rejects a request from a node with different layouts.
 func (d delegate) encodeView(view ring.View) []byte {
 	if e := d.encoded.Load(); e != nil && e.digest == view.Digest() {
 		return e.bytes
@@ -205,8 +204,9 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	if view.Newest() == nil {
 		return
 	}
-	// If the ring layouts give our name or id to another node, stop without storing them. A member does store
-	// them, so that it knows that it has been replaced.
+	// If the received ring layouts give our name or id to another node, stop without storing them. The
+	// exceptions are LearnLayoutFirst, and a node that is already a member, which stores them so that it
+	// knows that it has been replaced.
 	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.LearnLayoutFirst {
 		d.reportFatal(err)
 		return

@@ -143,8 +143,8 @@ func (g *Gossip) Alive(id kv.NodeID) bool {
 	return ok && p.State == Alive
 }
 
-// Peers returns every node seen so far, including this one, sorted by name. A node that has gossiped under an
-// alias and later under its plain name is listed once.
+// Peers returns every node seen so far, including this one, sorted by name. A node that first gossiped under
+// the alias name.id, while it replaced a member of the same name, is listed only once.
 func (g *Gossip) Peers() []Peer {
 	r := g.table.snapshot()
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool {
@@ -300,9 +300,9 @@ func (g *Gossip) Close() error {
 	}
 	defer close(g.closed)
 	g.cancel()
-	// Announce the shutdown, unless this node is stopping because another node has its name: the others would
-	// think that the other node had left. Announcing is still safe if this node gossips under a unique alias,
-	// or if it was removed and so held the name rightfully until then.
+	// Announce the shutdown, unless this node is stopping because another node has its name. The cluster
+	// would then think that the name's rightful holder had left. That risk does not exist if this node
+	// gossips under a unique alias, or if it was itself the rightful holder until it was removed.
 	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)

@@ -224,7 +224,7 @@ func TestResolve(t *testing.T) {
 		if at, ok := n.Resolve(0xdead); ok {
 			t.Errorf("an unknown node resolves to %s", at)
 		}
-		// Add a member to the ring layout that gossip has never seen.
+		// Add a member that gossip has never seen to the ring layout.
 		next := nextLayout(t, n.views.Current(), func(members []ring.Member) []ring.Member {
 			return append(members, ring.Member{ID: 0xb1, Name: "stranger", Address: "10.0.0.77:7947", Weight: 1})
 		})

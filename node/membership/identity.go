@@ -69,8 +69,8 @@ func (e *IdentityError) Error() string {
 }
 
 // Yield stops this node from serving, because another process or data directory has taken over its identity.
-// The error is sent to the [Gossip.Fatal] channel. A later Close does not announce the shutdown, since the
-// others would attribute it to the other process.
+// The error is sent to the [Gossip.Fatal] channel. A later Close does not announce the shutdown, because the
+// cluster would think that the new holder of the identity had left.
 func (g *Gossip) Yield(why error) { g.reportFatal(why) }
 
 // identity holds this node's name, id, cluster and ring layouts, from which it decides which other nodes to
@@ -106,7 +106,7 @@ func (i identity) checkNode(gossipName string, m metadata, others *roster) *refu
 	}
 	name, shared := parseGossipName(gossipName, m.id)
 	if name == i.name && m.id == i.id {
-		return nil // our own announcement, possibly from an earlier start
+		return nil // this node's own announcement, possibly from before a restart
 	}
 	if err := m.validate(); err != nil {
 		return newRefusal(BadMetadata, name, "%v", err)
@@ -155,8 +155,8 @@ func (i identity) checkCluster(name string, cluster ring.ClusterID, others *rost
 		"check the seeds; to move a node to another cluster, start it with an empty data directory", name, cluster, i.name, own)
 }
 
-// findHolder returns another node that holds name or id, if there is one. Equal names do not conflict if one
-// of the two nodes is replacing the other.
+// findHolder returns another node that already uses the given name or id, if there is one. Equal names do not
+// conflict if one of the two nodes is replacing the other.
 func (i identity) findHolder(name string, shared bool, id kv.NodeID, others *roster) (binding, bool) {
 	if name == i.name && !shared && !i.sharesName || id == i.id {
 		return binding{name: i.name, id: i.id}, true
@@ -214,14 +214,14 @@ func (i identity) conflictsWith(b binding) bool {
 	return name == i.name && !shared && !i.sharesName
 }
 
-// checkAgainstState returns an [*IdentityError] if another node's state shows that this node's name or id
-// belongs to a different live node. This is the only way for a new node to find out, because memberlist does
-// not notify the nodes that it refuses (see [memberlist.AliveDelegate]). live is the number of nodes that
-// this node considers alive.
+// checkAgainstState returns an [*IdentityError] if another node's gossip state shows that this node's name or
+// id belongs to a different live node, the rival. This is the only way for a new node to find out, because
+// memberlist does not notify the nodes that it refuses (see [memberlist.AliveDelegate]). live is the number
+// of nodes that this node considers alive.
 //
-// A node that the layout lists with this name and id always keeps them. Otherwise a third node's state is
-// decisive, because that node admitted the rival first. If the state comes from the rival itself, both nodes
-// reach the same verdict with [claim.beats].
+// This node always wins if the layout lists it with this name and id. Otherwise it loses if the state comes
+// from a third node, because that node admitted the rival first. If the state comes from the rival itself,
+// both nodes reach the same verdict with [claim.beats].
 func (i identity) checkAgainstState(s gossipState, live int) error {
 	if holder, ok := i.findHolderInLayouts(i.name, i.sharesName, i.id); ok && holder.name == i.name && holder.id == i.id {
 		return nil
@@ -262,7 +262,7 @@ func (c claim) beats(o claim) bool {
 
 // Memberlist identifies nodes by name, but a member and the node that is replacing it may have the same name.
 // The replacement therefore gossips under an alias of the form name.id. A node's gossip name is its alias if
-// it uses one, and its plain name otherwise.
+// it uses one, and its configured name otherwise.
 
 // MaxSharedNameLen is the length of the longest name that a member can share with its replacement. It leaves
 // room for the id in the replacement's alias.
@@ -270,8 +270,8 @@ const MaxSharedNameLen = ring.MaxNameLen - 1 - 16
 
 func makeAlias(name string, id kv.NodeID) string { return name + "." + id.String() }
 
-// parseGossipName returns the plain name of the node with the given gossip name and id, and reports whether
-// the gossip name is an alias.
+// parseGossipName returns a node's configured name, given its id and the name under which it gossips. It also
+// reports whether the latter is an alias of the form name.id.
 func parseGossipName(gossipName string, id kv.NodeID) (name string, alias bool) {
 	name, alias = strings.CutSuffix(gossipName, "."+id.String())
 	if !alias || name == "" {
@@ -280,8 +280,8 @@ func parseGossipName(gossipName string, id kv.NodeID) (name string, alias bool) 
 	return name, true
 }
 
-// gossipName returns the name under which memberlist knows this node: its plain name, or name.id while it
-// replaces a member of the same name.
+// gossipName returns the name under which memberlist knows this node: its configured name, or name.id while
+// it replaces a member of the same name.
 func (c *Config) gossipName() string {
 	if c.SharesName {
 		return makeAlias(c.Name, c.ID)

@@ -34,8 +34,8 @@ func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 	}
 }
 
-// requireUntouched fails the test unless the nodes agree on the view and have considered each other alive
-// throughout.
+// requireUntouched fails the test unless the nodes know the same ring layouts and have never stopped
+// considering each other alive.
 func requireUntouched(t *testing.T, nodes ...*node) {
 	t.Helper()
 	if !allAgree(nodes...) || !allAlive(nodes...) {
@@ -51,8 +51,8 @@ func requireUntouched(t *testing.T, nodes ...*node) {
 func TestNameOfALiveMember(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
-		// The node with the duplicate name joins through a third node in the first pass, and through the
-		// name's rightful holder in the second.
+		// In the first iteration, the node with the duplicate name joins through an uninvolved member. In the
+		// second, it joins through the name's rightful holder.
 		for i, seed := range []int{1, 2} {
 			n := w.addImpostor(20+i, "n2", seed).start()
 			requireFatal(w, n, "n2", 0xa2)
@@ -345,8 +345,8 @@ func TestNameIsUsedAgain(t *testing.T) {
 }
 
 // A new node replaces a member with the same name, which takes three runs of its process. In the first, it
-// stores the ring layout and stops. In the second, it gossips under an alias, and both nodes are alive. In
-// the third, after the member has been removed, it uses the plain name.
+// stores the ring layout and stops. In the second, it gossips under the alias name.id, and both nodes are
+// alive. In the third, after the member has been removed, it drops the alias.
 func TestNameIsShared(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var removed atomic.Bool

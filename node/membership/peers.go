@@ -100,7 +100,7 @@ func (p Peer) binding() binding {
 type roster struct {
 	peers []Peer // sorted by gossip name
 	// byID maps a node id to its index in peers. If several entries have the same id, it prefers a live one,
-	// and then one that gossips under its plain name.
+	// and then one that does not use the alias name.id.
 	byID map[kv.NodeID]int
 }
 
@@ -288,9 +288,9 @@ func (g *Gossip) runPeerSaver() {
 	}
 }
 
-// isTransient reports whether the peer p is not worth contacting or saving. That applies to a node that is
-// neither alive nor a cluster member, because it can find the members itself if it returns. It also applies
-// to an outdated entry of a node that is alive under another gossip name.
+// isTransient reports whether the peer p is not worth contacting or saving. That is true for a node that is
+// neither alive nor a cluster member, because it can find the members itself if it returns. It is also true
+// for an old entry of a node that is now alive under another gossip name.
 func (g *Gossip) isTransient(p Peer) bool {
 	layout := newestLayout(g.views.Current())
 	if layout == nil || p.State == Alive {

@@ -79,8 +79,8 @@ func (p *PendingLayouts) Durable() ring.Prospect { return p.durable.Load().Under
 // true result never reverts.
 func (p *PendingLayouts) IsGone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
 
-// IsForeign reports whether the node self must reject the given ring layouts, because nodes that were removed
-// from the cluster created them without it. See [ring.Prospect].
+// IsForeign reports whether this node (self) must reject the given ring layouts, because they exclude it and
+// were created by nodes that have been removed from the cluster. See [ring.Prospect].
 func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 	return p.current.Load().Foreign(p.views.Current(), in, self)
 }
@@ -88,7 +88,7 @@ func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 // RemovedBy returns the nodes that decided to remove the node id. See [ring.Prospect.RemovedBy].
 func (p *PendingLayouts) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
 
-// PendingView returns the current ring layouts, plus the proposed layout and without the removed nodes.
+// PendingView returns the current ring layouts with the proposed layout added and the removed nodes left out.
 // Repairs use it, so that new replicas receive their data before they count toward quorums.
 func (p *PendingLayouts) PendingView() ring.View {
 	return p.pendingCache.deriveView(p.views.Current(), p.current.Load(), true)
@@ -103,12 +103,12 @@ func (p *PendingLayouts) ActiveView() ring.View {
 // AntiEntropyView returns the ring layouts by which replicas compare their data. It differs from
 // [PendingLayouts.PendingView] in two ways.
 //
-// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for it. It keeps
-// the proposal if several layouts are active, because retiring the older ones cannot be paused, and its
-// progress is measured with the proposal included.
+// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for it. The
+// exception is when several layouts are active: retiring the older ones cannot be paused, and that step
+// measures its progress with the proposal included.
 //
-// Second, it uses only layouts that are synced to disk. By then, all writes accepted under earlier layouts
-// are committed, so the comparison includes them.
+// Second, it uses only layouts that are synced to disk. Once a layout is synced, all writes accepted under
+// earlier layouts are committed, so the comparison includes them.
 func (p *PendingLayouts) AntiEntropyView() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)

@@ -38,7 +38,7 @@ func ProbeSeeds(ctx context.Context, cfg Config) (seeds []error, err error) {
 		return nil, err
 	}
 	lc.Logger = newMemberlistLogger(cfg.Log)
-	lc.UDPBufferSize = 1 // leave no room to piggyback this node's announcement on a ping
+	lc.UDPBufferSize = 1 // make packets too small for memberlist to piggyback this node's announcement on a ping
 	sockets, err := cfg.openSockets(lc)
 	if err != nil {
 		return nil, err

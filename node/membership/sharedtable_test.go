@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 )
 
-// A change to the table must survive a restart once it is stored. If storing fails, the change must take
-// effect without being reported as durable, and the next successful write must store it.
+// A stored change to the table must survive a restart. If the disk write fails, the change must still take
+// effect in memory without being reported as durable, and the next successful write must store it.
 func TestSharedTableSurvivesRestart(t *testing.T) {
 	disk := new(membershiptest.Disk)
 	b := openBuckets(t, disk)

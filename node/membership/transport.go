@@ -117,7 +117,8 @@ func (g *guardedTransport) Shutdown() error {
 	for _, c := range open {
 		_ = c.Close() // the connection is unusable afterwards, even if Close fails
 	}
-	// Stop relayStreams last, because the listeners may be blocked handing it a connection.
+	// Stop relayStreams only after the underlying transport, whose listeners may be blocked handing it a
+	// connection.
 	err := g.NodeAwareTransport.Shutdown()
 	close(g.done)
 	g.relayed.Wait()

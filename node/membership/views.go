@@ -48,10 +48,10 @@ var ErrNoLayout = errors.New("the cluster has split into two sides that have ret
 
 // Views holds a node's view, which is the set of layouts that the node knows. It is safe for concurrent use.
 //
-// It keeps two versions of the view, because a new view takes effect when its batch commits, but is durable
-// only after that batch is synced. The current view is used to check requests. It changes during the commit,
-// so all later writes are checked against it. The durable view survives a crash, and is the only one that the
-// node announces to others.
+// It keeps two versions of the view, because a new view takes effect when the store commits it, but is
+// durable only after the disk sync that follows. The current view is used to check requests. It changes
+// during the commit, so all later writes are checked against it. The durable view survives a crash, and is
+// the only one that the node announces to others.
 type Views struct {
 	journal Journal
 	binder  Binder

@@ -27,8 +27,9 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// The method numbers identify requests on the wire. Number 21 must stay unused: an older release uses it to
-// fetch several keys, and fetches them one by one if the method is rejected.
+// The method numbers identify requests on the wire. Number 21 must stay unused: an older release sends it to
+// fetch several keys at once, and falls back to fetching them one by one when this node rejects it as
+// unknown.
 const (
 	methodFetch          transport.Method = 1
 	methodStore          transport.Method = 2
@@ -129,8 +130,8 @@ type Config struct {
 	Transport transport.Transport
 	// Member reports whether a node is a member of the cluster or has been proposed as one.
 	Member func(kv.NodeID) bool
-	// StoreBusy reports whether the node is so busy with client requests that peers should pause after each
-	// repair request. If it is nil, the node is never considered busy.
+	// StoreBusy reports whether this node is so busy with client requests that peers should pause between the
+	// repair requests that they send it. If it is nil, the node is never considered busy.
 	StoreBusy func() bool
 }
 

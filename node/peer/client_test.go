@@ -252,8 +252,8 @@ func TestCallsThatFail(t *testing.T) {
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
 		for call, err := range p.callAll(2, message.Fence{}) {
-			// Only the first call, the fetch, must count as possibly executed. It uses up the deadline, so
-			// the later calls are never sent.
+			// The first call, the fetch, must count as possibly executed. The later calls need not: the fetch
+			// uses up the deadline, so they are never sent.
 			if err == nil || call == "fetch" && message.NotRun(err) {
 				t.Errorf("%s whose reply is lost: %v", call, err)
 			}

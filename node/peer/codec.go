@@ -27,8 +27,9 @@ const (
 // partition. For leaves, the reply has only the records of which the requester is a replica.
 type PullRequest struct {
 	Fence message.Fence
-	// Reap lists the tombstone garbage collection rounds to which the source must advance before it reads, in
-	// ascending partition order. The requester would reject records read at an earlier round.
+	// Reap lists, in ascending partition order, the requester's latest tombstone garbage collection rounds.
+	// The source must advance to those rounds before it reads, because the requester rejects records from a
+	// source that is behind.
 	Reap []PartitionNumber
 
 	Keys     []kv.Key // at most 4096 keys
@@ -50,7 +51,7 @@ type PartitionNumber struct {
 // PullReply is one page, about 1 MiB, of the requested records.
 type PullReply struct {
 	Parcels []kv.Parcel
-	// Taken is how many of the requested keys this page covers, counting from the first. If one of those has
+	// Taken is how many of the requested keys this page covers, counting from the first. If a covered key has
 	// no record in Parcels, the source could not read it.
 	Taken int
 	// More reports that the requested leaves have more records after this page.

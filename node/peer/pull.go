@@ -43,7 +43,7 @@ const (
 	pullRounds  = 3 // attempts per key, in case the key changes during the pull
 	maxPullKeys = 1 << 10
 	maxRepairs  = 4
-	viewRounds  = 3 // attempts at a request that the peer rejects because it knows different ring layouts
+	viewRounds  = 3 // number of attempts at a request, in case the peer rejects it because it knows different ring layouts
 	// busyPause is the retry delay that a briefly overloaded node asks for.
 	busyPause = 100 * time.Millisecond
 	// fullPause is the retry delay that a node asks for when it cannot accept records for a while, for
@@ -55,12 +55,12 @@ var errSelfPull = errors.New("a node cannot pull records from itself")
 
 // Pull fetches the records of keys from another node and merges them into the local store. If fallback is
 // set, it includes the records that the source holds for other replicas in a sloppy quorum. A node may pull
-// from itself only with fallback set, to make such records its own.
+// from itself only with fallback set, to merge such records into its own data.
 //
 // held reports for each key whether this node now durably stores everything that the source has. It is false
 // if the source cannot read the key, or if this node does not own the key. It is also false if the source is
-// behind in tombstone garbage collection and cannot advance, because the cluster has not acknowledged its
-// startup yet. After an error, the remaining keys have not been tried.
+// behind in tombstone garbage collection, and may not catch up until the cluster has acknowledged its
+// startup. After an error, the remaining keys have not been tried.
 //
 // If this node or the source is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error) {
@@ -173,8 +173,9 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 	return reply, digest, err
 }
 
-// mergeParcels merges the received records. If one is rejected because the source is at an earlier tombstone
-// garbage collection round, it notes the current round to send with the next request.
+// mergeParcels merges the received records. If one is rejected because the source is behind in tombstone
+// garbage collection, it notes this node's garbage collection round, so that the next request tells the
+// source to catch up.
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{

@@ -59,9 +59,9 @@ func TestPullInPages(t *testing.T) {
 	})
 }
 
-// A pulling node must reject records from a source that is at an earlier tombstone garbage collection round.
-// The source then advances to the later round, if it may, and reads again. Records from a source at a later
-// round must be accepted.
+// A pulling node must reject records from a source that is behind it in tombstone garbage collection. The
+// source then advances to the puller's garbage collection round, if it is able to, and reads the records
+// again. Records from a source that is ahead must be accepted.
 func TestPullAndReapNumbers(t *testing.T) {
 	keys := keysNamed("a", "b")
 	for _, tt := range []struct {
@@ -309,8 +309,8 @@ func TestRequestRepair(t *testing.T) {
 	}
 }
 
-// A node can pull from itself, to make the records that it held for another replica in a sloppy quorum its
-// own.
+// A node can pull from itself, to merge the records that it held as a fallback node in a sloppy quorum into
+// its own data.
 func TestRepairFromSelf(t *testing.T) {
 	withTrio(t, func(c *trio) {
 		me, keys := c.stores[0], keysNamed("a")

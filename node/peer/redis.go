@@ -218,8 +218,8 @@ func (s *Server) handleAudience(req *transport.Request) {
 	s.runOnWorker(req, func() { s.replyBytes(req, s.Hub.Audience(req.Body), nil) })
 }
 
-// Waits tracks the clients of blocking Redis commands such as BLPOP. It covers this node's own clients, and
-// the clients of any node that wait for a key at this node. Its methods must not block.
+// Waits tracks the clients of blocking Redis commands such as BLPOP. It covers the clients connected to this
+// node, and the clients of other nodes that are queued here for a key. Its methods must not block.
 type Waits interface {
 	// WakeClient makes a blocked client of this node retry its command, and calls done after the retry.
 	WakeClient(ticket uint64, done func())
@@ -232,8 +232,9 @@ type Waits interface {
 // Heartbeat is the message by which a node checks that its blocked Redis clients are still queued at the node
 // that will wake them.
 type Heartbeat struct {
-	// Number identifies the sender's session at the receiver. The session ends when the receiver drops the
-	// sender's blocked clients from its queues. If Number is zero, the receiver does not check the session.
+	// Number identifies the sender's registration at the receiver, which ends when the receiver drops the
+	// sender's blocked clients from its queues. If Number is zero, the receiver does not check that the
+	// registration is still valid.
 	Number kv.HLC
 	Gone   []uint64 // ids (tickets) of the blocked clients that have stopped waiting
 }

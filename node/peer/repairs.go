@@ -41,7 +41,7 @@ type Source interface {
 	// given one for its partition. It returns once all writes accepted earlier are stored.
 	RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error
 	// Parcels returns one page of this node's records for the given keys, and how many of the keys the page
-	// covers. If one of those has no record in the page, this node could not read it.
+	// covers. If a covered key has no record in the page, this node could not read it.
 	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
 	// LeafParcels returns one page of the records in the given Merkle tree leaves, limited to keys of which
 	// the requesting node is a replica. It also reports whether more records follow, and whether any were
@@ -372,8 +372,9 @@ func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairReques
 
 var errWrongAnnouncer = errors.New("the announcement names another node: two processes share a data directory or a name")
 
-// handleAnnouncement serves another node's announcement that it has started. It fills in the sender's
-// generation, which orders the data directories that the node has had, from the connection's handshake.
+// handleAnnouncement serves another node's announcement that it has started. It takes the sender's generation
+// from the connection's handshake. A generation tells a node's newer data directory from an older one that it
+// replaced.
 func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)

@@ -20,9 +20,9 @@ import (
 )
 
 // maxWorkers limits the requests that are served on worker goroutines instead of a connection's read loop.
-// maxProcedures is a separate limit for procedures (Redis commands and scripts that run atomically at one
-// replica), because they wait for one another. Each node sends only a few procedures for the same key at a
-// time.
+// Procedures (Redis commands and scripts that run atomically at one replica) have the separate limit
+// maxProcedures, because they may wait for one another. Each node sends only a few procedures for the same
+// key at a time.
 const (
 	maxWorkers    = 1024
 	maxProcedures = 1024
@@ -47,7 +47,9 @@ type Server struct {
 	forwards duplicateFilter
 	methods  map[transport.Method]handler // handlers of repair and maintenance methods; read-only after NewServer
 	replied  repliedViews
-	learned  viewWaiters[error] // results of merging the ring layouts that peers have sent, for requests that wait for them
+	// lets requests wait until the ring layouts that a peer has sent are merged, and gives them the merge's
+	// error
+	learned viewWaiters[error]
 
 	workerSlots      chan struct{}
 	procedureSlots   chan struct{} // semaphore that limits concurrent procedures (atomic Redis commands and scripts)
@@ -280,9 +282,9 @@ func (s *Server) fetchOnWorker(req *transport.Request, m message.FetchRequest) {
 	})
 }
 
-// handleOnce passes a forwarded request to the function handle, unless the request is a duplicate delivery.
-// Otherwise a duplicate could apply a write after the sender was told that it was not applied. Requests that
-// are not forwarded are idempotent, and need no such check.
+// handleOnce passes a request that another node has forwarded for a client to handle, unless it is a
+// duplicate delivery. Otherwise a duplicate could apply a write after the sender was told that it was not
+// applied. All other requests between nodes are idempotent, and need no such check.
 func (s *Server) handleOnce(req *transport.Request, handle func(body []byte)) {
 	rd := wire.NewReader(req.Body)
 	number, body := rd.Uvarint(), rd.Rest()
@@ -355,7 +357,7 @@ func (w *replayWindow) accept(n uint64) bool {
 func (w *replayWindow) clearBit(n uint64) { w.seen[n/64%(windowBits/64)] &^= uint64(1) << (n % 64) }
 
 // duplicateFilter keeps a replay window for each sending node. A node that restarts gets a new window,
-// because its sequence numbers start again. It is safe for concurrent use.
+// because its sequence numbers are reset. It is safe for concurrent use.
 type duplicateFilter struct {
 	mu      sync.Mutex
 	senders map[kv.NodeID]*senderState
@@ -366,8 +368,9 @@ type senderState struct {
 	window replayWindow
 }
 
-// accept records a call's sequence number, and reports whether the call is new rather than a duplicate. It
-// tracks only one process per node, because no calls arrive from a process that has exited.
+// accept records a call's sequence number, and reports whether the call is new rather than a duplicate. When
+// the sender restarts, accept forgets its old numbers, because no calls arrive from a process that has
+// exited.
 func (d *duplicateFilter) accept(from transport.Peer, number uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

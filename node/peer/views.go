@@ -192,8 +192,8 @@ func (s *repliedViews) markSent(to transport.Peer, digest uint64) bool {
 	return true
 }
 
-// forget clears the record of the ring layouts sent to a node, so that the next reply to reject its layouts
-// includes this node's in full again.
+// forget discards the note of which ring layouts were sent to a node. The next time that this server rejects
+// a request from that node over differing layouts, the reply includes the full layouts again.
 func (s *repliedViews) forget(id kv.NodeID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

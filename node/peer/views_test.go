@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fencedReplica is a fake replica that only rejects requests whose digest of the ring layouts differs from
-// its own.
+// fencedReplica is a fake replica that does nothing but reject requests whose digest of the ring layouts
+// differs from its own.
 type fencedReplica struct {
 	stub
 
@@ -149,7 +149,7 @@ func TestViewIsSentOnce(t *testing.T) {
 	const small = 60 * 2 * 64 // bytes allowed for all traffic other than the ring layouts
 	for name, tt := range map[string]struct {
 		caller, other ring.View
-		remote, back  int64 // how often the caller may send, and receive, the full ring layouts
+		remote, back  int64 // number of times that the caller may send (remote) and receive (back) the full ring layouts
 	}{
 		"the caller's view is newer":             {newer, old, 1, 1},
 		"the caller's view is older":             {old, newer, 0, 1},
@@ -171,8 +171,8 @@ func TestViewIsSentOnce(t *testing.T) {
 	}
 }
 
-// If the reply that carries the server's ring layouts is lost, they must be sent again, and the other
-// requests must succeed.
+// If the reply that carries the server's ring layouts is lost, the server must send them again, and only the
+// request whose reply was lost may fail.
 func TestLostView(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())

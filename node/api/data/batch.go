@@ -52,7 +52,8 @@ type batchResult struct {
 	Context string    `json:"context,omitempty"`
 	Error   *kv.Error `json:"error,omitempty"`
 
-	values    []coordinator.Value // values read; the JSON field is "value" for one, and "siblings" for several
+	// the values that a read returned; sent as the JSON field "value" if there is one, else as "siblings"
+	values    []coordinator.Value
 	err       error
 	read      bool
 	attempted bool // the write reached the coordinator, so it may be applied even if it failed
@@ -231,7 +232,8 @@ type batchShare struct {
 	held   int
 }
 
-// Reserve raises the memory reserved for the response to n bytes in total. It implements [coordinator.MemoryBudget].
+// Reserve raises the memory reserved for this read's values to n bytes in total. It implements
+// [coordinator.MemoryBudget].
 func (s *batchShare) Reserve(n int) error {
 	s.budget.mu.Lock()
 	defer s.budget.mu.Unlock()
@@ -256,8 +258,8 @@ func (s *batchShare) releaseBytes() {
 // instead of built in memory.
 const batchStreamThreshold = 1 << 20
 
-// respondWith sends the results of a batch. It reserves no further memory, because an error for lack of
-// memory would keep the client from learning which writes succeeded.
+// respondWith sends the results of a batch. It does not reserve memory for the response: if that failed, the
+// client would get an error and never learn which writes succeeded.
 func (r *batchBudget) respondWith(results []batchResult) error {
 	if r.held < batchStreamThreshold {
 		const usualFields = 128 // typical size in bytes of a result without its values
@@ -276,9 +278,9 @@ func (r *batchBudget) respondWith(results []batchResult) error {
 	return nil
 }
 
-// deadlineWriter counts the bytes of a response, and fails after a deadline for the whole response. The
-// connection's own deadline starts again with every write, which would let a slow client keep the values in
-// memory for hours.
+// deadlineWriter counts the bytes of a response, and fails once a deadline for the whole response has passed.
+// The connection's own deadline is extended with every write, which would let a slow client keep the values
+// in memory for hours.
 type deadlineWriter struct {
 	to       io.Writer
 	deadline time.Time // zero if there is no deadline

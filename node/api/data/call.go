@@ -129,9 +129,9 @@ type keyParams struct {
 	selection                   *itemSelection // set only for reads of a set, hash or sorted set
 }
 
-// These are the query parameters that requests on keys accept. commonParams apply to all such requests. Under
-// /kv/, reads use readParams, PUT uses putParams, and DELETE uses deleteParams. The last two each extend
-// writeParams by one parameter.
+// These lists define the query parameters of requests on keys. commonParams apply to all such requests. Under
+// /kv/, reads accept readParams. PUT accepts putParams and DELETE accepts deleteParams, each of which is
+// writeParams plus one more parameter.
 var (
 	commonParams = []parse.Param[keyParams]{
 		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = parse.ReplicaCount(v); return err }},

@@ -13,7 +13,7 @@ import (
 type etags struct {
 	given     bool
 	any       bool
-	list      []uint64 // entity tags without multipartSuffix; not nil if the request has the header
+	list      []uint64 // entity tags of ordinary (not multipart) responses; non-nil whenever the request has the header
 	multipart []uint64 // entity tags of multipart responses, which end in multipartSuffix
 }
 
@@ -85,8 +85,8 @@ func (e *etags) matchesTag(tag uint64, exists bool) bool {
 	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.multipart, tag))
 }
 
-// matchesForm reports whether the header lists the given ETag for the response's format: with multipartSuffix
-// if multipart is true, and without it otherwise.
+// matchesForm reports whether the header lists the given ETag in the form that this response would use: with
+// multipartSuffix if multipart is true, and without it otherwise.
 func (e *etags) matchesForm(tag uint64, multipart bool) bool {
 	if multipart {
 		return e.any || slices.Contains(e.multipart, tag)

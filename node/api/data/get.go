@@ -130,7 +130,7 @@ func respondValue(x *httpd.Exchange, v coordinator.Value) {
 }
 
 // appendModified appends a value's write time for the Last-Modified header. The writing node's clock may be
-// ahead, so the time is capped at the argument now, which is the response's Date.
+// ahead, so the time is capped at now, the time in the response's Date header.
 func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 	at := s.Stamp.Time()
 	if at.After(now) {

@@ -38,7 +38,7 @@ type requestHeaders struct {
 	context      string
 	hasContext   bool
 	writeID      kv.WriteID
-	firstAttempt bool // the client says that the write is not a retry of an earlier one with the same write id
+	firstAttempt bool // the client states that this is the first attempt with this write id, not a retry
 	contentType  string
 	encoding     string    // Content-Encoding of a write
 	meta         []kv.Meta // metadata, sorted by name

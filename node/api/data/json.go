@@ -33,8 +33,8 @@ func (c *fieldValue) UnmarshalJSON(b []byte) error {
 // data.
 const maxMutationJSON = 6*coordinator.MaxMutationBytes + 64<<10
 
-// readJSON reads the request body and decodes it as JSON. If the body is invalid, the error message quotes
-// example, a valid body.
+// readJSON reads the request body and decodes it as JSON. If the body is invalid, the error message shows the
+// argument example as a sample of a valid body.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {

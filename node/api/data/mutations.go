@@ -41,7 +41,7 @@ func (c *call) newMutation(ops []coordinator.Op) coordinator.Mutation {
 }
 
 // applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. If ops
-// is empty, it fails with a message that quotes example, a valid request body.
+// is empty, it fails with a message that shows the argument example as a sample of a valid request body.
 func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.MutationResult, error) {
 	if len(ops) == 0 {
 		return coordinator.MutationResult{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
@@ -93,7 +93,7 @@ func (s *Service) updateCounter(x *httpd.Exchange) error {
 	return respondItems(x, counterJSON{value})
 }
 
-// typeNumber is the content type of a number that is stored or returned as a plain value.
+// typeNumber is the content type of a number that is stored or returned as text.
 const typeNumber = "text/plain; charset=utf-8"
 
 type counterJSON struct {
@@ -242,7 +242,7 @@ func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 }
 
 // clearKey removes all of the key's collection items (members or fields) of the given kinds. Kind 0 stands
-// for the key's plain value. The request's timeout covers the whole removal.
+// for the value of the key itself. The request's timeout covers the whole removal.
 func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.admitCall(c); err != nil {
 		return 0, err

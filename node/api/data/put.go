@@ -46,9 +46,9 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
 		return nil, err
 	}
-	// If the body has not arrived yet, wait at the concurrency limit first, so that an overloaded node
-	// refuses the write without reading the body. Then give up the place again, so that a slow upload does
-	// not block other requests.
+	// If the body has not arrived yet, first wait for a slot under the concurrency limit, so that an
+	// overloaded node refuses the write without reading the body. Then release the slot, so that a slow
+	// upload does not block other requests.
 	if !x.IsBodyBuffered() {
 		if err := s.admitCall(c); err != nil {
 			return nil, err
@@ -64,10 +64,10 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 
 // deleteKey handles DELETE /kv/{bucket}/{key}.
 //
-// A delete replaces only the values that its causal context covers, so without a context it would silently
-// leave them as siblings. The request therefore needs a context, If-Match or overwrite=true, unless the
-// bucket uses last write wins. A context that covers no values is not enough. A client gets such a context
-// from a blind write that created a sibling.
+// A delete removes only the values that its causal context covers, so without a context it would silently
+// remove nothing. The request therefore needs a context, If-Match or overwrite=true, unless the bucket uses
+// last write wins. A context that covers no values counts as missing. A client gets such a context in the
+// response to a blind write that created a sibling.
 func (s *Service) deleteKey(x *httpd.Exchange) error {
 	c, err := s.newCall(x, deleteParams)
 	if err != nil {
@@ -113,8 +113,8 @@ func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutResult) {
 	c.addWriteHeaders(x, done.Acked, done.Hinted)
 }
 
-// siblingsAfter returns the number of values that the key has after a write or delete, or 0 if it has only
-// the value just written.
+// siblingsAfter returns the sibling count to report to the client: the number of values that the key has
+// after a write or delete. It returns 0 if the only value is the one just written.
 func siblingsAfter(done coordinator.PutResult, deleted bool) int {
 	if done.Siblings == 1 && !deleted {
 		return 0

@@ -112,8 +112,8 @@ func (s *itemSelection) validate() error {
 	return nil
 }
 
-// queryItems reads the key's plain value. Unless kind is 0, it also reads the members or fields that the call
-// selects from the key's collection of that kind.
+// queryItems reads the value of the key itself. Unless kind is 0, it also reads the requested members or
+// fields of the key's set, hash or sorted set, depending on kind.
 func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.QueryResult, error) {
 	selection := c.params.itemSelection()
 	l := coordinator.Query{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Memory: x}
@@ -138,8 +138,8 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	}
 	defer s.Server.Leave()
 	result, err := s.KV.Query(s.Server.BaseContext(), l)
-	// The query returns long item names cut off at kv.MaxItemBytes, so take the rest of each name from the
-	// request.
+	// Stored item names are truncated to kv.MaxItemBytes, so take the rest of each long name from the
+	// client's request.
 	for i := range result.Items {
 		if result.Items[i].NameTail = ""; i < len(selection.names) && len(selection.names[i]) > kv.MaxItemBytes {
 			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
@@ -151,9 +151,9 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	return result, err
 }
 
-// storedCursor converts the pagination cursor in the query parameter "after" to an item name as it is stored,
-// with long names shortened. The cursor is either a full name or the field "next" of a response. That field
-// is already shortened, because a full name may not fit into a URL.
+// storedCursor converts the query parameter "after" to the stored form of an item name, in which long names
+// are shortened. The client may pass a full name, or the field "next" of the previous page. That field is
+// already in the stored form, because a full name may not fit into a URL.
 func storedCursor(after string) string {
 	if len(after) == kv.LongNameBytes {
 		return after

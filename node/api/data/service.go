@@ -15,12 +15,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// KV executes requests on keys. The coordinator implements it.
+// KV executes requests on keys. The coordinator implements it. A [kv.Error] is passed to the client
+// unchanged, and any other error is logged and reported as internal.
 //
-// A [kv.Error] is passed to the client unchanged, and any other error is logged and reported as internal. The
-// context ends when the server closes. The implementation must enforce the request's timeout, or the default
-// timeout, itself. It may keep using the memory of a request after it has returned, but not the memory budget
-// of a read.
+// The context ends when the server closes. The implementation must enforce the request's timeout, or the
+// default timeout, itself. After a method has returned, the implementation may keep using the request's byte
+// slices, but must not use a read's [coordinator.MemoryBudget].
 type KV interface {
 	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
 	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)

@@ -58,9 +58,9 @@ func writeParts(w io.Writer, heads [][]byte, values []coordinator.Value, boundar
 
 func closingDelimiter(boundary string) string { return "--" + boundary + "--\r\n" }
 
-// boundaryFor returns a multipart boundary that occurs in none of the values. The boundary depends on the
-// checksums of all values, so an attacker cannot store a value that contains the candidates and force a long
-// search.
+// boundaryFor returns a multipart boundary that occurs in none of the values. The boundaries that it tries
+// are derived from the checksums of all values, so an attacker cannot force a long search by storing a value
+// that contains them.
 func boundaryFor(values []coordinator.Value) string {
 	var sums []byte
 	for _, v := range values {

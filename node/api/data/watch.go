@@ -24,9 +24,8 @@ import (
 type Watcher interface {
 	// CanWatch returns an error if the cluster cannot serve watches at present.
 	CanWatch(ctx context.Context) error
-	// Watch calls deliver with each batch of changes, starting after the cursor in the argument from. It also
-	// passes the cursor at which to resume after that batch. It returns when ctx ends, deliver fails, or the
-	// node begins to stop.
+	// Watch calls deliver with each batch of changes that follow the cursor from, along with the cursor at
+	// which to resume after that batch. It returns when ctx ends, deliver fails, or the node begins to stop.
 	Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error
 }
 
@@ -93,9 +92,9 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	// Clients repeat the parameter from=now (skip existing keys) with every request, so ignore it if there is
-	// a cursor. Otherwise a client that resumes after a reset event would skip the keys that it must receive
-	// again.
+	// Ignore from=now (skip existing keys) if there is a cursor, because clients repeat that parameter with
+	// every request. Otherwise a client that was told to start over by a reset event would skip the existing
+	// keys, which it needs again.
 	v.Now = v.Now && cursor == ""
 	ctx, cancel := x.WithTimeout(canWatchTimeout)
 	defer cancel()
@@ -122,8 +121,8 @@ type watchSession struct {
 	keyring  *vclock.Keyring
 }
 
-// cursorScope returns the bucket and key that go into the signature of this watch's cursors, which are signed
-// like context tokens. The bucket name is deliberately invalid, so that a cursor cannot pass as the context
+// cursorScope returns the bucket and key for which this watch's cursors are signed, in the same way as
+// context tokens. The bucket name is deliberately invalid, so that a cursor is never accepted as the context
 // token of a real key.
 func (v *watchSession) cursorScope() (bucket, key string) { return "watch/" + v.Bucket, v.Prefix }
 
@@ -194,8 +193,8 @@ func (v *watchSession) streamEvents(out io.Writer, from watch.Cursor, expired bo
 }
 
 // appendBatch appends a batch of changes as server-sent events. Each event's id is the cursor at which to
-// resume. Only the last event has the cursor that follows the batch, so a client that is disconnected in the
-// middle misses nothing. An empty batch is sent as an id without data.
+// resume. The last event gets the cursor after the batch and the others get the cursor before it, so a client
+// that is disconnected in the middle misses nothing. An empty batch is sent as an id without data.
 func (v *watchSession) appendBatch(dst []byte, events []*watch.Event, before, after string) []byte {
 	if len(events) == 0 {
 		return fmt.Appendf(dst, "id: %s\n\n", after)
@@ -224,10 +223,11 @@ func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
 var errPollComplete = errors.New("the long poll is complete")
 
-// longPoll waits for the first events, and responds once the cursor has moved past them. Otherwise the next
-// request would get the same events again. A client that begins with from=now gets its first cursor
-// immediately: if this node failed during the wait, "now" would be later at the next node, and the changes in
-// between would be lost.
+// longPoll waits for events and responds with them. It delays the response until the cursor has moved past
+// those events, so that the next request does not get them again.
+//
+// A request with from=now gets a cursor without waiting for events. Otherwise, if this node failed during the
+// wait, the client would repeat from=now at another node and miss the changes in between.
 func (v *watchSession) longPoll(from watch.Cursor, expired bool) error {
 	ctx, cancel := v.exchange.WithTimeout(v.wait)
 	defer cancel()

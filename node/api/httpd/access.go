@@ -18,8 +18,8 @@ import (
 const codeHTTPSRequired kv.Code = "https_required"
 
 // authorizeRequest returns an error unless the client has the role in the given scope, and logs denials to
-// the audit log. After its first authorized request, a connection leaves the pool of unauthenticated
-// connections, so it cannot be evicted to make room for new ones.
+// the audit log. A connection's first authorized request removes it from the pool of unauthenticated
+// connections, which may be evicted to make room for new ones.
 func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
 	err := s.checkAccess(x, role, scope)
 	if err != nil && !access.IsTransient(err) {
@@ -140,8 +140,8 @@ func (x *Exchange) Visitor() *access.Session { return &x.conn.visitor }
 // RemoteAddr returns the address of the client.
 func (x *Exchange) RemoteAddr() net.Addr { return x.conn.RemoteAddr() }
 
-// IsAuthorized reports whether the client has a role for the whole cluster. Routes that need no token use it to decide
-// how much detail to show.
+// IsAuthorized reports whether the client has the given role for the whole cluster. Routes that need no token
+// use it to decide how much detail to show.
 func (x *Exchange) IsAuthorized(role access.Role) bool {
 	return x.server.checkAccess(x, role, ScopeCluster) == nil
 }

@@ -143,7 +143,7 @@ func valueTooLarge(limit int) error {
 // Content-Type or Content-Encoding.
 func (x *Exchange) RequireLength(describesBody bool) error {
 	if !x.requestHead.hasFraming && (x.requestHead.http10 || describesBody) {
-		x.bodyConsumed = false // The next bytes may be the body, so they must not be parsed as a request.
+		x.bodyConsumed = false // any bytes that follow may be the body, so they must not be parsed as the next request
 		return errNoLength
 	}
 	return nil

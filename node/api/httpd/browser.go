@@ -84,8 +84,9 @@ func isSameOrigin(h *fasthttp.RequestHeader) bool {
 }
 
 // isFromBrowser guesses whether a browser sent the request, to defend against DNS rebinding. That attack uses
-// plain HTTP, over which browsers omit Sec-Fetch-Site but still send Accept-Language. Node.js sends
-// Accept-Language too, but adds Sec-Fetch-Mode, which browsers never send without Sec-Fetch-Site.
+// plain HTTP, over which browsers send Accept-Language but no Sec-Fetch headers. Node.js also sends
+// Accept-Language, and is recognized because it sends Sec-Fetch-Mode without Sec-Fetch-Site, which browsers
+// never do.
 func isFromBrowser(h *fasthttp.RequestHeader) bool {
 	return len(h.Peek(headerFetchSite)) > 0 ||
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0

@@ -88,10 +88,10 @@ func (c *conn) serve() {
 	c.close()
 }
 
-// serveNext serves the connection's later requests. It is started on a new goroutine after the first request
-// and after each 503 response, to get a small stack again: a request grows the stack to 32 KiB, and Go
-// shrinks stacks only at a garbage collection. Otherwise thousands of clients that send one request and stall
-// would use more memory than the budget for all bodies.
+// serveNext serves the connection's requests after the first. It moves to a new goroutine after the first
+// request and after each 503 response, to get a small stack: a request grows the stack to 32 KiB, and Go
+// shrinks stacks only at a garbage collection. Otherwise the stacks of thousands of clients that send one
+// request and then stall would exceed the server's memory budget for bodies.
 func (c *conn) serveNext() {
 	for c.overloaded = false; c.awaitRequest() && c.serveRequest(); {
 		if c.overloaded {
@@ -176,8 +176,8 @@ func (c *conn) serveRequest() bool {
 	case errors.Is(err, errHangup):
 		return false
 	default:
-		// The end of this request is unknown, so discard what was parsed and close the connection after the
-		// response.
+		// It is unknown where this request ends in the byte stream, so discard what was parsed and close the
+		// connection after the response.
 		x.requestHead = requestHead{closeAfter: true}
 		c.server.respondError(x, err)
 		c.server.metrics.observeResponse(noRoute, otherMethod, x, time.Since(x.Began))
@@ -186,8 +186,8 @@ func (c *conn) serveRequest() bool {
 	return !x.hungUp && c.sendResponse(x)
 }
 
-// readHead parses the request line and headers of the next request twice. A strict parser finds where the
-// request ends, and fasthttp extracts the header values. Both must find the same body length.
+// readHead parses the next request's request line and headers with two parsers. A strict parser finds where
+// the request ends, and fasthttp extracts the header values. Both must find the same body length.
 func (c *conn) readHead(x *Exchange) error {
 	head, err := c.awaitHead(x)
 	if err != nil {
@@ -299,8 +299,8 @@ func (c *conn) sendResponse(x *Exchange) bool {
 	return err == nil && !last
 }
 
-// Limits of lingerBeforeClose: the longest pause of the client, the total time, and the total bytes. A
-// closing server waits for at most one pause.
+// These constants limit how long lingerBeforeClose discards a client's bytes: the longest pause by the
+// client, the total time, and the total bytes. During server shutdown, it waits for at most one lingerPause.
 const (
 	lingerPause = time.Second
 	lingerTime  = 30 * time.Second
@@ -328,7 +328,7 @@ func (c *conn) lingerBeforeClose() {
 	}
 }
 
-// rejectOverloaded responds with 503 and closes a connection that exceeds the server's limits.
+// rejectOverloaded responds with 503 to a connection that exceeds the server's limits, and closes it.
 func (c *conn) rejectOverloaded() {
 	const body = `{"code":"overloaded","message":"too many connections: try again later"}` + "\n"
 	_ = c.SetDeadline(time.Now().Add(10 * time.Millisecond))

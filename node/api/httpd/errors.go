@@ -75,8 +75,8 @@ var errTooSlow = &Error{
 }
 
 // errNoLength refuses a write that seems to have a body but gives no length for it, because the body would be
-// ignored and an empty value stored. It does not affect a deliberately empty write such as "curl -X PUT",
-// which has no content type and does not use HTTP/1.0.
+// ignored and an empty value stored. A deliberately empty write such as "curl -X PUT" is still accepted,
+// because only a content type or HTTP/1.0 suggests a body.
 var errNoLength = &Error{
 	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
 	Message: "the length of the value is missing: send Content-Length (0 for an empty value), or use chunked encoding",

@@ -37,7 +37,7 @@ type Exchange struct {
 	// bodyConsumed is true once the body has been read completely, so that the next byte belongs to the next
 	// request.
 	bodyConsumed bool
-	largeHead    bool // the request's headers were large, so the buffers of the field Header have grown
+	largeHead    bool // the request's headers were large, so x.Header has grown its internal buffers
 	hungUp       bool // the client closed the connection
 	// Attempted must be set by a handler before it starts a write. If the write then fails, the response says
 	// that it may have been applied (outcome "unknown" instead of "not_applied"), unless the error itself
@@ -54,9 +54,8 @@ type Exchange struct {
 	contentType string // content type of the response; empty if it has no body
 	headers     []byte // other response headers, in wire format
 
-	// The field value holds the response body, unless the function in the field body is set to stream it. If
-	// that function fails, the connection is closed. bodyLength is the body's length, or ChunkedLength if
-	// unknown.
+	// value is the response body. If the function body is set, it streams the response body instead, and the
+	// connection is closed if it fails. bodyLength is the length in bytes, or ChunkedLength if unknown.
 	value      []byte
 	body       func(w io.Writer) error
 	bodyLength int
@@ -78,7 +77,7 @@ func (s *Server) newExchange(c *conn) *Exchange {
 }
 
 // release returns the exchange's memory to the budget, and the exchange to its pool. An exchange with large
-// buffers is left to the garbage collector, so that one large request does not inflate later ones.
+// buffers is not pooled, so that later requests do not keep that memory in use.
 func (x *Exchange) release() {
 	x.server.memory.release(int64(max(0, x.heldBytes-unbudgetedBytes)))
 	for _, v := range x.shared {

@@ -10,7 +10,7 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// Limits of a request's head, which consists of the request line and the headers.
+// Size limits for the head of a request, that is, its request line and headers.
 const (
 	// maxHeadBytes limits the request line and headers together. It has room for a context token of 64 KiB,
 	// the longest key with every byte percent-encoded, and a value's metadata.
@@ -225,8 +225,8 @@ func (p *headParser) checkFraming() (requestHead, error) {
 // emptyHostPattern matches a Host header with an empty value.
 var emptyHostPattern = regexp.MustCompile(`(?i)\r\nHost:[ \t]*\r\n`)
 
-// readFastHeader uses fasthttp to read the request line and headers from the reader into request. The
-// argument head holds the same bytes, and f is the result of parseHead for them.
+// readFastHeader uses fasthttp to parse the request line and headers from the reader into request. head is the raw
+// request line and headers, still buffered in the reader, and f is what parseHead returned for them.
 func readFastHeader(request *fasthttp.RequestHeader, in *bufio.Reader, head []byte, f requestHead) error {
 	if !f.emptyHost {
 		return request.Read(in)
@@ -269,8 +269,8 @@ func allBytes(b []byte, is func(byte) bool) bool {
 
 func isUpper(c byte) bool { return 'A' <= c && c <= 'Z' }
 
-// isTargetByte reports whether c may appear in a request's path or query. It allows more bytes than RFC 3986
-// does, because the additional ones are valid in keys and cannot be misread.
+// isTargetByte reports whether c may appear in a request's path or query. It accepts some characters that RFC
+// 3986 forbids, because they are valid in keys and are unambiguous.
 func isTargetByte(c byte) bool { return c > ' ' && c != 0x7f }
 
 // isValueByte reports whether RFC 9110 allows c in a header value.

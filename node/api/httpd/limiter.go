@@ -23,7 +23,7 @@ type limiter struct {
 	limit           int
 	adjusted        time.Time
 	waiting         list.List // queue of *waiter, in order of arrival
-	backloggedSince time.Time // when the oldest queued request's wait began to exceed targetWait; zero if it does not
+	backloggedSince time.Time // since when the oldest queued request has been waiting longer than targetWait; zero if it has not
 }
 
 // A waiter is a request in the limiter's queue.
@@ -35,20 +35,21 @@ type waiter struct {
 
 const (
 	// maxLag is the average timer delay above which the machine counts as overloaded. A request suffers a
-	// similar scheduling delay each time it passes to another goroutine, which happens about ten times.
+	// similar scheduling delay each time it is handed to another goroutine, which happens about ten times per
+	// request.
 	maxLag = time.Millisecond
 	// minRequests is the lowest concurrency limit, however overloaded the machine is. Other processes may be
 	// causing the load, and this node should still get its share.
 	minRequests = 32
 	// adjustInterval is the shortest time between two changes of the concurrency limit.
 	adjustInterval = 10 * time.Millisecond
-	// targetWait is the longest wait for which the queue is served in order of arrival. If waits stay longer,
-	// the newest request is admitted first. Most requests then see no delay and a few are refused, instead of
-	// all being slow (Maurer, "Fail at Scale", 2015).
+	// targetWait is the longest acceptable wait in the queue. If waits keep exceeding it, the limiter
+	// switches from admitting the oldest request first to the newest first. Most requests then see no delay
+	// and a few are refused, instead of all being slow (Maurer, "Fail at Scale", 2015).
 	targetWait = 50 * time.Millisecond
-	// backlogGrace is how long waits may exceed targetWait before the queue switches to newest first.
-	// Requests that piled up during a short stall thus keep their order (Nichols and Jacobson, "Controlling
-	// Queue Delay", 2012).
+	// backlogGrace is how long queue waits may keep exceeding targetWait before the limiter switches to
+	// admitting the newest request first. Requests that piled up during a short stall thus keep their order
+	// (Nichols and Jacobson, "Controlling Queue Delay", 2012).
 	backlogGrace = 200 * time.Millisecond
 	// maxWait is how long a request waits before it is refused. The wait slows down clients that retry
 	// immediately, which would otherwise keep the machine busy with refusals.
@@ -124,10 +125,10 @@ func (l *limiter) admitWaiters() {
 	}
 }
 
-// nextWaiter returns the queued request to admit next, or nil. During a lasting backlog it picks the newest
-// request, and only if that has waited no longer than targetWait. It waives this condition if the concurrency
-// limit is at its maximum and at least half unused, because the machine then had only stalled and is not
-// overloaded.
+// nextWaiter returns the queued request to admit next, or nil. Normally that is the oldest. During a lasting
+// backlog it is the newest, provided that it has waited no longer than targetWait. A longer wait is accepted
+// if the concurrency limit is at its maximum and at most half used, because the backlog then came from a
+// stall and not from overload.
 func (l *limiter) nextWaiter() *waiter {
 	if l.used >= l.limit || l.waiting.Len() == 0 {
 		return nil

@@ -126,7 +126,7 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 		c := newWaitQueue(1)
 		c.enqueue(0, 1, 2, 3, 4)
 		c.releaseAfter(targetWait)
-		c.releaseAfter(targetWait) // queued requests start to exceed targetWait here
+		c.releaseAfter(targetWait) // from here on, the queued requests have waited longer than targetWait
 		c.releaseAfter(backlogGrace)
 		c.enqueue(5, 6)
 		c.releaseAfter(1)
@@ -144,13 +144,13 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 	})
 }
 
-// Requests that have been queued for long must still be admitted once the overload is over, even while one
-// slow request is running.
+// Requests that have waited in the queue for a long time must still be admitted once the overload is over,
+// even while one slow request is running.
 func TestLimiterAdmitsLateWaitersWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(2)
 		c.enqueue(0, 1, 2)
-		c.releaseAfter(2 * targetWait) // the limiter first sees that queued requests exceed targetWait
+		c.releaseAfter(2 * targetWait) // here the limiter first notices that requests have waited longer than targetWait
 		c.releaseAfter(2 * backlogGrace)
 		c.releaseAfter(0)
 		c.checkOrder(t, 0, 0, 2, 1)

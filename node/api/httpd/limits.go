@@ -28,10 +28,10 @@ type Limits struct {
 	// limit is lowered, but not below 32. Further requests wait for up to a second, and are then refused with
 	// 503. Default 1024.
 	Requests int
-	// HeldBytes limits the memory for bodies that are being received or sent, and for request heads. The
-	// first 8 KiB of each body and the first 4 KiB of each head are not counted. A request that does not fit
-	// is refused with 503. The limit must be enough for two values of the largest size, and for all siblings
-	// of a key. The default is 48 MiB or three times ValueBytes, whichever is more.
+	// HeldBytes limits the memory for bodies that are being received or sent, and for request headers. The
+	// first 8 KiB of each body and the first 4 KiB of each request's headers are not counted. A request that
+	// does not fit is refused with 503. The limit must be enough for two values of the largest size, and for
+	// all siblings of a key. The default is 48 MiB or three times ValueBytes, whichever is more.
 	HeldBytes int
 	// Connections is the largest number of open connections on each of the two ports. More are refused with
 	// 503. Default 8192.
@@ -79,8 +79,8 @@ const (
 	// minReservedFiles is the smallest number of file descriptors that are reserved for storage and for
 	// connections to other nodes. The reserve never exceeds half of the process's limit.
 	minReservedFiles = 64
-	// adminFiles is the number of reserved file descriptors that the admin port may use, so that operators
-	// can still diagnose the node.
+	// adminFiles is the number of file descriptors that the admin port may use beyond [Limits.Files], so that
+	// operators can still diagnose a node that refuses clients.
 	adminFiles = 16
 )
 
@@ -95,8 +95,8 @@ func filesForClients() int {
 	return files - min(files/2, max(files/4, minReservedFiles))
 }
 
-// openFiles returns a lower bound on the number of open files, given the newest connection. The kernel
-// assigns the lowest free descriptor, so all lower ones are in use.
+// openFiles returns a lower bound on the number of open files, from the file descriptor of the newest
+// connection. The kernel assigns the lowest free descriptor, so all lower ones are in use.
 func openFiles(newest net.Conn) int {
 	c, ok := newest.(syscall.Conn)
 	if !ok {

@@ -64,10 +64,11 @@ func (x *Exchange) Reserve(n int) error {
 
 var _ coordinator.SharingBudget = (*Exchange)(nil)
 
-// sharedValues are the large values that responses are sending. Clients that download the same version at the same time
-// share one copy, which is dropped with the last of their responses. This is not a cache: every request still asks the
-// replicas which version is current. Each response counts the whole value against [Limits.HeldBytes], which thereby also
-// limits what slow clients can keep in socket buffers.
+// sharedValues holds the large values that are being sent to clients. Clients that download the same version
+// at the same time share one copy, which is dropped when the last of their responses ends. This is not a
+// cache: every request still asks the replicas which version is current. Despite the sharing, each response
+// counts the whole value against [Limits.HeldBytes], so that this limit also bounds the socket buffers of
+// slow clients.
 //
 // The zero value is ready, and safe for concurrent use.
 type sharedValues struct {

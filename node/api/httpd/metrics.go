@@ -99,8 +99,8 @@ func (m *metrics) observeResponse(route, method string, x *Exchange, took time.D
 	c.seconds.Observe(took.Seconds())
 }
 
-// countersFor returns the counters for a combination of labels. It caches them, because the lookup in
-// Prometheus costs as much as all the rest of the counting.
+// countersFor returns the counters for a combination of labels. It caches them, because looking them up in
+// Prometheus would double the cost of recording a request.
 func (m *metrics) countersFor(k responseLabels) responseCounters {
 	if c, ok := (*m.byLabels.Load())[k]; ok {
 		return c
@@ -150,8 +150,7 @@ func (l *Latencies) addHistogram(h *dto.Histogram) {
 	l[latencyBuckets] += uint32(h.GetSampleCount() - below)
 }
 
-// Since returns the bucket counts of l minus those of an earlier histogram. It omits empty buckets at the
-// end.
+// Since returns the bucket counts of l minus those of an earlier histogram. It omits trailing empty buckets.
 func (l *Latencies) Since(before Latencies) []uint32 {
 	out := make([]uint32, 0, len(l))
 	used := 0
@@ -182,7 +181,8 @@ func (s *Server) Load(routes []string) (out Load) {
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
 			out.Failed += uint32(readMetric(c.requests).GetCounter().GetValue())
 		}
-		histogram := responseLabels{route: k.route, method: k.method} // the latency histogram has no status label
+		// omit the status, because one latency histogram covers all statuses of a route and method
+		histogram := responseLabels{route: k.route, method: k.method}
 		if seen[histogram] {
 			continue
 		}

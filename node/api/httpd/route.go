@@ -126,7 +126,7 @@ func (r *Route) allowedMethods() string {
 // noRoute is the metric label for requests that match no route.
 const noRoute = "none"
 
-// dispatchRequest sets the response for a request whose head has been parsed, and records its metrics. It
+// dispatchRequest sets the response for a request whose headers have been parsed, and records its metrics. It
 // turns a panic of the handler into an internal error.
 func (s *Server) dispatchRequest(x *Exchange) {
 	label := noRoute
@@ -205,9 +205,9 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 }
 
-// forwardsAuthenticatedRoute reports whether the request path in target asks to forward the request to
-// another node's route with [ScopeAuthenticated]. That node treats forwarded requests as secure, so this node
-// must require a secure connection itself.
+// forwardsAuthenticatedRoute reports whether the path in target asks this node to forward the request to a
+// route with [ScopeAuthenticated] on another node. That node treats forwarded requests as secure, so this
+// node must require a secure connection itself.
 func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
 	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))

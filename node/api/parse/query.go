@@ -22,7 +22,7 @@ type Param[T any] struct {
 // Query parses a raw query string into a T. It refuses unknown and repeated parameters, so that a misspelled
 // w=3 does not silently select the default.
 func Query[T any](query []byte, known []Param[T]) (T, error) {
-	// Most requests have no query. Returning early avoids the allocation of the T below.
+	// Most requests have no query. Returning early avoids allocating the result struct on the heap.
 	if len(query) == 0 {
 		return *new(T), nil
 	}

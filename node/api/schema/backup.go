@@ -40,12 +40,12 @@ type PartitionTree struct {
 // when the backup was made. The records follow, in the format of a backup's pack files.
 type RestoreHeader struct {
 	Reap    map[int]uint64    `json:"reap"`    // number of the last tombstone garbage collection round, by partition
-	Deletes map[string]uint64 `json:"deletes"` // how often each bucket had been deleted, by bucket name
+	Deletes map[string]uint64 `json:"deletes"` // number of times that each bucket had been deleted before the backup, by bucket name
 	// Undelete asks the node to also restore data that was deleted since the backup. It divides the records
 	// that follow into batches, each of which belongs to one key. Nodes of release 0.3 ignore it.
 	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
-	// Deleted asks the node to also restore deleted data. Release 0.3 sends it instead of Undelete. It cannot
-	// restore deleted lists and streams.
+	// Deleted is the older form of Undelete, which release 0.3 sends. It also asks the node to restore
+	// deleted data, but cannot restore deleted lists and streams.
 	Deleted bool `json:"deleted,omitempty"`
 	// Finished marks the end of the restore. No records follow.
 	Finished bool `json:"over,omitempty"`
@@ -60,7 +60,8 @@ type RestoreResult struct {
 	Failed   []RestoreKey `json:"failed"`
 	Expired  uint64       `json:"expired"`
 	// Changed lists the records that were not restored because newer data has replaced them. It is never
-	// null. Nodes of release 0.3 omit it, and count changed, expired and deleted records as Present.
+	// null. Nodes of release 0.3 omit the field, and include changed, expired and deleted records in the
+	// count Present.
 	Changed []RestoreKey `json:"changed"`
 }
 

@@ -65,8 +65,10 @@ const CopyTimeout = time.Minute
 // CopyResult is the response to POST /copy/{bucket}, which copies one page of keys. If more keys may follow,
 // the client passes Next as the query parameter "after" to copy the next page.
 type CopyResult struct {
-	Copied  int           `json:"copied"`
-	Same    int           `json:"same"` // keys not copied, because the target had the same value or, with missing=true, any value
+	Copied int `json:"copied"`
+	// number of keys skipped because the target bucket already had the same value or, with missing=true, any
+	// value
+	Same    int           `json:"same"`
 	Deleted int           `json:"deleted"`
 	Failed  []FailedKey   `json:"failed"`
 	Next    jsontext.Text `json:"next,omitempty"`

@@ -44,7 +44,7 @@ type Node struct {
 	// negative. It is zero unless the offset exceeds a minute.
 	ClockOffset float64 `json:"clock_off_seconds,omitempty"`
 
-	// AdminAddr above and the fields below are set only if the node has reported them itself.
+	// The fields below, like AdminAddr, are empty unless the described node has reported them itself.
 	Version  string   `json:"version,omitempty"`  // release of Starling
 	Store    string   `json:"store,omitempty"`    // state of the node's storage: "ok", "full", "failed" or "short of open files"
 	Problems []string `json:"problems,omitempty"` // reasons why the node is not ready
@@ -88,8 +88,8 @@ type Change struct {
 	Seconds     float64  `json:"seconds"` // time since the rebalancing started
 	// StalledSeconds is the time since the rebalancing last made progress.
 	StalledSeconds float64 `json:"seconds_without_progress"`
-	// Left is the number of partition replicas that still have to catch up, and Replicas is their total
-	// number. Bytes estimates the data that the new replicas still have to fetch.
+	// Left is the number of partition replicas that still have to catch up, out of the total in Replicas.
+	// Bytes estimates the data that the new replicas still have to fetch.
 	Left     uint64 `json:"replicas_left"`
 	Replicas uint64 `json:"replicas"`
 	Bytes    uint64 `json:"bytes_left"`
@@ -108,7 +108,7 @@ type Check struct {
 	Name   string
 	OK     bool
 	Detail string
-	// Warning makes /readyz show the detail even though the check passes.
+	// Warning marks a check that passes, but whose detail message /readyz must still show.
 	Warning bool
 }
 
@@ -122,7 +122,7 @@ type Nodes struct {
 	Node   string `json:"node"`
 	ID     string `json:"cluster_id"`
 	Access string `json:"access,omitempty"`
-	Dev    bool   `json:"dev,omitempty"` // "starling dev" runs the nodes, so /dev/ can stop and start them
+	Dev    bool   `json:"dev,omitempty"` // the nodes were started by "starling dev", so the routes under /dev/ can stop and start them
 	Layout uint64 `json:"layout"`
 	N      int    `json:"n"` // default number of replicas
 	// Copies is a histogram: Copies[i] is the number of partitions with i replicas that are in sync, that is,
@@ -162,8 +162,8 @@ func (s Secrets) Knows(id string) bool {
 type Secret struct {
 	ID   string `json:"id"` // fingerprint of the secret
 	Used bool   `json:"used"`
-	// Until is when the last context token that the node signed with this secret expires. It is nil if the
-	// secret is in use or was never used.
+	// Until is the time by which all context tokens that the node signed with this secret will have expired.
+	// It is nil if the node still signs with the secret, or never did.
 	Until *time.Time `json:"contexts_until,omitempty"`
 }
 

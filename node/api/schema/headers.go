@@ -1,8 +1,8 @@
 package schema
 
-// Starling's own HTTP headers. A request may carry the first three, and any number of metadata headers. The
-// server refuses any other request header with HeaderPrefix, because a misspelled context header would turn
-// into a write without a context.
+// Starling's own HTTP headers. A request may carry the first three listed here, and any number of metadata
+// headers. The server refuses any other request header that starts with HeaderPrefix, because a write with a
+// misspelled context header would otherwise run without a context.
 const (
 	HeaderContext    = "X-Starling-Context"
 	HeaderWriteID    = "X-Starling-Write-Id"

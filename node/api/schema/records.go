@@ -25,7 +25,7 @@ type RecordDigest struct {
 	Bucket string `json:"bucket"`
 	Key    string `json:"key"`
 	// Kind is the kind of collection, if the record is an item of one. It is sent even if empty, so that a
-	// reader can recognize older releases, which omit it.
+	// missing field identifies a node of an older release.
 	Kind      string `json:"item_kind"`
 	Item      string `json:"item,omitempty"`
 	Partition int    `json:"partition"`
@@ -73,7 +73,7 @@ type KeyWithSiblings struct {
 	Bucket string    `json:"bucket"`
 	Key    string    `json:"key"` // percent-encoded, as in a request path
 	Values int       `json:"values"`
-	Since  time.Time `json:"since"` // when the node last saw the values change
+	Since  time.Time `json:"since"` // when the node last stored the key with siblings
 }
 
 // QuarantinePage is one page of the records that a node has set aside after a disk rollback. If more follow,

@@ -16,8 +16,9 @@ type RepairState struct {
 	// the keys that were repaired.
 	Found  uint64 `json:"found"`
 	Healed uint64 `json:"healed"`
-	// OldestClean is the longest time since anti-entropy last found one of the node's partitions identical on
-	// another replica. It is null until every partition has been found identical on all its replicas.
+	// OldestClean is the age, in seconds, of the stalest anti-entropy result: the longest time since one of
+	// the node's partitions was last found identical to another replica's copy. It is null until every
+	// partition has been found identical on all its replicas.
 	OldestClean *float64 `json:"oldest_clean_seconds"`
 	// Reads counts the keys that read repair has fixed.
 	Reads uint64 `json:"read_repairs"`
@@ -42,13 +43,14 @@ type RepairState struct {
 // SyncState says whether a node's replies count toward read quorums.
 type SyncState struct {
 	Registered bool `json:"registered"` // enough members have acknowledged the node's latest startup
-	// partitions that are catching up after data loss, and do not count toward read quorums
+	// number of partitions that are catching up after data loss, and do not count toward read quorums
 	CatchingUp           int    `json:"fallen"`
-	Partitions           int    `json:"partitions"` // partitions that the node owns
+	Partitions           int    `json:"partitions"` // number of partitions that the node owns
 	CatchingUpPartitions []int  `json:"fallen_partitions,omitempty"`
 	Cause                string `json:"cause,omitempty"`
-	Suspect              int    `json:"doubted"` // key ranges that contain damaged records
-	Pulled               uint64 `json:"pulled"`  // records fetched to catch up since the node started
+	Suspect              int    `json:"doubted"` // number of key ranges that contain damaged records
+	// number of records that the node has fetched since startup to catch up after data loss
+	Pulled uint64 `json:"pulled"`
 }
 
 // HintState describes the hints that wait for delivery to one node.
@@ -65,15 +67,15 @@ type ReapState struct {
 	Reaped  uint64   `json:"reaped"`
 	Waiting float64  `json:"waiting_seconds"` // age of the oldest tombstone that is due for garbage collection
 	Missing []string `json:"missing,omitempty"`
-	// Blocked is how long tombstone garbage collection has been unable to proceed. Unlike Waiting, it does
-	// not include the time for which tombstones are kept anyway (the setting reap-after).
+	// Blocked is the number of seconds for which tombstone garbage collection has been unable to proceed.
+	// Unlike the tombstone age in Waiting, it excludes the normal retention period (the setting reap-after).
 	Blocked float64 `json:"blocked_seconds,omitempty"`
 }
 
 // RepairRun is the progress of a repair that an operator started.
 type RepairRun struct {
 	Began  time.Time `json:"began"`
-	Done   int       `json:"done"`  // finished comparisons, each of one partition with one other node
+	Done   int       `json:"done"`  // number of finished comparisons; each compares one partition with one other node
 	Total  int       `json:"total"` // number of comparisons in the whole repair
 	Keys   uint64    `json:"keys"`  // keys that differed between replicas
 	Healed uint64    `json:"healed"`
@@ -103,7 +105,7 @@ type Machine struct {
 	CertificateFile   string    `json:"certificate_file,omitempty"`
 	// Unreachable lists the members to which this node cannot connect.
 	Unreachable []UnreachablePeer `json:"unreached,omitempty"`
-	// GossipBlocked lists the live nodes with which all gossip packets are lost.
+	// GossipBlocked lists the live nodes that do not reply to this node's UDP gossip packets.
 	GossipBlocked []string `json:"deaf,omitempty"`
 	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
 	// node's disk was emptied, or a second node was given the same name.
@@ -134,8 +136,8 @@ const (
 type CopyState struct {
 	// Intact holds the partitions whose data the node has kept, or has copied from a node that kept it.
 	Intact PartitionSet `json:"intact_bitmap"`
-	// Lost lists the partitions of which every replica lost its disk, until an operator acknowledges the
-	// loss. LostSince is when the node found the first of them.
+	// Lost lists the partitions whose replicas have all lost their disks. A partition stays listed until an
+	// operator acknowledges the loss. LostSince is when the node found the first of them.
 	Lost      []int     `json:"lost_partitions,omitempty"`
 	LostSince time.Time `json:"lost_since,omitzero"`
 }

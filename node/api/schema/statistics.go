@@ -11,7 +11,7 @@ type History struct {
 	Healed       []uint32 `json:"healed"`
 	PendingHints []uint32 `json:"owed"` // hints waiting for delivery at the time of the sample
 	// Reads and Writes hold a latency histogram for each sample. The first histogram bucket ends at 128 µs,
-	// each further one doubles the bound, and empty buckets at the end are omitted.
+	// each further one doubles the bound, and trailing empty buckets are omitted.
 	Reads  [][]uint32 `json:"reads"`
 	Writes [][]uint32 `json:"writes"`
 }
@@ -26,5 +26,5 @@ type WhatIf struct {
 	// report on one bucket.
 	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
 	Nodes   []string          `json:"nodes"`            // nodes whose sampled requests went into the estimate
-	Silent  map[string]string `json:"silent,omitempty"` // why the remaining nodes contributed no samples, by node name
+	Silent  map[string]string `json:"silent,omitempty"` // for each node that contributed no samples, the reason, by node name
 }
