@@ -85,8 +85,8 @@ func (c *Clock) Hear(h HLC) {
 		return
 	}
 	raiseTo(&c.last, uint64(h))
-	// Timestamps are truncated to milliseconds, so this clock stays slightly behind the sender's. Two clocks
-	// that kept overtaking each other would drift ahead without bound.
+	// h has only millisecond precision, so this leaves the clock slightly behind the sender's. That is
+	// intended: two clocks that kept overtaking each other would drift ahead without bound.
 	raiseTo(&c.hybridOffset, h.Time().UnixNano()-own)
 }
 
@@ -112,15 +112,15 @@ func (c *Clock) Runs() bool { return c.synced.Load() }
 // Day returns the time of day according to the median of the nodes' system clocks.
 func (c *Clock) Day() time.Time { return c.local().Add(time.Duration(c.dayOffset.Load())) }
 
-// Passed returns the earlier of the hybrid logical time and the wall clock time, so that the result has
-// passed on both clocks.
+// Passed returns the latest time that both the hybrid logical clock and the wall clock have reached, that is,
+// the earlier of their current times.
 func (c *Clock) Passed() time.Time {
 	return c.local().Add(time.Duration(min(c.hybridOffset.Load(), c.dayOffset.Load())))
 }
 
-// Ahead returns how far hybrid time is ahead of the time of day. The result is rounded to milliseconds, the
-// precision of timestamps and write ids. Without rounding, a few nanoseconds of noise could make a write look
-// older than everything else stored in the same millisecond.
+// Ahead returns how far hybrid time is ahead of wall clock time. The result is rounded to milliseconds, the
+// precision of timestamps and write ids. Otherwise a few nanoseconds of measurement noise could shift a write
+// into the previous millisecond, and make it look older than the writes that it followed.
 func (c *Clock) Ahead() time.Duration {
 	return time.Duration(c.hybridOffset.Load() - c.dayOffset.Load()).Round(time.Millisecond)
 }
@@ -151,10 +151,10 @@ func (c *Clock) DayOf(end int64) int64 {
 // seconds. With well-set clocks the result is 0, so a client reads back exactly the expiry time that it set.
 func (c *Clock) expiryOffset() int64 { return c.Ahead().Round(time.Second).Milliseconds() }
 
-// Nodes synchronize two kinds of time. The time of day is the median of their system clocks. Hybrid time is
-// shared by the running nodes: a starting node adopts it from them, and uses the time of day only if no other
-// node is running. So a single wrong clock affects no other node, and setting the system clock under a
-// running node changes nothing.
+// Nodes synchronize two kinds of time. The time of day is the median of their system clocks. Hybrid time,
+// which timestamps writes, is passed on between nodes: a starting node adopts it from the running ones, and
+// initializes it from the time of day only if none is running. So one wrong system clock affects no other
+// node, and setting the system clock does not disturb a running node.
 
 // Reading is a measurement of another node's clocks. Machine and Hybrid are lower bounds on how far those
 // clocks are ahead of this node's local time ([Clock.Own]). The true offsets may be larger by up to Trip, the
@@ -166,8 +166,8 @@ type Reading struct {
 	Runs    bool // whether the other node has synchronized its clock since its start
 }
 
-// Middle holds the lower and upper bound of the median of several clocks. For an even number of clocks, the
-// range covers both middle clocks.
+// Middle holds a lower and an upper bound on the median of several clock offsets. For an even number of
+// clocks, the range includes both middle values.
 type Middle struct{ Low, High time.Duration }
 
 // timeBounds collects the offsets of several clocks, each as a lower and an upper bound.
@@ -210,7 +210,7 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	for _, o := range others {
 		machines.add(o.Machine, o.Trip)
 		if o.Runs {
-			running.add(o.Hybrid, o.Trip+time.Millisecond) // add 1 ms of uncertainty, because hybrid time is truncated to milliseconds
+			running.add(o.Hybrid, o.Trip+time.Millisecond) // add 1 ms of uncertainty, because the reading is truncated to milliseconds
 		}
 	}
 	middle := machines.median()
@@ -221,7 +221,7 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	case c.synced.Load():
 		running.add(now, 0)
 		if to := running.median().Nearest(now); (to - now).Abs() > MaxAhead {
-			c.setOffset(now, to) // this node was suspended, or ran alone with a badly wrong clock
+			c.setOffset(now, to) // far from the other nodes' hybrid time: this node was suspended, or ran alone with a wrong clock
 		}
 	case len(running.lower) > 0:
 		c.setOffset(now, running.median().Nearest(day))
@@ -230,7 +230,9 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	}
 	c.synced.Store(true)
 	if certain := middle.High-middle.Low <= MaxAhead; certain && day-time.Duration(c.hybridOffset.Load()) > MaxAhead {
-		raiseTo(&c.hybridOffset, int64(day)) // all machines were suspended, or their system clocks were set forward
+		// hybrid time is far behind the wall clock: all machines were suspended, or their clocks were set
+		// forward
+		raiseTo(&c.hybridOffset, int64(day))
 	}
 	return middle
 }
@@ -238,6 +240,6 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 func (c *Clock) setOffset(from, to time.Duration) {
 	c.hybridOffset.Store(int64(to))
 	if to < from {
-		c.last.Store(0) // the clock was set back, so forget the last timestamp, which may be ahead of it
+		c.last.Store(0) // the clock moved backward, so forget the last timestamp, which may be ahead of it
 	}
 }

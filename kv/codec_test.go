@@ -250,7 +250,7 @@ func TestDecodeRefuses(t *testing.T) {
 			}
 		},
 		"id without dots": func(r *Record) {
-			// the second write id only pads the input, so that it passes the decoder's length check
+			// the second write id is padding: without it, the input would be rejected as too short
 			r.IDs = []IssuedID{{idOf(1), nil}, {idOf(2), []vclock.Dot{dot(1, 1), dot(2, 1)}}}
 		},
 		"id with dots not in order": func(r *Record) { r.IDs[0].Dots = []vclock.Dot{dot(2, 1), dot(1, 1)} },

@@ -22,8 +22,8 @@ func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 // zero. It is stored as a sibling in the counter's record, and the actor's next increment replaces that
 // sibling.
 type total struct {
-	// from is the actor's entry in the version vector just before the total's first increment. The actor's
-	// writes up to that entry are not part of the total.
+	// from is the actor's counter in the version vector just before the first increment in this sum. The
+	// actor's writes up to that counter are not part of the sum.
 	from  uint64
 	count uint64 // number of increments
 	sum   Number
@@ -44,9 +44,9 @@ func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals decides which of two counter totals with the same dot wins a merge. They can differ if
-// garbage collection ([Reaping]) has combined other actors' totals into one of them, which then compares as
-// greater.
+// compareTotals decides which of two counter totals (sums of one actor's increments) with the same dot wins a
+// merge. The two can differ if garbage collection ([Reaping]) has added other actors' totals to one of them.
+// That one compares as greater, and wins.
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -66,7 +66,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	if by.Siblings {
 		now, _, counts = r.Counter(0)
 	}
-	if !counts { // an existing counter can be incremented even if it has a non-numeric sibling
+	if !counts { // no counter exists yet, so the current value, if any, must be a number
 		var err error
 		if now, _, err = r.Number(0); err != nil {
 			return r, vclock.Dot{}, err
@@ -126,7 +126,7 @@ func (r Record) netTotal(v *Version) total {
 		}
 	}
 	if t.count == 0 {
-		t.sum = Number{} // discard floating-point rounding errors
+		t.sum = Number{} // no increments are left, so any remainder is a floating-point rounding error
 	}
 	return t
 }
@@ -193,9 +193,9 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 // findBaseValue returns the index in r.Live of the value that the counter's increments add to, or -1 if there
 // is none. The result counts is false if there are no increments.
 //
-// Increments normally name the value that they add to (their root). If that value was overwritten
-// concurrently, they add to its replacement, the latest numeric value. Increments that name no root can only
-// add to a value with an earlier timestamp.
+// Increments normally store the dot of that value (their root). If it was overwritten concurrently, they add
+// to the latest numeric value instead. Increments that store no root can add only to a value with an earlier
+// timestamp than theirs.
 func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
 		for i := range r.Live {
@@ -313,8 +313,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// hasRoot reports whether any increments in r name the write that their counter started from (see [RootOf]).
-// They do so only in a bucket that keeps siblings.
+// hasRoot reports whether any increments in r store the dot of the write that their counter started from (see
+// [RootOf]). They do so only in a bucket that keeps siblings.
 func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
@@ -354,8 +354,8 @@ func (r Record) primaryValue() (v Version, ok bool) {
 }
 
 // Crowded reports whether r holds both a counter and conflicting values that are not part of it. Garbage
-// collection must not combine the per-actor sums of such a counter: the combined sum would not name its
-// starting value, and would be added to one of the conflicting values.
+// collection must not combine the per-actor sums of such a counter. The combined sum would no longer record
+// which value it adds to, and could be added to the wrong one.
 func (r Record) Crowded() bool {
 	if !r.hasRoot() {
 		return false
@@ -364,8 +364,8 @@ func (r Record) Crowded() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
-// Beside returns those of r's visible values that conflict with its counter. It omits the value that the
-// increments add to, whose dot is the second argument, and any retries of the write of that value.
+// Beside returns the elements of values, r's visible values, that conflict with r's counter. It omits the
+// counter's base value, which has the dot on, and any duplicates of that value left by retries.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
 	return filterOut(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })

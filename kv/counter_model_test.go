@@ -150,8 +150,8 @@ func (p *counterModel) receive(l modelMessage) {
 		p.stats["messages refused"]++
 		return
 	}
-	// Adopt the sender's round of tombstone garbage collection. In a real cluster the sender would read
-	// again.
+	// The receiver catches up to the sender's round number of tombstone garbage collection. A real cluster
+	// would make the sender read the record again.
 	r.reap = max(r.reap, l.reap)
 	r.recs[l.rec] = r.recs[l.rec].Merge(l.record)
 	if p.flaw == flawPrune {
@@ -190,7 +190,8 @@ func (p *counterModel) pull(i, j int) {
 	// The receipts that deduplicate increments are separate records, so they may arrive before, between or
 	// after the data records.
 	from, first := p.replicas[j], p.rnd.IntN(4)
-	// The sender learns the receiver's round of tombstone garbage collection, and reads its records again.
+	// The sender catches up to the receiver's round number of tombstone garbage collection before it sends
+	// its records.
 	from.reap = max(from.reap, p.replicas[i].reap)
 	for n := range 4 {
 		if n == first && (p.healing || !p.receiptsBlocked && p.rnd.IntN(4) > 0) {
@@ -290,7 +291,7 @@ func runCounterModel(seed uint64, f flaw, stats map[string]int) string {
 	for steps := 12 + p.rnd.IntN(40); steps > 0 && p.checker.violation == ""; steps-- {
 		p.step()
 	}
-	for _, l := range p.inFlight { // deliver or lose the messages in transit, before the final exchange
+	for _, l := range p.inFlight { // each message still in transit is delivered or lost before the replicas sync for the last time
 		if p.rnd.IntN(2) == 0 {
 			p.receive(l)
 		}
@@ -421,7 +422,7 @@ type opAttempt struct {
 // represents sets of events as bit masks.
 type historyChecker struct {
 	events [3][]opAttempt
-	// into maps an actor to the actor into whose counter sum garbage collection has combined its own.
+	// into maps actor a to actor b if garbage collection has added a's sum of increments to b's.
 	into      map[vclock.Actor]vclock.Actor
 	violation string
 }
@@ -447,8 +448,8 @@ func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	return 1 << (len(j.events[rec]) - 1)
 }
 
-// removedEvents returns the events in the set known that disappear with the siblings for which gone returns
-// true. Removing a sibling that sums up increments removes all those increments.
+// removedEvents returns the events in the set known whose effect is undone by removing the siblings for which
+// gone returns true. For a sibling that sums up increments, these are all increments in the sum.
 func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone func(Version) bool) (set uint64) {
 	for _, v := range old.Live {
 		if !gone(v) {
@@ -545,8 +546,8 @@ func isSum(n int64, parts []int64) bool {
 	return slices.Contains(sums, n)
 }
 
-// awaitsReceipt reports whether the set known contains two attempts at one increment. The receipt that marks
-// one of them as a duplicate may then still be in transit.
+// awaitsReceipt reports whether the set known contains two attempts at one increment. The replica may then
+// count both, until it gets the receipt record that marks one as a duplicate.
 func (j *historyChecker) awaitsReceipt(rec int, known uint64) bool {
 	seen := map[int]bool{}
 	for i, e := range j.events[rec] {
@@ -646,8 +647,8 @@ func TestCounterModelFindsFlaws(t *testing.T) {
 	})
 }
 
-// runSeeds runs a randomized model with many seeds. It fails the test if a run fails, or if one of the
-// situations named in happens occurs too rarely in the runs.
+// runSeeds runs a randomized model with many seeds. It fails the test if a run fails. The argument happens
+// names situations that the runs must cover, and the test also fails if one of them is too rare.
 func runSeeds(t *testing.T, run func(uint64, flaw, map[string]int) string, happens ...string) {
 	t.Helper()
 	stats := map[string]int{}

@@ -309,8 +309,8 @@ func TestVisibleReturnsOnlyValues(t *testing.T) {
 	}
 }
 
-// Timestamps can run ahead of a slow clock, so a value may have a timestamp later than its own expiry. Such a
-// value must still expire.
+// A value's timestamp comes from the hybrid clock, which can be ahead of a slow node's own clock. The
+// timestamp may then be later than the value's expiry time, and the value must still expire.
 func TestValueStampedAfterItsExpiry(t *testing.T) {
 	v := value("v", WriteID{})
 	v.Stamp, v.Expires = Instant(1000), 990
@@ -484,8 +484,8 @@ func checkCodec(t *rapid.T, r Record) {
 	}
 }
 
-// siblingsWrite is a write in a model of replicas that keep siblings. Sets of writes are bit masks. The
-// amount of each write is its own bit, so a counter's value reveals which writes it includes.
+// siblingsWrite is a write in a model of replicas that keep siblings. Sets of writes are bit masks. Each
+// write sets or adds a distinct power of two, so a counter's value reveals which writes it includes.
 type siblingsWrite struct {
 	put, add bool
 	seen     uint64 // writes that the replica had seen

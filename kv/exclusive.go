@@ -56,8 +56,9 @@ func (by Author) putMarker(r Record, m Meta) (Record, vclock.Dot) {
 	return by.putSibling(r, Sibling{Kind: KindTombstone, Checksum: Checksum(nil), Meta: []Meta{m}})
 }
 
-// Claim records in r that a retry of an exclusive (set-if-absent) write has found the value of an earlier
-// attempt and relies on it. It returns a dot that identifies the retry, for [Author.Abandon].
+// Claim records in r that a retry of an exclusive (set-if-absent) write has found the value that an earlier
+// attempt wrote. That keeps the value from being rolled back while the retry may still succeed. Claim returns
+// a dot that identifies the retry, for [Author.Abandon].
 func (by Author) Claim(r Record, id WriteID) (Record, vclock.Dot) {
 	return by.putMarker(r, Meta{Name: retryField, Value: string(id[:])})
 }
@@ -99,12 +100,11 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone checks whether the exclusive (set-if-absent) write with the dot d has won.
-//
-// The result alone is true if the write's value is live and has no rival. A rival is any other write with a
-// timestamp at or after since, except retries of the same write. If there are rivals, the result first
-// reports whether the write is older than all of them, in which case it waits for them to withdraw. Both
-// results are false once an attempt has abandoned the write.
+// Alone checks whether the exclusive (set-if-absent) write with the dot d has won. The result alone is true
+// if the write's value is live and has no rival. A rival is any other write with a timestamp at or after
+// since, except retries of the same write. If there are rivals, the result first reports whether the write is
+// older than all of them. The caller should then wait for the rivals to be rolled back. Both results are
+// false once any attempt at the write has called [Author.Abandon].
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {

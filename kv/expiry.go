@@ -13,12 +13,12 @@ import (
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
 // removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether the sibling s has expired along with its key. That is the case if s was written
-// before the cutoff, which is the later of the argument since and the last expiry stored in r.
+// isGone reports whether the sibling s has expired along with its key. The cutoff is the later of the
+// argument since and the key's last expiry as stored in r. Any sibling written before the cutoff is gone.
 //
-// A value is also gone if its own TTL had run out by the cutoff or, if an expiry was set for the whole key,
-// by the time it was set. The TTL needs its own check because timestamps can run ahead of clocks, so a value
-// may have a timestamp later than its own expiry.
+// A value written later is gone too if its own TTL had run out by the cutoff, which can happen because
+// timestamps may run ahead of clocks. If an expiry was set for the whole key, the TTL is compared with the
+// time at which it was set instead.
 func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
@@ -32,9 +32,9 @@ func (r Record) isGone(s *Sibling, since HLC) bool {
 	return since >= Instant(s.Expires)
 }
 
-// Told returns the time at which an expiry was first set for the whole key, or 0 if the key has none. Such an
-// expiry overrides the TTLs of the values that had not expired by that time. r must be the key's own record,
-// not that of a collection item.
+// Told returns when the whole key was first given an expiry (not when it expires), or 0 if it has none. A
+// key's expiry overrides the TTLs of the values that were still live when it was set. r must be the key's own
+// record, not that of a collection item.
 func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
@@ -80,8 +80,8 @@ func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
 
-// Removes reports whether storing r will eventually free space: either its latest write is a delete or an
-// expiry, or it holds no data.
+// Removes reports whether storing r will eventually free space: either its latest write deletes the key or
+// sets an expiry, or it holds no data.
 func (r Record) Removes() bool {
 	var kept, gone HLC
 	hasData := false
@@ -124,10 +124,9 @@ func (r Record) End() int64 {
 	return 0
 }
 
-// extendedEnd returns a key's expiry time end, extended to cover the TTLs of concurrently written values.
-// These are the values written after the expiry was set (the argument set) but before it passed. Their
-// writers had not seen the expiry, or they would have replaced it, and each was promised that its value lasts
-// as long as its TTL.
+// extendedEnd returns the key's expiry time end, postponed so that it does not cut short the TTL of a
+// concurrently written value. Such a value has a timestamp between the argument set, when the expiry was set,
+// and end. Its writer cannot have seen the expiry, or the write would have replaced it.
 func (r Record) extendedEnd(end int64, set HLC) int64 {
 	for extended := true; extended; {
 		extended = false
@@ -141,9 +140,9 @@ func (r Record) extendedEnd(end int64, set HLC) int64 {
 	return end
 }
 
-// Overridden reports whether the key has an unexpired expiry of its own, which takes precedence over the TTLs
-// of its values. Once that expiry has passed, only values that were written afterwards are left, and their
-// own TTLs apply.
+// Overridden reports whether an expiry is set for the whole key and has not passed yet. Such an expiry takes
+// precedence over the TTLs of the key's values. Values that are written after it has passed follow their own
+// TTLs.
 func (r Record) Overridden(now time.Time) bool {
 	if r.Told() == 0 {
 		return false

@@ -37,7 +37,7 @@ func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
 // groupSuffix returns the suffix of the bucket name that selects which keys can change together atomically,
 // such as [GroupTag], or "" if there is none.
 func groupSuffix(bucket string) string {
-	switch n := len(bucket); { // compare with each constant directly, to avoid function calls on every key hash
+	switch n := len(bucket); { // compare with each suffix inline, because this runs whenever a key is hashed
 	case n > len(GroupSlot) && bucket[n-len(GroupSlot):] == GroupSlot:
 		return GroupSlot
 	case n > len(GroupTag) && bucket[n-len(GroupTag):] == GroupTag:
@@ -58,8 +58,8 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	// The key "x" represents the group of the keys tagged "{x}", so a key without a tag needs no second
-	// record.
+	// The key "x" represents the group of the keys tagged "{x}". A key without a tag thus represents its own
+	// group, and needs no separate record for the group's transaction log.
 	case GroupSlot:
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true

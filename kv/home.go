@@ -13,16 +13,16 @@ import (
 // orders all writes. It describes the home's last write of the record. A Home is immutable: each write
 // creates a new one.
 type Home struct {
-	// Number and Step are the record's version. Number is the epoch of the home (the replica that orders the
-	// key's writes), and rises with each new home. Step counts the writes per partition and epoch, so it does
-	// not restart when a record is garbage-collected. If two copies differ, the one with the higher version
-	// wins as a whole.
+	// Number and Step are the record's version. Number is the epoch, which rises whenever another replica
+	// takes over ordering the key's writes. Step counts the writes of the whole partition within the epoch,
+	// so it keeps rising even if this record is garbage-collected. If two copies differ, the one with the
+	// higher version replaces the other.
 	Number, Step uint64
 	// Answers holds the replies to requests that may be retried, sorted by write id.
 	Answers []Answer
-	// Dropped is a sorted list of write ids whose replies have been discarded from Answers. It keeps only the
-	// latest id of each id generator ([WriteID.Maker]). Without it, a late retry of that request, or of an
-	// earlier request from the same generator, would be applied twice.
+	// Dropped is a sorted list of write ids whose replies have been discarded from Answers. It keeps a late
+	// retry of such a request from being applied twice. Only the latest id of each id generator
+	// ([WriteID.Maker]) is kept, and it stands for that generator's earlier ids too.
 	Dropped []WriteID
 	// Due lists the writes that are committed but may not be applied to their keys yet. Only a log record has
 	// any: see [Key.Log].
@@ -57,8 +57,9 @@ type Answer struct {
 // oldest replies are discarded first.
 const MaxAnswers = MaxIDs
 
-// maxDropped limits the length of [Home.Dropped], the list of write ids whose replies were discarded. When an
-// id is removed from the list, [Record.IDFloor] is raised to cover it.
+// maxDropped limits the length of [Home.Dropped], the list of write ids whose replies were discarded. When
+// the list overflows, [Record.IDFloor] is raised to the evicted id, so that retries with it are rejected as
+// too old.
 const maxDropped = MaxAnswers / 4
 
 // MaxAnswerBytes is the maximum size of a reply that a record stores for retries. A longer reply is stored as
@@ -88,8 +89,8 @@ func (r Record) HomeNumber() uint64 {
 	return r.Home.Number
 }
 
-// Answered returns the reply that r stores for the request with the given write id. That request changed r or
-// a related record.
+// Answered returns the reply that r stores for the request with the given write id, so that a retry gets the
+// same reply. The request may have changed other records than r.
 func (r Record) Answered(id WriteID) (answer []byte, ok bool) {
 	if r.Home == nil || id.IsZero() {
 		return nil, false
@@ -106,9 +107,9 @@ func (r Record) DroppedAnswer(id WriteID) bool {
 	return r.Home != nil && slices.ContainsFunc(r.Home.Dropped, func(d WriteID) bool { return d.SameMaker(id) && id.Compare(d) <= 0 })
 }
 
-// By returns r as written by the key's home, the replica that orders its writes. The result has the version
-// (number, step) and no pending writes. It stores the given replies for retries, along with those of the
-// previous record, was. Old replies for which the function over returns true are discarded.
+// By returns r with the metadata of a write in a linearizable bucket: the version (number, step), no pending
+// writes, and the replies to keep for retries. Those replies are answers plus the ones in was, the key's
+// previous record. Replies in was for which the function over returns true are discarded.
 func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
 	next := Home{Number: number, Step: step}
 	if h := was.Home; h != nil {
@@ -174,8 +175,8 @@ func (r Record) LastAnswered() time.Time {
 }
 
 // mergeOlder merges two records of a linearizable bucket, where o has an older version ([Home]) than r, or
-// none. The data of r wins. The version vector also covers o, because a client's causal context may refer to
-// writes in o.
+// none. The result has the data of r. Its version vector includes that of o, because a client's causal
+// context may refer to writes in o.
 func (r Record) mergeOlder(o Record) Record {
 	r.Clock, r.NMax = r.Clock.Merge(o.Clock), max(r.NMax, o.NMax)
 	return r.addNotes(nil)

@@ -115,8 +115,8 @@ func (r Record) NameTail() (Version, bool) {
 func IsNameTail(v Version) bool { return v.Value.Kind == KindNameTail }
 
 // putNameTail stores op.NameTail, the cut-off part of a long item name, as a sibling of r, and replaces
-// earlier copies. Every write of the item does so, with the same timestamp as its value. A removal or an
-// expiry that spares the value therefore spares this sibling too.
+// earlier copies. Every write of the item calls it, with the same timestamp as the item's value, so the name
+// is never removed or expired while the value remains.
 func (by Author) putNameTail(op *Op, r Record) Record {
 	if op.NameTail == "" {
 		return r
@@ -133,8 +133,8 @@ type Items struct {
 	Records uint64 // number of item records, including those of removed items
 	Sum     uint64 // XOR of the records' digests; replicas with equal sums hold the same items
 	Shown   uint64 // number of items that have not been removed
-	// First and Last are bounds, not necessarily tight, on the timestamps of the visible items. They tell
-	// whether an expiry of the key removes all items or none. See [Record.Over].
+	// First and Last are a lower and an upper bound on the timestamps of the visible items. If the key
+	// expired before First, no item is affected, and if after Last, all are. See [Record.Over].
 	First, Last HLC
 }
 

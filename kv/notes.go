@@ -10,12 +10,12 @@ import (
 // Notes holds the state of counters and expiry that a record needs in addition to its siblings. Notes are
 // immutable: operations create new ones. A nil *Notes is empty.
 type Notes struct {
-	// Base holds, for each actor, the sum of its increments when a delete or overwrite last removed them. It
-	// is sorted by actor. A later sum of that actor may still include the removed amount, which is then
-	// subtracted.
+	// Base holds, for each actor, the sum that its increments had reached when a delete or overwrite last
+	// removed them. It is sorted by actor. If the actor kept incrementing concurrently, its newer sum still
+	// includes that amount, so reads subtract it.
 	//
-	// Only sums that the record holds can be noted here. A write that replaces a counter must therefore use
-	// the record's own version vector, not one sent by a client.
+	// Base can record only sums that this record holds. A write that replaces a counter must therefore use
+	// the record's own version vector as its context, not one sent by a client.
 	Base []Removed
 	// Void lists the duplicate increments, sorted by dot. They do not count, because another increment was
 	// made under the same write id.
@@ -46,9 +46,9 @@ type Increment struct {
 // Repeated is an increment that shares its write id with other increments, because a write was retried.
 type Repeated struct {
 	Increment
-	// Twins are the smaller dots of other attempts at this increment. The increment still counts until the
-	// record has seen one of those attempts, because it may be the only one that survives. After that, Twins
-	// is empty.
+	// Twins are the dots of the other attempts at this increment that have smaller dots. Until the record has
+	// seen one of them, this attempt still counts, because the others may have been lost. After that, Twins
+	// is empty and this attempt is ignored.
 	Twins []vclock.Dot
 }
 
@@ -101,8 +101,8 @@ func (r Record) addNotes(n *Notes) Record {
 // mergeCounters completes the merge of r and o. Given out, which already holds their merged siblings, it
 // merges their counter sums and their Notes.
 func (r Record) mergeCounters(o, out Record) Record {
-	// If both records hold a dot, out has r's sibling for it. Use o's instead if that is the greater counter
-	// sum.
+	// Where both records have a sibling with the same dot, out holds the one from r. Replace it with the one
+	// from o if that wins by compareTotals.
 	for i, v := range out.Live {
 		if at, ok := findDot(o.Live, v.Dot); ok && v.Value.Kind == KindTotal && compareTotals(&o.Live[at].Value, &v.Value) > 0 {
 			out.Live = slices.Clone(out.Live)
@@ -202,8 +202,8 @@ func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	return &Notes{Base: base, Void: void, Cut: n.Cut}
 }
 
-// totalStart returns the version vector entry after which actor a's current sum of increments began, or 0 if
-// the siblings include no such sum.
+// totalStart returns actor a's version vector counter just before the first increment in a's current sum, or
+// 0 if the siblings in live include no sum of a.
 func totalStart(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {
@@ -224,7 +224,7 @@ func filterOut[T any](s []T, drop func(T) bool) []T {
 }
 
 // foldNotes drops the entries of r.Notes about actors that garbage collection has removed from the version
-// vector. The argument old is the version vector before that.
+// vector. The argument old is the version vector before the garbage collection.
 func (r Record) foldNotes(old vclock.Clock) Record {
 	if r.Notes == nil {
 		return r

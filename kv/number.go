@@ -23,8 +23,8 @@ var (
 )
 
 // Number is the value of a counter. It equals Whole + Fraction. Integer and floating-point amounts are summed
-// separately, so that integers stay exact whatever else is added. Whole wraps around on overflow, so a
-// difference is correct even if its operands are out of range.
+// separately, so that integers stay exact whatever else is added. Whole wraps around on overflow, so the
+// difference of two sums is correct even if the sums have overflowed.
 type Number struct {
 	Whole    int64
 	Fraction float64 // sum of the floating-point amounts; finite, and never -0
@@ -119,7 +119,8 @@ func (n Number) inRange() bool {
 	return -MaxWhole <= n.Whole && n.Whole <= MaxWhole && math.Abs(n.Float()) < math.MaxFloat64 && math.Abs(n.Fraction) < math.MaxFloat64
 }
 
-// compare is a total order for breaking ties. It does not order numbers by value.
+// compare orders numbers in an arbitrary but deterministic way, to break ties in merges. It is not a numeric
+// comparison.
 func (n Number) compare(o Number) int {
 	return cmp.Or(cmp.Compare(n.Whole, o.Whole), cmp.Compare(n.Fraction, o.Fraction))
 }

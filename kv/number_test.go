@@ -123,8 +123,8 @@ func TestWholeNumbersStayExact(t *testing.T) {
 	}
 }
 
-// A value written as a float stays a float after integers are added to it, because Redis clients may not
-// increment such a value by an integer.
+// A value written as a float, such as 1e3, still counts as a float after integer increments are added to it.
+// The type matters because Redis's integer increment commands must reject such a value.
 func TestFloatBaseStaysFloat(t *testing.T) {
 	thousand, err := ParseNumber("1e3")
 	if err != nil {

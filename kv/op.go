@@ -180,7 +180,7 @@ func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err 
 	if err != nil {
 		return r, sum, err
 	}
-	if _, added := r.Added(0); added { // increments left from before the bucket became linearizable
+	if _, added := r.Added(0); added { // the record may still hold increments from before the bucket became linearizable
 		now = now.foldFraction()
 	}
 	sum = now.Plus(op.Amount)
@@ -203,7 +203,8 @@ func (by Author) addByMerging(op *Op, r Record) (next Record, sum Number, err er
 	if err == nil {
 		sum, _, err = next.Number(0)
 	}
-	// Once it has been incremented, a value written as a float, such as 1e3, can count as an integer.
+	// If the counter already had increments, treat an integral sum as an integer, even if the base value was
+	// written as a float such as 1e3.
 	if _, added := r.Added(0); added {
 		sum = sum.foldFraction()
 	}

@@ -99,11 +99,10 @@ const (
 	MaxPendingWritesOld = 1 << 14
 )
 
-// LogSummary tells a reader whether a replica's data for key may be incomplete. The replica reads the key's
-// log record (see [Key.Log]) both before and after the data, and passes both copies.
-//
-// The result has the log record's version. It lists one placeholder pending write if the log record lists an
-// unapplied write of the key, or has changed between the two reads.
+// LogSummary returns a stub of the key's log record (see [Key.Log]), from which a reader can tell whether a
+// replica's data for key may be incomplete. The arguments before and after are the log record as read before
+// and after that data. The stub has the version of after. It lists one empty pending write as a flag if the
+// two copies differ in version, or if after lists an unapplied write of the key.
 func LogSummary(key Key, before, after Record) Record {
 	changed := before.Home.compare(after.Home) != 0
 	if after.Home == nil && !changed {

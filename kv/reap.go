@@ -20,9 +20,9 @@ type Reaping struct {
 	// Totals lists the actors whose sums of counter increments are combined into one. No node may still be
 	// using these actors, and the record must have no receipts (which deduplicate retried increments) left.
 	Totals []vclock.Actor
-	// Cut, if not zero, is stored in the record as the time at which the key last expired. That time and the
-	// version vector then remain until a later round of garbage collection. They stop a replica that missed
-	// this round from bringing back old expiries, or values that have no TTL of their own.
+	// Cut, if not zero, is stored in the record as the time at which the key last expired. The record is then
+	// kept until a later round of garbage collection, even if it has no siblings. Otherwise a replica that
+	// missed this round could bring back an old expiry, or a value that expired with the key.
 	Cut HLC
 	// Fold removes the version vector entries of actors that no live sibling and no remembered write id
 	// refers to.
@@ -31,8 +31,8 @@ type Reaping struct {
 
 // Reaped returns r after the garbage collection described by p. The result depends only on the replicated
 // part of r, so equal records stay equal. If nothing needs to be kept, it returns the zero Record, as if the
-// key had never existed. Mine is cleared along with its actor's clock entry, because counting from 1 again
-// would reuse dots.
+// key had never existed. If the replica's own actor is dropped from the version vector, Mine is cleared too,
+// because that actor's counter would otherwise restart at 1 and reuse dots.
 func (r Record) Reaped(p Reaping) Record {
 	out := r
 	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })

@@ -67,8 +67,8 @@ func TestReaped(t *testing.T) {
 	}
 }
 
-// Garbage collection raises Record.IDFloor above the write ids that it forgets, so that a retry with such an
-// id is rejected and not taken for a new write.
+// Garbage collection raises Record.IDFloor to cover the write ids that it forgets, so that a retry with such
+// an id is rejected and not mistaken for a new write.
 func TestReapedRaisesTheFloor(t *testing.T) {
 	r := put(put(Record{}, value("u", idOf(5)), nil, 1), value("v", idOf(6)), vclock.Clock{{Actor: 1, Counter: 1}}, 2)
 	got := r.Reaped(Reaping{Forget: at(6), Fold: true})

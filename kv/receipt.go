@@ -50,7 +50,7 @@ func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
-	out.Mine = Mine{} // this replica never writes the record again, so it need not remember its actor
+	out.Mine = Mine{} // a replica writes each receipt only once, so it need not remember the actor that it used
 	return out
 }
 

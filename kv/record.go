@@ -86,9 +86,9 @@ const MaxIDs = 128
 // Mine is the replica-local part of a record, and is never sent to other nodes. It holds the actor (the
 // version vector id) with which this replica assigns dots to the record's writes.
 //
-// The actor may be used only during the session in which it was created. A new session begins when the store
-// opens, and whenever a dot was assigned but its write was not stored. So a disk that has lost writes never
-// assigns their dots again.
+// The actor is valid only during the session in which it was created. A new session begins when the store
+// opens, and whenever a dot was assigned but its write was not stored. So a replica that has lost writes
+// never reuses their dots.
 type Mine struct {
 	Actor   vclock.Actor
 	Session uint64
@@ -109,7 +109,7 @@ type Record struct {
 	// are greater than IDFloor.
 	IDs     []IssuedID
 	IDFloor WriteID
-	// Mine holds the state that is local to this replica. [Record.Merge] keeps the Mine of its receiver.
+	// Mine holds the state that is local to this replica. r.Merge(o) keeps r.Mine and ignores o.Mine.
 	Mine Mine
 	// Notes holds extra state for counters and key expiry. It is nil if the record needs none.
 	Notes *Notes
@@ -313,9 +313,9 @@ func (r Record) Bytes() uint64 {
 // would bring back a value that a later write has overwritten, since that writer may have seen only one
 // attempt.
 //
-// The write ids in r.IDs tell which dots belong to the same write. Once an id is forgotten, only the siblings
-// carry it, so the caller passes the previously live siblings in previous. A removed dot never returns, so
-// replicas converge regardless of the order of merges.
+// r.IDs tells which dots belong to the same write. If an id is no longer in r.IDs, it is known only from the
+// siblings, so the caller passes the siblings that were live before the change in previous. A removed dot
+// never returns, so replicas converge regardless of the order of merges.
 func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
@@ -472,11 +472,12 @@ func (r Record) Shows(since HLC) bool {
 	return ok
 }
 
-// Number returns the latest value plus all increments that count. The result ok is false if there is neither.
-// If the value is not a number, Number returns an error, and clients see the value without the increments.
+// Number returns the latest value plus the increments (see [Record.Added]). The result ok is false if there
+// is neither. If the value is not a number, Number returns an error, and clients see the value without the
+// increments.
 //
-// If the value is written as a float, such as 1e3, the sum stays in Fraction even if it is integral, until a
-// float is added. Redis clients may not add integers to such a value.
+// If the value is written as a float, such as 1e3, and only integers were added, the value stays in the
+// result's Fraction even if it is integral. That lets Redis's integer increment commands reject it.
 func (r Record) Number(since HLC) (n Number, ok bool, err error) {
 	if r.hasRoot() {
 		if n, _, ok = r.Counter(since); ok {

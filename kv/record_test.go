@@ -191,8 +191,9 @@ func TestReused(t *testing.T) {
 	}
 }
 
-// Two replicas have equal version vectors, but one has forgotten a write id and so still shows a retry of
-// that write. The other remembers that the write was replaced. Covers must return false in both directions.
+// Two replicas have equal version vectors and have both received a retry of an overwritten write. One has
+// forgotten the write id, and so shows the retry as a live value. The other remembers the id and has dropped
+// the retry. Covers must return false in both directions.
 func TestCoversForgotten(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)
@@ -211,8 +212,8 @@ func TestCoversForgotten(t *testing.T) {
 	}
 }
 
-// Two attempts at one write are live, and their write id has been forgotten. A delete that has seen one
-// attempt must remove both.
+// Two attempts at one write are both live, and their write id is no longer in Record.IDs. A delete that has
+// seen only one attempt must still remove both.
 func TestReplacedWithoutItsID(t *testing.T) {
 	var empty Record
 	first, second := put(empty, value("v", idOf(1)), nil, 1), put(empty, value("v", idOf(1)), nil, 2)

@@ -87,8 +87,8 @@ func (s *sequentialModel) receive(l sequentialMessage) {
 
 func (s *sequentialModel) newMessage(from, to, rec int) sequentialMessage {
 	n := s.nodes[from]
-	// Catch up to the receiver's round of tombstone garbage collection. In a real cluster the message would
-	// be rejected, and the sender would read again.
+	// The sender catches up to the receiver's round number of tombstone garbage collection. In a real cluster
+	// the message would be rejected, and the sender would read the record again.
 	n.reap = max(n.reap, s.nodes[to].reap)
 	return sequentialMessage{to, rec, n.reap, n.recs[rec], n.clock}
 }
@@ -159,8 +159,8 @@ func (s *sequentialModel) failf(format string, args ...any) {
 	}
 }
 
-// advance moves time forward. It skips the interval in which some nodes consider the key expired and others
-// do not, except to make one write there.
+// advance moves time forward. If that brings it close to the key's expiry, when nodes disagree on whether the
+// key has expired, it either makes one write in that interval or jumps past it.
 func (s *sequentialModel) advance(ms int64) {
 	s.now += ms
 	const partial = 2*maxSkew + 10

@@ -4,15 +4,14 @@ import "github.com/starling-kv/starling/vclock"
 
 // Moment is a sequence number that orders the changes stored by one node, across restarts. A later change
 // always has a larger number. This holds even if the disk was wiped or rolled back in between, because the
-// high bits hold the node's start number, which rises with every restart.
+// high bits hold a restart counter that never decreases.
 type Moment uint64
 
-// startBits is the number of high bits of a [Moment] that hold the node's start number, which rises with
-// every restart.
+// startBits is the number of high bits of a [Moment] that hold the node's restart counter.
 const startBits = 22
 
-// FirstMoment returns the sequence number that precedes all changes that a node makes after one restart. The
-// argument start is the number of that restart.
+// FirstMoment returns the sequence number at which a node's changes begin after a restart. The argument start
+// is the value of the node's restart counter.
 func FirstMoment(start uint64) Moment { return Moment(start << (64 - startBits)) }
 
 // News notifies watchers that a node has stored a change to a record.

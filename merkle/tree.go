@@ -143,8 +143,8 @@ func (id ID) Compare(o ID) int {
 }
 
 // Delta is a change to one leaf of one Merkle tree. Deltas commute: applying them in any order gives the same
-// trees. A Delta whose Sum and Count are zero changes nothing, and only notes that records in the leaf were
-// touched.
+// trees. A Delta whose Sum and Count are zero leaves the tree unchanged, and only signals activity in that
+// leaf.
 type Delta struct {
 	Tree  ID
 	Leaf  uint8

@@ -77,8 +77,8 @@ type accessWait struct {
 }
 
 // mayUseStoredTable reports whether a starting node has waited long enough for the other members, and may use
-// the access tokens on its own disk. If other nodes appear to be alive but none has responded, the node waits
-// three times as long, since they may only be unreachable for now.
+// the access tokens on its own disk. The wait lasts for timeout, or three times that if other nodes appear to
+// be alive but none has sent its tokens yet.
 func (w accessWait) mayUseStoredTable(timeout time.Duration) bool {
 	const longest = 3
 	return w.Known && w.waited >= timeout && (w.Synced || !w.OthersAlive || w.waited >= longest*timeout)
@@ -104,12 +104,13 @@ func (n *Node) currentAccess() (access.Table, access.SyncState) {
 // from the other members.
 const accessPollInterval = 50 * time.Millisecond
 
-// awaitAccessSync runs until the other members have confirmed this node's start, at which point its access
-// tokens are up to date. If that takes too long, it lets the node use the tokens on its disk in the meantime.
+// awaitAccessSync runs until the other members have admitted this node after its startup, at which point its
+// access tokens are up to date. If that takes too long, it lets the node use the tokens on its disk in the
+// meantime.
 func (n *Node) awaitAccessSync() {
 	began := time.Now()
 	for !n.IsAdmitted() {
-		if n.Views().Current().Newest() == nil { // the timeout does not start until the node has found a cluster
+		if n.Views().Current().Newest() == nil { // keep restarting the timeout until the node has found a cluster
 			began = time.Now()
 		}
 		w := accessWait{waited: time.Since(began), TableStatus: n.TableStatus()}

@@ -120,8 +120,8 @@ func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target st
 	req.Host = "localhost"
 	req.Header.Set("Authorization", "Bearer "+secret.AdminToken(n.currentSecrets()[0]))
 	transport := n.adminTransport
-	// Use a new connection for methods other than GET. The other node may just have closed an idle
-	// connection, and net/http would then retry only a GET.
+	// Use a new connection for methods other than GET. A reused connection may just have been closed by the
+	// other node, and net/http retries that failure only for a GET.
 	if method != http.MethodGet {
 		transport = n.newAdminTransport()
 		transport.DisableKeepAlives = true

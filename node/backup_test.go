@@ -87,8 +87,8 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		// Reap differs from the node's current round of tombstone garbage collection, as if tombstones had
-		// been collected after the backup.
+		// Reap is the backup's round number of tombstone garbage collection. 99 differs from the node's
+		// current round, as if tombstones had been collected after the backup.
 		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")
@@ -122,8 +122,8 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	}
 }
 
-// A node remembers the times of the last two backups across a restart. A backup with a time in the future is
-// recorded with the current time, so that it does not hide later ones.
+// A node remembers the times of the last two backups across a restart. A backup dated in the future is
+// recorded with the current time, so that later backups still count as newer.
 func TestLastBackupIsKept(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)

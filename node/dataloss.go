@@ -43,8 +43,8 @@ const copyRecordVersion = 1
 // that were lost on all replicas.
 type copyRecord struct {
 	Version int `json:"version"` // format version; 0 until the node has learned the ring layout
-	// Falls is how many times the node had detected data loss on its own disk, such as a rollback, when
-	// Intact was last updated.
+	// Falls is the node's count of detected data losses on its own disk, such as rollbacks, as of the last
+	// update of Intact.
 	Falls     uint64              `json:"falls"`
 	Intact    schema.PartitionSet `json:"intact"`
 	Lost      schema.PartitionSet `json:"lost"`
@@ -98,8 +98,8 @@ type lossDetector struct {
 
 	mu     sync.Mutex
 	record copyRecord
-	// view is the digest of the ring layouts at the time when partitions that this node no longer owns were
-	// last removed from record.Intact.
+	// view is the digest that the ring layouts had when record.Intact was last pruned of partitions that this
+	// node no longer owns.
 	view    uint64
 	unsaved bool // whether d.record has changes that are not on disk
 	stored  bool // whether d.record has ever been saved to disk
@@ -109,8 +109,8 @@ type lossDetector struct {
 	reports   map[kv.NodeID]sourceReport
 }
 
-// sourceReport caches what another node, from which this node has merged data, reported about its intact
-// partitions. Its state is nil if that node did not respond.
+// sourceReport caches the list of intact partitions reported by a node that this node has merged data from.
+// Its state is nil if that node did not respond.
 type sourceReport struct {
 	state *schema.RepairState
 	at    time.Time
@@ -224,9 +224,9 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged is called after partitions were merged from another node. It marks them as intact (descended
-// from the cluster's original data) if they are intact on that node. It runs before the merge counts toward
-// catching up or rebalancing, so the source cannot have deleted its copies yet.
+// noteMerged is called after partitions were merged from the node source. It marks them as intact (descended
+// from the cluster's original data) if they are intact on source. It runs before the merge is recorded as
+// progress of a catch-up or rebalancing, so source cannot have deleted its copies yet.
 func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
@@ -241,8 +241,9 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 		first = !d.stored
 		return false
 	})
-	// Save the list of intact partitions before the first merge counts toward catching up. A node that
-	// restarted after catching up and found no saved list would assume that all its partitions are intact.
+	// Save the list of intact partitions before this first merge is recorded as catch-up progress. Otherwise
+	// the node could finish catching up, restart without a saved list, and wrongly assume that all its
+	// partitions are intact.
 	if first {
 		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err

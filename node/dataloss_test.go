@@ -91,8 +91,8 @@ func TestLostPartitionsAreReported(t *testing.T) {
 	}
 }
 
-// Every disk is lost in turn, so that all nodes are catching up at the same time. No data is lost if one of
-// them has copied from the last original disk.
+// The nodes lose their disks one after another, so quickly that all are catching up at the same time. No loss
+// may be reported if one of them copied the data from the last original disk before that was lost too.
 func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	t.Parallel()
 	const keys = 20

@@ -73,11 +73,9 @@ func (n *Node) countMembers() (c memberCount) {
 	return c
 }
 
-// toCheck returns the health check "members", which passes if a majority of the members is alive.
-//
-// A majority of the node's own zone is enough if requests use local_quorum by default, or if exactly half of
-// the members are alive. In the second case no other node has a majority either, so a load balancer has no
-// better choice.
+// toCheck returns the health check "members", which passes if a majority of the members is alive. A majority
+// of the node's own zone also passes if requests use local_quorum by default, or if exactly half of the
+// cluster is alive. In an even split neither side has a majority, so a load balancer has no better choice.
 func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 	check := schema.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
 	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
@@ -89,8 +87,8 @@ func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 }
 
 // explainUnsynced returns why this node lacks data that the cluster expects it to hold, or "" if it has that
-// data. The result stays "" for a node that kept its disk when other nodes go down, so an outage never takes
-// the survivors out of a load balancer.
+// data. A node that kept its disk still gets "" when other nodes go down, so an outage does not take the
+// survivors out of a load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
 	// A replacement node first waits, then copies its data, then catches up. The states are checked in that
 	// order, so that a concurrent change from one to the next is not missed.
@@ -102,8 +100,8 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 		return "copying its share of the data: starling cluster shows the progress"
 	}
 	// After a power failure, every node may lack the last writes that it had not flushed to disk, and none
-	// can finish catching up while a member is down. Such nodes have nearly all their data, so they count as
-	// up to date while a member is down.
+	// can finish catching up while a member is down. Such nodes have nearly all their data, so report them as
+	// catching up only when all members are alive.
 	if ledger.OutOfSync > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.OutOfSync, ledger.Partitions)
 	}

@@ -211,8 +211,8 @@ func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.
 	return i.Coordinator().Explain(ctx, key, n, 0)
 }
 
-// MinOpenFiles is the lowest recommended limit on open files. A node with 1 GB of data and 500 clients uses a
-// quarter of it.
+// MinOpenFiles is the lowest recommended limit on open files. For scale, a node with 1 GB of data and 500
+// clients keeps about 1,000 files open.
 const MinOpenFiles = 4096
 
 // nameConflictWindow is how long the node keeps reporting that another node has tried to use the name of a

@@ -24,7 +24,8 @@ type lagMeter struct {
 const (
 	lagSampleInterval = 10 * time.Millisecond
 	// highLagThreshold is the scheduler lag (how late timers fire), averaged over a few tenths of a second,
-	// above which the machine counts as overloaded. An idle machine has a tenth of that.
+	// above which the machine counts as overloaded. The lag of an idle machine is about a tenth of this
+	// threshold.
 	highLagThreshold = 2 * time.Millisecond
 	// lagSmoothing controls the moving average of the scheduler lag: each new sample has a weight of
 	// 1/lagSmoothing.

@@ -36,7 +36,7 @@ func TestMetricNames(t *testing.T) {
 	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
-	for range whatif.SampleInterval { // enough requests to sample peer latency, one read and one write
+	for range whatif.SampleInterval { // enough requests that at least one read and one write are sampled, along with peer latency
 		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
 		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
 	}

@@ -39,8 +39,8 @@ const (
 	// callInterval otherwise.
 	callRetryDelay = 2 * time.Second
 	callInterval   = 30 * time.Second
-	// callTimeout limits one attempt of another node to connect back to this one. callGrace is the extra time
-	// allowed for this node's own processing, so that a busy node does not consider itself unreachable.
+	// callTimeout limits one attempt of another node to connect back to this one. This node waits callGrace
+	// longer for the result, so that it does not consider itself unreachable merely because it is busy.
 	callTimeout = 3 * time.Second
 	callGrace   = 5 * time.Second
 	// maxFailedRounds is the number of consecutive failed reachability checks after which the node considers
@@ -53,8 +53,8 @@ const (
 type callBackResult struct{ peer, gossip string }
 
 // majorityFailure checks whether a majority of the nodes that were asked to connect back report a problem. If
-// so, it returns their number and one of the problems, and otherwise 0. A missing reply does not count as a
-// failure, because the other node may be slow or unreachable itself.
+// so, it returns how many do and one of the problems. Otherwise it returns 0 and "". A missing reply does not
+// count as a failure, because the other node may be slow or unreachable itself.
 func majorityFailure(requested int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
 	for _, a := range replies {
 		if p := problem(a); p != "" {
@@ -278,7 +278,7 @@ func decodeCallBack(b []byte) (callBackResult, error) {
 
 const (
 	dialInterval   = 5 * time.Second
-	dialRetryDelay = time.Second // replaces dialInterval while some member is unreachable
+	dialRetryDelay = time.Second // time between connection checks while some member is unreachable, in place of dialInterval
 	dialTimeout    = 3 * time.Second
 
 	maxConcurrentDials = 16

@@ -122,7 +122,8 @@ func (o changeService) probePath(ctx context.Context, from, to kv.NodeID) error 
 	probe := func() error { return o.callAdminAPI(ctx, from, http.MethodGet, "/node/"+to.String()+"/livez", nil) }
 	err := probe()
 	for err != nil && deadline.Sleep(ctx, probeRetryDelay) == nil {
-		if again := probe(); again == nil || ctx.Err() == nil { // keep the earlier error if this attempt only hit the timeout
+		// keep the earlier, more informative error if this attempt was only cut off by the timeout
+		if again := probe(); again == nil || ctx.Err() == nil {
 			err = again
 		}
 	}

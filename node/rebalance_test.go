@@ -242,8 +242,8 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
 }
 
-// A new node may reuse the name of a removed node. The removed node's data directory is not lost, because it
-// can start under any other name.
+// A new node may reuse the name of a removed node. The removed node's data directory remains usable, because
+// it can be started under any other name.
 func TestRemovedNodeLosesItsName(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -272,8 +272,8 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
 			t.Fatalf("the old node exited with %v", why)
 		}
-		// A process may learn of its removal while it is exiting because of the name conflict. Its next start
-		// then has a new id.
+		// The removed node may learn of its removal while it is exiting because of the name conflict. It then
+		// gets a new id at its next start, so also accept an error that names another id.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {

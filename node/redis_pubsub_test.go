@@ -157,8 +157,8 @@ func inDatabase(t *testing.T, n *Node, db int) func(commands ...string) {
 	}
 }
 
-// awaitWatched writes a key repeatedly until its notification arrives. This is needed because SUBSCRIBE waits
-// only briefly for the watch to start.
+// awaitWatched writes a key repeatedly until a notification for it arrives. This is needed because SUBSCRIBE
+// may return before the node has begun to watch the database.
 func (k *keyEvents) awaitWatched(run func(...string)) {
 	k.t.Helper()
 	waitFor(k.t, "the database is watched", func() bool {

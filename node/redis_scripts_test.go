@@ -64,8 +64,8 @@ func TestScriptsAreSerialized(t *testing.T) {
 }
 
 // A new cluster serves its first Redis commands even while a member is down, by creating a linearizable
-// bucket that supports multi-key transactions. However, a node creates no bucket if it has never learned
-// which release the missing member runs.
+// bucket that supports multi-key transactions. The exception is a node that does not know which software
+// release the missing member runs: it creates no bucket.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

@@ -336,8 +336,8 @@ type unansweredCalls struct{ resp.Homes }
 
 func (unansweredCalls) Wake(kv.NodeID, uint64, func(error)) {}
 
-// A blocking pop returns an element that is in the list during its whole wait, even if all notifications that
-// should wake the blocked clients are lost.
+// If a list has an element, a blocking pop must return it instead of timing out, even if all notifications
+// that should wake blocked clients are lost.
 func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

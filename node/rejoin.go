@@ -39,8 +39,8 @@ func (n *Node) quitWithRemedy(why error) {
 	n.gossip.Yield(fmt.Errorf("node %s is exiting: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
 }
 
-// takeOverError stops an empty node that cannot join the ring with its own id in place of the lost member of
-// the same name. [Node.Rejoin] then gives the node that member's id for its next start.
+// takeOverError is the error with which an empty node stops if it cannot replace the lost member of the same
+// name under its own id. [Node.Rejoin] then gives the node that member's id, to use after a restart.
 type takeOverError struct {
 	id  kv.NodeID
 	why string

@@ -447,8 +447,8 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
-	// Make the reads that check quarantined records fail until both nodes have quarantined the record.
-	// Otherwise the first node would still find the record on the second.
+	// Nodes review quarantined records automatically by reading them from the cluster. Make those reads fail
+	// until both nodes have quarantined the record, or the first node would still find it on the second.
 	var failing atomic.Bool
 	failing.Store(true)
 	for _, n := range []*Node{n1, n2} {

@@ -152,7 +152,7 @@ func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	ordered := next.Order(listed)
 	same := next.Now == use.Now && ordered.Equal(n.currentSecrets())
 	if same {
-		n.secrets.listed = listed // the file may list the same secrets in a different order
+		n.secrets.listed = listed // store the list anyway, because the file may have reordered the same secrets
 	}
 	n.secrets.mu.Unlock()
 	if same {

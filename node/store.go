@@ -105,10 +105,10 @@ func readBootID() string {
 	return strings.TrimSpace(string(id))
 }
 
-// setWatermarks sets in o the free disk space below which writes are rejected. A configured MinFree is raised
-// if it does not cover reserve, the number of bytes that the storage engine may need at any moment, because a
-// full disk would crash the process. Metadata writes then get a threshold below the configured value, so that
-// the node can still start with as little free space as the operator allowed.
+// setWatermarks sets in o the free disk space below which writes are rejected. The argument reserve is the
+// number of bytes that the storage engine may need at any moment. A configured MinFree that does not cover it
+// is raised, because a full disk would crash the process. In that case metadata writes are allowed down to
+// half the configured MinFree, so that the node can still start on a nearly full disk.
 func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
 	requested, minimum := n.cfg.MinFree, watermark.MinLow(reserve)
 	switch {
@@ -142,7 +142,7 @@ const maxMemTableSize = 8 << 20
 
 // memTableSize returns a memtable size between 75% and 100% of the maximum, depending on the node id.
 // Replicas store the same writes, so with equal sizes they would all flush and compact at the same time, and
-// none would respond quickly.
+// all be slow together.
 func memTableSize(id kv.NodeID) int64 {
 	const steps = 8
 	return maxMemTableSize - int64(id%steps)*maxMemTableSize/(4*steps)

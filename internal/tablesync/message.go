@@ -25,8 +25,8 @@ const (
 	// messageVersion is the first byte of an encoded message. Later releases may append fields without
 	// changing it.
 	messageVersion = 1
-	// maxTableBytes limits the size of a received table. The limit is generous, because many nodes may each
-	// have filled their own table during a network partition.
+	// maxTableBytes limits the size of a received table. The limit is generous, because a table may be the
+	// merge of many full tables that nodes built separately during a network partition.
 	maxTableBytes = 64 << 20
 )
 

@@ -26,8 +26,8 @@ func divisorFor(setting string) uint64 {
 	return 5
 }
 
-// multiplier multiplies the number of random runs in tests if TRIALS is a number. It is 1 for TRIALS=all, and
-// otherwise 0.
+// multiplier is the factor for the number of random runs in tests: the value of TRIALS if that is a number,
+// or 1 for TRIALS=all. Otherwise it is 0, and divisor applies instead.
 var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // package rapid takes its number of checks from a flag

@@ -15,12 +15,12 @@ type Cursor struct {
 	// changes.
 	Delivered Positions
 	// Until and Next are set while some nodes are scanning their records for changes that the client has
-	// missed. Until holds those nodes' sequence numbers at the start of the scan. They are merged into
+	// missed. Until holds those nodes' sequence numbers as of when the scan began, and is merged into
 	// Delivered when the scan finishes. Next is the first Merkle leaf that has not been scanned.
 	Until Positions
 	Next  Leaf
-	// Partial is set on a cursor in the middle of a batch of events. Such a cursor does not yet cover the
-	// events that were delivered with it, so a client that resumed from it would receive them again.
+	// Partial is set on a cursor that is sent in the middle of a batch of events. Such a cursor still points
+	// before the events sent with it, so a client that resumed from it would receive them twice.
 	// [Cursor.Token] does not encode Partial.
 	Partial bool
 }
@@ -63,8 +63,8 @@ func withoutNode(p Positions, node kv.NodeID) Positions {
 	return slices.DeleteFunc(slices.Clone(p), func(d vclock.Dot) bool { return d.Actor == vclock.Actor(node) })
 }
 
-// Token stores the cursor in the fields of a causal context token, so that it can be signed and given to a
-// client like one.
+// Token packs the cursor into a [vclock.Token], so that it can be signed and given to a client in the same
+// way as a causal context.
 func (c Cursor) Token() vclock.Token {
 	return vclock.Token{Floor: c.Delivered, Seen: c.Until, Reap: uint64(c.Next)}
 }
@@ -72,8 +72,8 @@ func (c Cursor) Token() vclock.Token {
 // CursorFromToken is the inverse of [Cursor.Token].
 func CursorFromToken(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
-		// No scan is in progress, so ignore the token's Merkle leaf. Release 0.3 left it set after a failed
-		// scan, and the next scan must not start there.
+		// No scan is in progress, so ignore the scan position (a Merkle leaf) in the token. Release 0.3 left
+		// a position there after a failed scan, but the next scan must start from the first leaf.
 		return Cursor{Delivered: t.Floor}
 	}
 	return Cursor{Delivered: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
@@ -105,8 +105,9 @@ func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	case len(c.Delivered) > 0 || c.Next == 0:
 		return Cursor{Delivered: c.Delivered}, errNoReply
 	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return positionOf(c.Until, id) == 0 }):
-		// This was the client's first scan, so the cursor has no earlier sequence numbers from which to
-		// detect garbage-collected deletes. The client must start over.
+		// The failed scan was the client's first, so the cursor has no sequence numbers to fall back on.
+		// There is then no way to tell whether the client missed a delete that was garbage-collected, and it
+		// must start over.
 		return c, errMustReset
 	}
 	return c, errNoReply

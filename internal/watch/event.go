@@ -27,11 +27,11 @@ type Event struct {
 	// ExpiredAt is set if the key is gone because its TTL ran out. It is in Unix milliseconds of hybrid time.
 	ExpiredAt int64
 
-	expires int64 // the next time at which the key or one of its values expires; 0 means never
+	expires int64 // earliest upcoming expiry of the key or of one of its values; 0 means never
 }
 
-// noteExpiry sets e.expires to the given time if that is the earliest expiry so far. It ignores 0, which
-// means never.
+// noteExpiry lowers e.expires to the given expiry time, or sets it if it is unset. It ignores the time 0,
+// which means never.
 func (e *Event) noteExpiry(at int64) {
 	if at != 0 && (e.expires == 0 || at < e.expires) {
 		e.expires = at
@@ -54,8 +54,8 @@ const (
 	maxConcurrentReads = 32
 	readTimeout        = 5 * time.Second
 	// maxItemsPerChange limits how many changed items (set members, hash fields and so on) of one key are
-	// read individually before its event is sent. Reading an item ensures that a quorum has the changed
-	// version.
+	// read individually before the key's event is sent. Each read repairs the replicas, so that a quorum has
+	// the item's new version.
 	maxItemsPerChange = 16
 )
 
@@ -84,9 +84,9 @@ func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, erro
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
-// readEvent reads the current state of a changed key. The read is monotonic and includes every version that
-// the nodes have reported, so an event is never older than one whose read finished earlier. It returns nil if
-// the key does not exist and was not deleted.
+// readEvent reads the current state of a changed key. The result includes every version that the nodes have
+// reported, and is never older than the result of a read that finished before this one began. It returns nil
+// if the key is missing but there is no sign of a delete.
 func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
@@ -123,8 +123,9 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	return e, nil
 }
 
-// readItems reads each changed collection item of a key, unless there are too many. The reads ensure that a
-// quorum has the items before the whole key is queried. It reports whether any of the items has been removed.
+// readItems reads each changed collection item of a key, unless there are too many. The reads repair the
+// replicas, so that the following query of the whole key finds the items on a quorum. It reports whether any
+// of the items has been removed.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -140,8 +141,9 @@ func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error
 }
 
 // expiredAt returns the time at which a missing key expired, or 0 if it is missing for another reason. A
-// stored expiry time is not proof enough, because the key may have been created and deleted again since.
-// itemsChanged says that collection items of the key have changed, which an expiry never causes.
+// stored expiry time does not prove the cause, because the key may have been recreated and deleted after it
+// expired. itemsChanged is true if collection items of the key were written, which points to a delete,
+// because an expiry writes no items.
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
@@ -163,9 +165,9 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 }
 
 // showsDelete reports whether the replicas hold evidence, such as a tombstone, that a missing key was
-// deleted. Without evidence, clients get no event, because a missing key can be reported as changed for two
-// other reasons. In a linearizable bucket, the change may be internal bookkeeping. Or the items of a new
-// collection may still be in transit, and their arrival will cause the event.
+// deleted. Without evidence, clients get no event, because the reported change may not be a delete. It may be
+// internal bookkeeping in a linearizable bucket. It may also be the creation of a collection whose items are
+// still in transit, and will cause an event when they arrive.
 func showsDelete(a *coordinator.Absence) bool {
 	// True if a set-if-absent write lost against a concurrent one and was rolled back.
 	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0
@@ -197,9 +199,9 @@ func (w *Hub) getRecord(ctx context.Context, n kv.News) (coordinator.GetResult, 
 	return got, err
 }
 
-// queryKey adds to e what a plain read of the key misses: the value of a counter that was incremented but
-// never set, and the types of the key's collections. If the key is missing, the result describes what the
-// replicas hold instead, such as tombstones.
+// queryKey adds to e what a Get of the key does not return: the value of a counter that was incremented but
+// never set, and the types of the key's collections. If the key is missing, the result describes what is left
+// of it on the replicas, such as tombstones.
 func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
 	l := coordinator.Query{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
 	looked, err := w.reader.Query(ctx, l)
@@ -230,7 +232,8 @@ type change struct {
 	truncated bool     // whether more collection items changed than fit into records
 	// at is the sequence number of the last change. It is meaningful only if all reports come from one node.
 	at kv.Moment
-	// origins lists earlier reports of the same record versions. It is nil if any version is new.
+	// origins tells which node first reported each of the changed record versions. It is nil unless all of
+	// the versions were reported before.
 	origins  []origin
 	logIndex int // index of the change in the bucket's log of recent events
 }

@@ -22,8 +22,8 @@ const (
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
 	expiryBatch      = 128 // number of keys that are listed, or reported as expired, at a time
-	// sweepLead is how early, at least, the bucket is listed again to fetch the expiry times that did not fit
-	// into the expiry queue. It is measured back from the first of those times.
+	// sweepLead is the minimum lead time for refilling the expiry queue. If expiry times did not fit into the
+	// queue, the bucket's keys are listed again this long before the first of those times.
 	sweepLead = 10 * time.Second
 	// trackingTime is how long a node keeps tracking a bucket's expiries after the last poll for the bucket's
 	// changes. While a bucket is watched, a poll arrives at least every pollWait.
@@ -83,18 +83,19 @@ type expiryTracker struct {
 	queue  *expiryQueue
 	yield  func() // called so that the deterministic simulation can order goroutines
 
-	// logs tracks the records that list committed but unapplied writes in a linearizable bucket. The tracker
-	// also gets such writes applied if they are stuck.
+	// logs tracks this node's transaction log records that list committed but unapplied writes. If such
+	// writes are stuck, the expiry tracker also triggers their application.
 	logs     *bucketLogs
 	prompted time.Time
 
 	since kv.Moment // sequence number up to which changes have been processed
-	// settled is the time up to which expiries in newly changed records need not be queued. Every unprocessed
-	// change was made at least expiryDelay after this time, so its own event already shows such a key as
-	// expired. This also keeps the report of an expiry, which counts as a change, from causing another.
+	// settled is a cutoff time: when a changed record is processed, its expiry is queued only if it is later
+	// than this. A key with an earlier expiry had already expired when it changed, so the change's own event
+	// shows it as gone. The cutoff also prevents a loop, because reporting an expiry itself counts as a
+	// change.
 	settled int64
-	// unknownFrom is the earliest expiry time that may be missing from the queue because the tracker has not
-	// seen all changes of the bucket.
+	// unknownFrom is set when the tracker has missed changes of the bucket. Expiries at or after this time
+	// may then be missing from the queue.
 	unknownFrom int64
 
 	sweep     *sweep        // current pass over the bucket's keys; nil if there is none
@@ -176,8 +177,8 @@ func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
 	return err
 }
 
-// startSweep starts a new pass over the bucket's keys if expiry times that are missing from the queue are
-// about to become due.
+// startSweep starts a new pass over the bucket's keys to refill the expiry queue. It does so if changes were
+// missed, or if expiries that did not fit into the queue will soon be due.
 func (t *expiryTracker) startSweep(now time.Time) {
 	horizon := t.queue.horizon
 	soon := horizon <= now.Add(max(sweepLead, 2*t.sweepTime)).UnixMilli()
@@ -255,8 +256,8 @@ func (q *expiryQueue) earliestTime() int64 {
 	return q.entries[0].at
 }
 
-// add queues a key's expiry time. It does nothing if an earlier time is queued for the key, or if the time is
-// at or after q.horizon, from which on the queue has no room.
+// add queues a key's expiry time. It does nothing if an earlier time is queued for the key. It also ignores
+// times at or after q.horizon, the cutoff that was set when the queue overflowed.
 func (q *expiryQueue) add(name string, at int64) {
 	if e := q.byName[name]; at >= q.horizon || e != nil && e.at <= at {
 		return

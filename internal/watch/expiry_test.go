@@ -154,7 +154,8 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 		touches, sweeps int
 	}{
 		{"spread out", 100 * time.Millisecond, 1, 30},
-		{"all at the same time", 0, 2, 3}, // the second pass over the bucket finds the queued keys again
+		// keys that are still queued are found again by the second pass over the bucket, and reported twice
+		{"all at the same time", 0, 2, 3},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

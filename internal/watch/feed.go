@@ -40,16 +40,16 @@ type feed struct {
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
 type tick uint64
 
-// logEntry is an element of a feed's log of recent events. It has two forms. If the field change is set, the
-// entry is a change that a node reported. Its event is nil if, for example, another node reported the change
-// first. Otherwise the entry is a checkpoint: a client that has all of the node's changes up to the sequence
-// number "from" now has them up to "at".
+// logEntry is an element of a feed's log of recent events. If the field change is set, the entry is a change
+// that a node reported, with the resulting event. The event is nil if, for example, another node reported the
+// change first. If the field change is nil, the entry is a checkpoint: a client whose cursor for the node has
+// reached the sequence number "from" may advance it to "at".
 type logEntry struct {
 	node     kv.NodeID
 	change   *change
 	event    *Event
 	from, at kv.Moment
-	began    tick // logical time at which the read of the event's key began
+	began    tick // value of the feed's logical clock when the quorum read for this event began
 }
 
 // member holds the state of one cluster node that a feed polls for changes.
@@ -59,7 +59,7 @@ type member struct {
 	logStart   kv.Moment // the feed's log has all of the node's changes after this sequence number
 	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
 	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
-	floor      kv.Moment // the node's disk has no history before this sequence number
+	floor      kv.Moment // sequence number at which the history on the node's current disk begins
 	cancel     context.CancelFunc
 }
 
@@ -169,15 +169,15 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	})
 }
 
-// restartMember records that the feed's log has a member's changes only after the given sequence number. For
-// a client whose cursor is older, the member must scan its records.
+// restartMember records a gap in the feed's log: the log is complete for a cluster member only after the
+// given sequence number. To serve a client with an older cursor, the member must scan its records.
 func (f *feed) restartMember(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
 }
 
-// logChanges adds a node's changes to the feed's log, and calls done with the last batch. It reads the key of
-// each change that no other node has reported yet. If the key is already being read because of another node's
-// report, it waits for that read. Otherwise the older of two concurrent results could be logged last.
+// logChanges adds a node's changes to the feed's log, and calls done when it adds the last batch. For each
+// change that no other node has reported yet, it reads the key's current state. If the feed is already
+// reading that key, it waits first, because an older result could otherwise be logged after a newer one.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
@@ -238,7 +238,8 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
-	s.send = func([]*Event, Cursor) error { return ctx.Err() } // nothing to send: s.read has already logged the events
+	// there is no client to send to: s.read has already added the events to the feed's log
+	s.send = func([]*Event, Cursor) error { return ctx.Err() }
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errMustReset) {
 		r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket})
@@ -306,8 +307,8 @@ type origin struct {
 	node     kv.NodeID
 	at       kv.Moment
 	logIndex int // index of the version's event in the log of recent events
-	// expires is the time at which the key or one of its values expires, which makes the event outdated
-	// although the record stays the same. It is in Unix milliseconds; 0 means never.
+	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. From then
+	// on, the event that was logged for this record version is outdated, although the record has not changed.
 	expires int64
 }
 
@@ -315,7 +316,8 @@ type origin struct {
 // another replica is not read again. It is safe for concurrent use.
 type digestCache struct {
 	mu sync.Mutex
-	// recent maps record digests to their first reports. When recent[0] is full, it replaces recent[1].
+	// recent maps each record digest to the first report of that record version. It has two generations: when
+	// recent[0] is full, it moves to recent[1], whose old entries are dropped.
 	recent  [2]map[uint64]origin
 	reading map[string]struct{} // names of the keys that are being read
 	done    chan struct{}       // closed whenever a batch of reads finishes
@@ -348,8 +350,8 @@ func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, re
 	return mine, theirs, reported, d.done
 }
 
-// findOrigins returns the earlier reports of the record versions in c, or nil if any of the versions is new.
-// The result reads is true if another goroutine is reading c's key.
+// findOrigins returns which node first reported each record version in c, or nil if any version was not
+// reported before. The boolean result is true if another goroutine is reading c's key.
 func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true
@@ -367,8 +369,9 @@ func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads boo
 	return all, false
 }
 
-// releaseReads marks the reads of a node's changes as finished. events has one element for each change, or is
-// nil if the reads failed. A change without an event is read again when the next node reports it.
+// releaseReads records that the keys in changes, which the given node reported, are no longer being read.
+// events has one element for each change, or is nil if the reads failed. If a change got no event, its key is
+// read again when another node reports the same change.
 func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return

@@ -75,7 +75,8 @@ type follower struct {
 	backoff time.Duration
 
 	sentAt time.Time // time of the last call of send
-	// owesCursor is true if the client has not been sent a cursor yet, or if the last one had Partial set.
+	// owesCursor is true if the client must be sent a cursor even without new events: it has received none
+	// yet, or only one from the middle of a batch (Partial).
 	owesCursor bool
 }
 
@@ -107,8 +108,9 @@ func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor,
 	case len(events) > 0:
 		c.Partial = c.Partial || c.Equal(r.start)
 		_ = r.send(events, c) // the error is handled: r.send cancels ctx with it
-	case changed == nil: // more log entries are ready, so do not wait
-	// No node has replied yet, so no cursor can represent the current time. Wait for a reply.
+	case changed == nil: // more log entries are ready, so do not wait for a new change
+	// The client wants only changes from now on, but no node has reported its current sequence number yet.
+	// Wait for one before sending a cursor.
 	case r.now && c.IsZero():
 		select {
 		case <-changed:
@@ -189,20 +191,19 @@ func (f *feed) awaitReady(ctx context.Context) error {
 	}
 }
 
-// logReader tracks how far a client has read a feed's log of recent events. It ensures that the client never
-// receives an older value of a key after a newer one.
+// logReader tracks how far a client has read a feed's log of recent events. It also ensures that the client
+// never receives an older value of a key after a newer one.
 //
 // The cursor cannot ensure that, because it does not say which values the client has seen. The client may
-// have received part of the next batch, or an event that was newer than the change that caused it. So an
-// event from the log is sent only if its read began after the client last received that key in another way:
-// on an earlier connection, from a scan, or from a read made for this client alone. Otherwise the key is read
-// again.
+// have received a newer value outside the log: on an earlier connection, from a scan, or from a read made
+// only for this client. So a logged event is sent only if its quorum read began after any such delivery of
+// the key. Otherwise the key is read again.
 type logReader struct {
 	logIndex int  // index of the next entry to read in the log of events; -1 if not determined yet
 	from     int  // index in the log of events at which the client started reading
 	since    tick // the feed's logical time when the client started reading
-	// missed lists the changes for which the log has no event that is safe to send to this client, one per
-	// key. Their keys must be read again.
+	// missed lists the changes, one per key, whose logged event is absent or may be older than a value that
+	// this client already has. Their keys must be read again.
 	missed []*change
 	// reread holds the logical time at which each key was last read separately for this client. An entry is
 	// kept as long as an older event for the key may still be added to the log.
@@ -298,7 +299,7 @@ func (r *logReader) scheduleReread(c *change) {
 }
 
 // isDelivered reports whether a client with the cursor c has already received the change that o identifies.
-// It returns false if the change predates the reporting node's current disk.
+// It returns false if the node that reported the change has since lost its disk.
 func (f *feed) isDelivered(c Cursor, o origin) bool {
 	m := f.members[o.node]
 	return m != nil && o.at >= m.floor && positionOf(c.Delivered, o.node) >= o.at
@@ -315,9 +316,10 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// findLagging returns the reachable nodes for which the cursor c has not reached the sequence number
-// until(node). As a side effect, if that number is the end of the node's logged changes and c has reached it,
-// c advances to the number of the node's latest poll.
+// findLagging returns the reachable nodes for which the cursor c is behind the sequence number until(node).
+// It may also advance c, to the sequence number of a node's latest poll. It does so if c has reached
+// until(node) and the log has no later changes of the node, or if now is true and c has no number for the
+// node.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := positionOf(c.Delivered, id)

@@ -58,8 +58,8 @@ type Hub struct {
 
 	mu    sync.Mutex
 	feeds map[string]*feed
-	// requested maps each bucket whose expiries this node tracks to the time at which a node last polled for
-	// its changes.
+	// requested holds, for each bucket whose expiries this node tracks, the time of the last poll for that
+	// bucket's changes.
 	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close

@@ -68,8 +68,8 @@ func (c *cluster) cursor() (out Cursor) {
 	return out
 }
 
-// applyChanges records a change of each named key, and adds the argument by to the version counter of the
-// key's record. Adding zero simulates a change of a collection item, which has a separate record.
+// applyChanges records a change of each named key, and raises the version counter of the key's record by the
+// given amount. An amount of 0 simulates a change of a collection item, which has a separate record.
 func (c *cluster) applyChanges(by uint64, names []string) {
 	c.mu.Lock()
 	for _, name := range names {
@@ -100,7 +100,8 @@ func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment
 }
 
 func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequest) (ChangesReply, error) {
-	defer time.Sleep(time.Duration(member/2) * time.Millisecond) // the first member reports first, the others together
+	// member 1 reports a change immediately, and members 2 and 3 both 1 ms later
+	defer time.Sleep(time.Duration(member/2) * time.Millisecond)
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
 	for {
@@ -244,7 +245,7 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 		c.applyChanges(0, []string{"cart"})
 		close(resumed)
 		time.Sleep(time.Second)
-		delete(c.last, "other") // the client's cursor is already past this key
+		delete(c.last, "other") // the client's cursor already covers this key's change, so no event is expected
 		second.checkUpToDate(t, c)
 	})
 }

@@ -31,7 +31,7 @@ type ChangesRequest struct {
 type ChangesReply struct {
 	Changes []kv.News
 	Until   kv.Moment
-	Floor   kv.Moment // the node's disk has no history before this sequence number
+	Floor   kv.Moment // sequence number at which the history on the node's current disk begins
 	// Complete is false if the node no longer remembers all requested changes. The caller must then send a
 	// [ScanRequest].
 	Complete bool
@@ -42,7 +42,7 @@ type ScanRequest struct {
 	Bucket, Prefix string
 	Since          kv.Moment
 	Next           Leaf
-	WantHistory    bool // asks the node to say which past changes it can no longer report
+	WantHistory    bool // asks the node to include its [RemovalHistory] in the reply
 	// Keys, if not empty, makes the node look up only these keys instead of scanning its records.
 	Keys []kv.Key
 }

@@ -29,7 +29,7 @@ const (
 type bucketLogs struct {
 	mu       sync.Mutex
 	since    map[string]time.Time // when each tracked record last changed, by key name
-	overflow bool                 // whether a record could not be tracked because the map since was full
+	overflow bool                 // whether a record went untracked because the limit maxPendingLogs was reached
 }
 
 // noteRecord starts tracking the record r if it lists committed writes that are not yet applied, and
@@ -47,8 +47,9 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	}
 }
 
-// takeStuck removes and returns up to limit records whose unapplied writes have not changed for stuckAfter.
-// If there are none, missedSome reports whether any records went untracked for lack of room.
+// takeStuck stops tracking up to limit log records that have listed the same unapplied writes for stuckAfter,
+// and returns their names. If there are none, missedSome reports whether any records went untracked because
+// of the limit maxPendingLogs.
 func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -95,13 +96,15 @@ func (t *expiryTracker) promptHomes(ctx context.Context) {
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		// Trigger a pass over the whole bucket, to find the records that went untracked for lack of room.
+		// Some records with unapplied writes went untracked because there were too many. Trigger a pass over
+		// the whole bucket to find them.
 		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
 	var err error
 	for _, name := range names {
 		key := kv.Key{Bucket: t.bucket, Name: name}
-		// After one read fails, postpone the others, so that a lost quorum does not delay expiry events.
+		// After one read fails, postpone the remaining reads. Otherwise their timeouts would delay the expiry
+		// events, which this goroutine also produces.
 		if err == nil {
 			_, err = t.reader.Get(ctx, coordinator.Get{Key: key, Exact: true, NoValues: true, Options: coordinator.Options{Timeout: stuckAfter}})
 			t.yield()

@@ -102,8 +102,8 @@ func (s *scan) scanNext(ctx context.Context) error {
 	next, news := make(map[kv.NodeID]Leaf), []kv.News(nil)
 	for _, id := range asked {
 		r, ok := replies[id]
-		// Drop a node that did not reply from this scan. A later scan starts again from its old sequence
-		// number.
+		// Continue the scan without a node that did not reply. The cursor keeps its old sequence number for
+		// that node, so a later scan finds the node's changes.
 		if !ok {
 			s.c.Until = withoutNode(s.c.Until, id)
 			continue
@@ -169,9 +169,10 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 	return replies
 }
 
-// RemovalHistory describes which past changes a node can no longer report.
+// RemovalHistory tells which past changes a node can no longer report, because it has lost its disk or
+// garbage-collected the records.
 type RemovalHistory struct {
-	Floor  kv.Moment            // the node's disk has no history before this sequence number
+	Floor  kv.Moment            // sequence number at which the history on the node's current disk begins
 	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
 

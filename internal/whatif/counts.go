@@ -26,13 +26,14 @@ type Row struct {
 	Chosen  uint32    `json:"chosen,omitempty"` // sampled requests that really used this N and this quorum
 	Failed  uint32    `json:"failed,omitempty"`
 	Took    Histogram `json:"took,omitempty"`
-	// Acked, which only writes have, is the time from a write's timestamp until its quorum had acknowledged
-	// it.
+	// Acked is a histogram of the time from a write's timestamp until Count replicas had acknowledged it. It
+	// is empty in rows for reads.
 	Acked Histogram `json:"acked,omitempty"`
 }
 
-// Misses counts the sampled reads in which R of N replicas lacked a write that W other replicas had. It is a
-// histogram by the age of the oldest such write.
+// Misses counts the sampled reads that would have been stale with the settings N, R and W: the first R
+// replies lacked a write that at least W other replicas had. The reads are binned by the age of the oldest
+// such write.
 type Misses struct {
 	N      int           `json:"n"`
 	R      int           `json:"r"`
@@ -116,8 +117,8 @@ func (s *Survey) Counts() *Counts {
 	return c
 }
 
-// addMisses counts a sampled read as stale, once for each write quorum with which one of the writes that it
-// missed could have been acknowledged.
+// addMisses records for which write quorums w a sampled read would have been stale: those for which one of
+// the writes that it missed was on at least w replicas.
 func (c *Counts) addMisses(n, r int, lacking []missedWrite) {
 	for w := 1; w <= n; w++ {
 		m := Misses{N: n, R: r, W: w}

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// RemoteRTT is the round-trip time assumed for a distant client. Writes keep replicating during that time, so
-// such a client misses fewer acknowledged writes.
+// RemoteRTT is the round-trip time assumed for a distant client. A write keeps replicating while its
+// acknowledgement and the next read are in transit, so such a client gets fewer stale reads than a local one.
 const RemoteRTT = 10 * time.Millisecond
 
 // Report estimates the staleness, latency and failures that other quorum sizes would give, for one bucket or
@@ -141,8 +141,8 @@ func (m *missEstimate) add(o missEstimate, weight float64) {
 	}
 }
 
-// missedWithR estimates the stale reads with n replicas and the read quorum r. It averages over the write
-// quorums that sampled writes used. If no write was sampled, it uses the bucket's default write quorum.
+// missedWithR estimates the number of stale reads with n replicas and the read quorum r. It averages over the
+// write quorums that sampled writes used. If no write was sampled, it uses the bucket's default write quorum.
 func (c *Counts) missedWithR(n, r int) (m missEstimate) {
 	timed := countSamples(c.Writes)
 	if timed == 0 {
@@ -156,8 +156,8 @@ func (c *Counts) missedWithR(n, r int) (m missEstimate) {
 	return m
 }
 
-// missedWithW estimates the stale reads with n replicas and the write quorum w. It averages over the read
-// quorums that sampled reads used.
+// missedWithW estimates the number of stale reads with n replicas and the write quorum w. It averages over
+// the read quorums that sampled reads used.
 func (c *Counts) missedWithW(n, w int) (m missEstimate) {
 	surveyed := countSamples(c.Reads)
 	for _, r := range c.Reads {
@@ -168,9 +168,9 @@ func (c *Counts) missedWithW(n, w int) (m missEstimate) {
 	return m
 }
 
-// estimateMisses estimates the stale reads for the given n, r and w. A read that misses a write still in
-// flight is not stale, so each missed write is weighted by the probability that a write of its age had been
-// acknowledged.
+// estimateMisses estimates the number of stale reads for the given n, r and w. A read is not stale if the
+// write that it missed was still unacknowledged. So each missed write is weighted by the probability that a
+// write of its age had been acknowledged.
 func (c *Counts) estimateMisses(n, r, w int) (m missEstimate) {
 	if reads := findRow(c.Reads, n, r); reads != nil {
 		m.surveys = float64(reads.Samples - reads.Failed)

@@ -21,7 +21,7 @@ const (
 	// TopBuckets is the number of buckets that a report lists.
 	TopBuckets = 10
 	// maxTracked limits the number of buckets whose samples are counted separately. It exceeds TopBuckets so
-	// that churn among idle buckets does not evict the tenth busiest.
+	// that rarely used buckets evict one another, and not one of the busiest that a report lists.
 	maxTracked = 32
 	// Others is the name under which the samples of all buckets beyond maxTracked are counted together. No
 	// real bucket has this name.
@@ -57,8 +57,8 @@ type span struct {
 	counts Counts
 }
 
-// add merges c, the samples of the interval with the given start time, into s. A newer interval than that of
-// s replaces its contents, and an older one is ignored.
+// add merges c, the samples of the interval that starts at begins, into s if s covers the same interval. If
+// c's interval is newer, c replaces the contents of s. If it is older, c is ignored.
 func (s *span) add(begins time.Time, c *Counts) {
 	if begins.After(s.begins) {
 		*s = span{begins: begins}

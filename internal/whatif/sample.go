@@ -18,9 +18,9 @@ type Sampler struct {
 	_    [56]byte // padding keeps the samplers for reads and writes in separate cache lines
 }
 
-// ShouldSample counts a request, and reports whether to sample it. Which of every [SampleInterval] requests
-// it picks varies. If it always picked the same one, a client that alternates between two buckets would have
-// only one of them sampled.
+// ShouldSample counts a request, and reports whether to sample it. The sampled position within each run of
+// [SampleInterval] requests varies. With a fixed position, a client that alternates between two buckets would
+// have only one of them sampled.
 func (s *Sampler) ShouldSample() bool {
 	n := s.seen.Add(1) - 1
 	x := (n/SampleInterval + 1) * 0x9e3779b97f4a7c15
@@ -134,14 +134,15 @@ func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	return append(all, c.missedOverwritten(other, oldest)...)
 }
 
-// maxExtraAge caps the estimate of how much older an overwritten write is than the write that replaced it.
-// Without a cap, a key that was idle for days before both writes would inflate the estimate.
+// maxExtraAge caps the estimated time between an overwritten write, whose timestamp is lost, and the write
+// that replaced it. The estimate assumes evenly spaced writes, so it would be far too high for a key that had
+// been idle for days.
 const maxExtraAge = 100 * time.Millisecond
 
-// missedOverwritten returns the writes that the read missed and that have since been overwritten by a value
-// of the given age, the first one for each actor. Their timestamps are lost, so it assumes that the actor's
-// writes were evenly spaced since the latest one that the read saw. Without this, a replica that lags behind
-// on a busy key would seem to lack only a write that is still in flight.
+// missedOverwritten returns, for each actor, the first write that the read missed and that another replica
+// has already overwritten. The argument age is the age of the overwriting value. The timestamps of
+// overwritten writes are lost, so they are estimated by assuming that each actor's writes were evenly spaced.
+// Without this, a replica that lags far behind on a busy key would seem to lack only the newest write.
 func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {

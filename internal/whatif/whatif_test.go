@@ -211,7 +211,7 @@ func TestPeriods(t *testing.T) {
 func TestBusiestBucketsStayAmongManyIdleOnes(t *testing.T) {
 	var l Ledger
 	const rounds = 500
-	for i := range maxTracked { // use up all tracked buckets before the busy ones appear
+	for i := range maxTracked { // fill the ledger's maxTracked slots with other buckets before the busy ones appear
 		l.Add(fmt.Sprint("early", i), noon, newSurvey(1, old).Counts())
 	}
 	for round := range rounds {

@@ -112,8 +112,8 @@ func withAccess(a *fakeAccess) func(*Options) {
 }
 
 // requiredRoles lists the role that each route must require: first for GET and HEAD, then for the other
-// methods. It deliberately duplicates the server's route table. A role with a trailing slash is needed only
-// for the bucket in the path.
+// methods. It deliberately duplicates the server's route table. A trailing slash on a role name means that
+// the caller needs the role only for the bucket named in the URL.
 var requiredRoles = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
@@ -131,8 +131,8 @@ var requiredRoles = map[string][2]string{
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},
 }
 
-// allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A caller
-// with a trailing slash has its role only for some buckets.
+// allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A trailing
+// slash on a caller's name means that its token is limited to some buckets.
 var allowedCallers = map[string]string{
 	"none": "nobody read write admin metrics read/ write/ admin/ other/", "any": "read write admin metrics read/ write/ admin/ other/",
 	"read/": "read write admin read/ write/ admin/", "write/": "write admin write/ admin/", "admin/": "admin admin/",
@@ -233,7 +233,7 @@ func TestAccessErrors(t *testing.T) {
 		t.Errorf("got %d audit lines, want 6", n)
 	}
 	n.do("DELETE", "/tokens/"+text, "")
-	n.do("DELETE", "/tokens/"+text, "", adminHeader) // the secret text is given by mistake instead of the token's name
+	n.do("DELETE", "/tokens/"+text, "", adminHeader) // simulate a user who passes the token's secret instead of its name
 	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminHeader)
 	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /buckets/b?keep_keys=true" || last["by"] != "secret" {
 		t.Errorf("wrong audit line for an admin's change: %v", last)

@@ -33,8 +33,8 @@ type (
 	Latencies = httpd.Latencies
 )
 
-// Options configure a [Server]. TLS, Web, Limits, SchedulerLag and the fields that state a default are
-// optional.
+// Options configure a [Server]. All fields are required, except TLS, Web, Limits, SchedulerLag and those
+// whose comment states a default.
 type Options struct {
 	KV         data.KV
 	Watch      data.Watcher
@@ -46,7 +46,8 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
-	// Copy copies one key to another bucket, for /copy/. By default, that route cannot be used.
+	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
+	// be used.
 	Copy admin.Copier
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
@@ -63,16 +64,17 @@ type Options struct {
 	// Registry receives the server's metrics, and /metrics shows all metrics in it.
 	Registry *prometheus.Registry
 	Log      *zap.Logger
-	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. By default,
-	// they are refused.
+	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. By default it
+	// is nil, and TLS connections are refused.
 	TLS    *tlsport.Port
 	Web    Web
 	Limits Limits
 	// Timeout is the default timeout of requests on keys. It includes the time that a request waits because
 	// of the concurrency limit.
 	Timeout time.Duration
-	// SchedulerLag returns how late timers currently fire on average, as a measure of CPU overload. Above one
-	// millisecond, the server admits fewer concurrent requests. The function is called often.
+	// SchedulerLag returns how late timers currently fire on average, as a measure of CPU overload. When the
+	// lag exceeds one millisecond, the server admits fewer concurrent requests. The function is called often,
+	// so it must be cheap.
 	SchedulerLag func() time.Duration
 }
 

@@ -80,8 +80,8 @@ func TestBatch(t *testing.T) {
 	}
 }
 
-// A write in a batch reports the same sibling count as a single request: 0 if the key has only the value just
-// written.
+// A write in a batch reports the same sibling count as it would outside a batch: 0 if the key has only the
+// value just written.
 func TestBatchCountsSiblings(t *testing.T) {
 	store := &fakeKV{put: func(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
 		return coordinator.PutResult{Siblings: int(p.Key.Name[0] - '0')}, nil
@@ -128,8 +128,8 @@ func TestBatchRefused(t *testing.T) {
 	}
 }
 
-// A short batch can ask for a large value a thousand times. The node must refuse the reads as soon as they
-// exceed its memory budget, not after it has collected gigabytes.
+// A small batch request can ask for the same large value a thousand times. The node must refuse the reads as
+// soon as they exceed its memory budget, not after it has collected gigabytes.
 func TestBatchReadsAreBounded(t *testing.T) {
 	const size, budget = 1 << 20, 16 << 20
 	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {

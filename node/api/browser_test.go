@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Headers that browsers were observed to send. They send the Sec-Fetch headers to IP addresses and localhost,
-// but only Accept-Language to other host names without TLS.
+// Headers that browsers were observed to send. Over plain HTTP, browsers send the Sec-Fetch headers only to
+// IP addresses and localhost. Requests to other host names carry Accept-Language but no Sec-Fetch headers.
 const (
 	language   = "Accept-Language: en-US,en;q=0.9"
 	crossSite  = "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\n" + language

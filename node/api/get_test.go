@@ -166,7 +166,7 @@ func TestLargestContext(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
 	var big vclock.Token
-	for actor := uint64(1); actor <= 4_900; actor++ { // each version vector entry takes ten bytes, and a third more as text
+	for actor := uint64(1); actor <= 4_900; actor++ { // each version vector entry takes 10 bytes, or about 13 in the token's text form
 		big.Seen = append(big.Seen, newClock(actor, 1)...)
 		big.Floor = append(big.Floor, newClock(actor, 1)...)
 	}

@@ -164,7 +164,8 @@ const (
 	madeBody    = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 )
 
-// The example in the error for malformed JSON is a body that the route accepts in TestEveryRouteOnEveryPort.
+// When a route rejects malformed JSON, its error message shows an example body. That example must be valid:
+// it is the body that TestEveryRouteOnEveryPort sends successfully.
 func TestErrorsShowValidExamples(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	for _, route := range []string{

@@ -19,7 +19,7 @@ type Disk struct {
 
 	Seed            uint64
 	CommitTime      atomic.Int64 // duration of each commit, in nanoseconds
-	FailAfterCommit atomic.Bool  // makes the next commit succeed but return an error
+	FailAfterCommit atomic.Bool  // makes the next commit store its data but still return an error
 
 	// OnCommit, if set, is called after each write to the disk. Set it before the node starts.
 	OnCommit func()
@@ -32,9 +32,9 @@ func NewDisk(seed uint64) *Disk { return &Disk{Disk: memory.New(), Seed: seed} }
 func (d *Disk) OpenEngine() engine.Engine { return &slowEngine{Engine: d.Disk.Open(), disk: d} }
 
 // NewStoreDelay returns a function that the store calls before it commits each batch of updates and after
-// each reply. Each start of the node gets its own function. The function sleeps very briefly, so that all
-// goroutines that are runnable at that instant block first. Otherwise the Go scheduler would decide which
-// caller submits the next update, and which updates share a batch.
+// each reply. The function sleeps very briefly, so that all other runnable goroutines block first. Otherwise
+// the Go scheduler would decide which caller submits the next update, and which updates share a batch. The
+// argument start is how many times the node has been started.
 func (d *Disk) NewStoreDelay(start int) func() {
 	delays := random.NewStream(d.Seed, uint64(start))
 	return func() { time.Sleep(100*time.Nanosecond + smallJitter(delays.Next())) }
@@ -79,9 +79,9 @@ func (d *Disk) readTime(key []byte) time.Duration {
 	return minReadTime + smallJitter(random.Mix(d.Seed, random.HashString(string(key))))
 }
 
-// RecordCache simulates a node's in-memory cache of records, until the node restarts. Every 100 ms it evicts
-// a different quarter of the keys. A cache hit takes as long as a disk read, because whether a record was
-// cached in time may depend on the Go scheduler.
+// RecordCache simulates a node's in-memory cache of records, and is discarded when the node restarts. Every
+// 100 ms it evicts a different quarter of the keys. A cache hit takes as long as a disk read, so that timing
+// stays deterministic even if the Go scheduler decides between a hit and a miss.
 type RecordCache struct {
 	memory.Cache
 
@@ -89,8 +89,8 @@ type RecordCache struct {
 	start uint64
 }
 
-// NewCache returns an empty record cache. The argument start counts the node's restarts, so that each process
-// evicts different keys.
+// NewCache returns an empty record cache. The argument start is how many times the node has been started. It
+// makes the cache evict different keys after each restart.
 func (d *Disk) NewCache(start int) *RecordCache { return &RecordCache{disk: d, start: uint64(start)} }
 
 // HasGet implements [engine.Cache].

@@ -27,8 +27,8 @@ type Network struct {
 	seed  uint64
 
 	endpoints sync.Map // maps each kv.NodeID to the node's latest *Endpoint
-	// secondary maps a kv.NodeID to the *Endpoint of a second process with that ID, which receives the node's
-	// messages once the first process is dead.
+	// secondary maps a kv.NodeID to the *Endpoint of a second process that was started with the same ID. That
+	// process receives the node's messages once the first one is dead.
 	secondary sync.Map
 	cuts      atomic.Pointer[[]*cut] // links that are cut; the slice is replaced, never modified
 	// disconnected lists the links that SetDisconnected has closed. The slice is replaced, never modified.

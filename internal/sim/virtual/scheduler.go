@@ -141,7 +141,7 @@ func (g *Scheduler) advanceTime() {
 	}
 	timer := time.NewTimer(g.queue[0].at - g.Now())
 	defer timer.Stop()
-	select { // which ready case is chosen does not matter, because Run next processes everything that is ready
+	select { // if several cases are ready, any will do, because Run then processes all pending work
 	case <-timer.C:
 	case <-g.wake:
 	}

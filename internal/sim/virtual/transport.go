@@ -157,7 +157,7 @@ func (x *call) postRequest() { x.net.sched.Post(x.name, x.sendRequest) }
 func (x *call) postGiveUp() { x.net.sched.Post("give up "+x.name, x.giveUp) }
 
 // traceName returns a unique name for the call in the simulation's trace. The name includes the deadline,
-// which identifies the client operation behind the call, because no two operations start at the same time.
+// which differs between client operations because no two of them start at the same time.
 func (x *call) traceName(deadline time.Duration) string {
 	what := "reach"
 	if !x.connectOnly {
@@ -226,8 +226,8 @@ func (x *call) deliverRequest(first bool) {
 	}
 }
 
-// checkAccepted returns an error if the target does not accept the request, together with a label for the
-// trace.
+// checkAccepted returns an error if the target node refuses the request. The result why is a short reason for
+// the simulation's trace.
 func (x *call) checkAccepted(target *Endpoint) (why string, err error) {
 	switch {
 	case target == nil:
@@ -297,7 +297,7 @@ func (x *call) deliverReply(at time.Duration, name string, r reply) {
 // giveUp fails a call whose caller has stopped waiting. If the caller canceled it, the cancellation is also
 // sent to the target.
 func (x *call) giveUp(uint64) {
-	// If the caller's process was killed, the call may have failed before its context ended.
+	// The call may already have failed, because the caller's process was killed.
 	if x.finished {
 		return
 	}
@@ -337,7 +337,7 @@ type admittedPeer struct {
 // processes decides whether to admit the other.
 func performHandshake(from, target *Endpoint) error {
 	if from.Core.Load() == nil || target.Core.Load() == nil {
-		return nil // tests of the transport run without nodes
+		return nil // in tests of the transport alone, there are no nodes to refuse a peer
 	}
 	if err := target.admitPeer(from, true); err != nil {
 		return err

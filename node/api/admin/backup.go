@@ -59,7 +59,7 @@ type BackupRecord struct {
 	// Deletes is how many times the record's bucket had been deleted at the time of the backup.
 	Deletes uint64
 	// Batch describes the record's key as a whole, such as its expiry and data types. Consecutive records of
-	// one key that are restored together share it. It is nil if the request has no such descriptions.
+	// the same key point to the same Batch. It is nil if the restore request does not describe its keys.
 	Batch *backup.KeyBatch
 }
 
@@ -168,8 +168,8 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	return nil
 }
 
-// releaseSnapshots frees the backup snapshots that the request names. Their ids are part of the values of the
-// query parameter "partition".
+// releaseSnapshots frees the backup snapshots that the request names. Each value of the query parameter
+// "partition" carries a snapshot id along with the partition number.
 func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {

@@ -97,8 +97,8 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if all := e.Factors.All(); len(all) > 1 {
 		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
 	}
-	// Ignore the error: the properties were validated when they were stored, although possibly by another
-	// release.
+	// Ignore the validation error: the properties were accepted when they were stored, possibly by a release
+	// with other rules.
 	out.Strict, _ = s.Defaults.CheckBucket(e.Properties)
 	return out
 }
@@ -135,7 +135,8 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 		return bucketChangeError(x, err)
 	}
 	if e, _ := s.Buckets.Table().Get(name); !change.KeepPolicy && e.Policy() != change.Policy {
-		// Report an unknown outcome: all properties except the conflict policy may have been applied.
+		// Another request created the bucket concurrently with a different conflict policy. This request's
+		// other properties may still have been applied, so report an unknown outcome.
 		x.Attempted = true
 		return refusedError(fmt.Sprintf(
 			"the bucket was created concurrently with policy=%v, which cannot be changed: GET the bucket to see its properties", e.Policy()))

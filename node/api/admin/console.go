@@ -51,8 +51,8 @@ func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
 		return s.callDevCluster(x, o, name)
-	// The other operations on the development cluster are not offered over HTTP. Only the user who started
-	// the cluster may use them.
+	// The development cluster's control socket has more operations, but they are not offered over HTTP,
+	// because only the user who started the cluster may use them.
 	default:
 		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/{operation}/{name} with kill, pause, resume or restart", x.Path))
 	}

@@ -28,8 +28,8 @@ const (
 	copyPageSize    = 500 // number of keys that one copy request handles
 	copyConcurrency = 32
 	copyAttempts    = 5
-	// copyRetryDelay is the pause between attempts to copy a key. It gives another replica time to take over
-	// ordering the key's writes.
+	// copyRetryDelay is the pause between attempts to copy a key. If the replica that orders the key's writes
+	// has failed, the pause gives another one time to take over.
 	copyRetryDelay = 250 * time.Millisecond
 )
 

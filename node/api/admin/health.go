@@ -33,7 +33,7 @@ var knownReadyParams = []parse.Param[readyParams]{
 	{Name: schema.CheckSynced, Set: func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
 }
 
-// parseSwitch parses a boolean parameter that is true if it is given without a value.
+// parseSwitch parses a boolean query parameter. A parameter without a value, as in ?synced, means true.
 func parseSwitch(v string) (bool, error) {
 	if v == "" {
 		return true, nil
@@ -42,8 +42,8 @@ func parseSwitch(v string) (bool, error) {
 }
 
 // serveReadyz responds with 200 if the node should be sent requests, and otherwise with 503. It lists the
-// failed checks if the client may see them. With ?synced, the node must also have caught up on its own
-// partitions.
+// failed checks if the client is authorized to see them. With ?synced, a 200 also requires the node to be up
+// to date in the partitions that it replicates.
 func (s *Service) serveReadyz(x *httpd.Exchange) error {
 	params, err := parse.Query(x.Query, knownReadyParams)
 	if err != nil {

@@ -117,7 +117,7 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 func (s *Service) localState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
-		// Match the entry that this node wrote about itself, which is the only one with an AdminAddr.
+		// Several entries may have this name. Only the entry for this process has an AdminAddr.
 		if n.Name == known.Node && n.AdminAddr != "" {
 			own.Node = n
 		}

@@ -24,9 +24,8 @@ type Repairs interface {
 	Repair(s RepairScope) error
 	// AcknowledgeLoss durably clears this node's alarm about partitions whose data was lost on all replicas.
 	AcknowledgeLoss() error
-	// ConfirmStart overrides the startup check in which other members confirm that this node's disk was not
-	// rolled back. It lets the node serve requests although too few members are up, and lasts until the node
-	// stops.
+	// ConfirmStart lets the node serve requests although too few members are up to confirm that its disk was
+	// not rolled back. This override of the startup check lasts until the node stops.
 	ConfirmStart() error
 	// Quarantine lists a page of quarantined records. Restore and Discard resolve the record with the given
 	// key and hash. Package quarantine has the details.

@@ -55,7 +55,7 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveReadyz),
 		httpd.NewRoute("/ok-to-stop", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveOKToStop),
 		httpd.NewRoute("/cluster", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.getCluster),
-		// The handler omits the buckets that the client may not read.
+		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/buckets", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.listBuckets),
 		httpd.NewRoute("/buckets/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.getBucket).
@@ -105,7 +105,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.getBucketWhatIf),
 		httpd.NewRoute("/whatif", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.getWhatIf),
 		httpd.NewRoute("/samples", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSamples),
-		// The handler omits the buckets that the client may not read.
+		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.listSiblingKeys),
 		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getDevStatus),
 		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.controlDevNode),
@@ -133,8 +133,8 @@ const (
 	codeReplanned kv.Code = "replanned"
 )
 
-// readObject decodes the small JSON body of a request that takes no query parameters. If the body is invalid,
-// the error shows the argument example as a valid one.
+// readObject decodes the small JSON body of a request that takes no query parameters. The argument example is
+// a valid body, which the error message shows if decoding fails.
 func readObject(x *httpd.Exchange, into any, example string) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err

@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Access manages the cluster's access tokens and whether clients need one. Its changes return once all live
-// nodes have stored them. Their errors may match [access.ErrRefused].
+// Access manages the cluster's access tokens and whether clients need one. The methods that make a change
+// return once all live nodes have stored it. Their errors may match [access.ErrRefused].
 type Access interface {
 	// Table returns this node's copy of the access tokens and the authentication setting, without contacting
 	// other nodes.
