@@ -50,7 +50,7 @@ type peer struct {
 	down     bool
 	err      error
 	capacity int               // keys accepted per request; 0 means no limit
-	pause    time.Duration     // if set, the peer is busy and asks for this delay
+	pause    time.Duration     // if nonzero, the peer replies that it is busy and asks for this retry delay
 	slow     time.Duration     // duration of every repair request
 	refuse   func(kv.Key) bool // selects the keys that the peer fails to pull
 	holds    map[kv.Key]uint64 // digest of each record that the peer has pulled

@@ -41,8 +41,8 @@ type Missed struct {
 	Key       kv.Key
 	Since     time.Time // time of the first missed write, with millisecond precision
 	// Edition is the version of the stored hint. The store assigns it on every write, and scans return it. A
-	// removal is ignored if its Edition differs from the stored one, because the hint was then rewritten
-	// after the scan.
+	// request to remove the hint is ignored if it carries a different Edition, because the hint was then
+	// rewritten after it was scanned.
 	Edition uint64
 }
 
@@ -80,8 +80,8 @@ type Peers interface {
 	// must not block.
 	Connected(id kv.NodeID) bool
 	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. If fallback is set, it
-	// also pulls the records that the source stores on behalf of other replicas (fallback records). If both
-	// nodes are this node, it merges its fallback records into its own records.
+	// also pulls the records that "from" stores on behalf of other replicas. If both nodes are this node, it
+	// merges such records into its own.
 	//
 	// The result held reports, per key, whether the merged record is durable. The result room is the number
 	// of keys that the node accepts in the next request. If room is 0, the caller should wait for the

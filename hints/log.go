@@ -43,14 +43,15 @@ type LogConfig struct {
 }
 
 // Log records which replicas missed writes to which keys. It queues hints in memory and writes them to the
-// store in batches. Hints that a crash loses from the queue are left to anti-entropy. A Log is safe for
+// store in batches. If a crash loses queued hints, anti-entropy repairs their writes. A Log is safe for
 // concurrent use.
 //
-// When a limit is reached, the Log drops the hint, counts it, and marks its partition for anti-entropy. Hints
-// are only the faster of the two ways to repair, so a write never waits or fails because of them.
+// When a size limit is reached, the Log drops the new hint, counts it, and marks its partition for
+// anti-entropy. Hints only speed up a repair that anti-entropy would make anyway, so a write never waits or
+// fails because of them.
 //
-// A stored hint also covers later writes to its key. It is rewritten only during a replay, because the replay
-// may have read it before the later write and would then remove it.
+// A stored hint also covers later missed writes to its key, except during a replay. The replay may have read
+// the hint before the later write and would then remove it, so the hint is rewritten.
 type Log struct {
 	cfg       LogConfig
 	wake      chan struct{} // signals that there is something to flush
@@ -123,8 +124,8 @@ func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	}
 }
 
-// isCovered reports whether a newly missed write needs no new hint, because a hint for the same key and
-// replica exists. That hint must be queued, or stored while no replay can have read it.
+// isCovered reports whether an existing hint for the same key and replica makes a new one unnecessary. That
+// is so if the hint is still queued, or if it is stored and the replica's hints are not being replayed.
 func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	if _, queued := l.queued[at]; queued {
 		return true
@@ -134,8 +135,8 @@ func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	return stored && !replayed
 }
 
-// hasCapacity reports whether m fits within the size limits. A queued hint counts as new until it is
-// committed, even if it will replace a stored one.
+// hasCapacity reports whether m fits within the size limits. Until it is committed, a queued hint counts
+// toward them in full, even if it will replace a stored one.
 func (l *Log) hasCapacity(m Missed) bool {
 	n := entrySize(m.Key)
 	return l.stored.byTarget[m.Target].Bytes+l.unflushed.byTarget[m.Target].Bytes+n <= l.cfg.TargetBytes &&
@@ -210,9 +211,9 @@ func (l *Log) flush() {
 	}
 }
 
-// takeBatch removes the next batch of hints from the queue. If a replica later misses another write to one of
-// these keys, it gets a new hint, because the batch may be replayed before that write is committed. A hint
-// that is already stored keeps its original time.
+// takeBatch removes the next batch of hints from the queue. From then on they do not cover further missed
+// writes, because the batch may be replayed before such a write is committed. A hint that is already in the
+// store keeps the time of its first missed write.
 func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -358,8 +359,9 @@ func (l *Log) snapshotUsage() (usage map[kv.NodeID]Usage, dropped map[kv.NodeID]
 	return maps.Clone(l.stored.byTarget), maps.Clone(l.dropped)
 }
 
-// setOldest updates the time of the target's oldest hint after a replay pass that started at begun. oldest is
-// the time of the oldest hint that the pass left behind, or zero if it left none.
+// setOldest updates the time of the target's oldest hint after a replay. The argument begun is when the
+// replay started, and oldest is the time of the oldest hint that it left in the store, or zero if it left
+// none.
 func (l *Log) setOldest(target kv.NodeID, oldest, begun time.Time) {
 	if oldest.IsZero() || begun.Before(oldest) {
 		oldest = begun

@@ -124,7 +124,7 @@ func TestLogLimits(t *testing.T) {
 			for i := range n {
 				w.miss(target, key(100+i))
 			}
-			time.Sleep(2 * flushInterval) // two whole intervals, so the test stays halfway between flushes
+			time.Sleep(2 * flushInterval) // sleep a whole number of intervals, so that the test wakes halfway between two flushes
 		}
 		most := int(w.log.cfg.TargetBytes / each)
 		fill(2, 900)
@@ -142,8 +142,8 @@ func TestLogLimits(t *testing.T) {
 		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
-		// Each flush reports its partitions for anti-entropy in ascending order, which lets the test count
-		// the flushes. Allow one flush per flushLen hints, one at the end, and one for a wake-up that finds
+		// Count the flushes: each marks its partitions in ascending order, so a lower or equal number starts
+		// a new flush. Allow one flush per flushLen hints, one at the end, and one for a wake-up that finds
 		// the queue already flushed.
 		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {

@@ -30,16 +30,16 @@ type pass struct {
 
 	target   kv.NodeID
 	fallback bool // the pass covers records stored on behalf of the target, not hints
-	// targetDown means that the target replica is unreachable. The pass then only redirects the entries for
-	// keys that the target no longer owns.
+	// targetDown means that the target replica is unreachable. The pass then handles only the entries for
+	// keys that the target no longer owns, and redirects them to the current replicas.
 	targetDown bool
 
 	begun           time.Time
 	capacity        int     // number of keys that the target accepts in the next request
 	page            []entry // hints or records that were read from the store but not yet sent
 	lastPage        bool    // no entries follow the current page
-	remaining       Usage   // visited entries that stay in the store; the next read skips them
-	removed         int     // number of entries removed so far
+	remaining       Usage   // entries that this pass has processed but left in the store; the next read skips them
+	removed         int     // number of hints or records that this pass has removed from the store
 	damaged         bool    // some entries could not be read
 	undelivered     bool    // a replica failed to pull a record that this node holds for it
 	includeFallback bool    // the target must also pull the records that this node holds on behalf of others
@@ -92,8 +92,8 @@ func (p *pass) releasePage() {
 
 var errPageFull = errors.New("the page is full")
 
-// readPage reads the next page of entries. Delivered entries have been removed from the store, so it only has
-// to skip the entries that earlier pages left behind.
+// readPage reads the next page of hints or records. Delivered ones have been removed from the store, so it
+// only has to skip those from earlier pages that could not be delivered.
 func (p *pass) readPage(ctx context.Context) error {
 	if !p.fallback {
 		p.cfg.Hints.beginReplay(p.target)
@@ -116,8 +116,8 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	err := p.scanEntries(visit)
-	// A hint may refer to a record that this node holds on behalf of another replica. Look for such records
-	// only after the scan, so that none is overlooked for the hints just read.
+	// A hint may refer to a record that this node holds on behalf of another replica. Check for such records
+	// after scanning the hints, not before, so that a record stored during the scan is noticed.
 	p.includeFallback = p.fallback || p.hasFallbackRecords()
 	if errors.Is(err, errPageFull) {
 		return nil

@@ -58,7 +58,7 @@ func NewReplayer(cfg ReplayConfig) *Replayer {
 // Backlog describes the hints and records that await handoff to one replica.
 type Backlog struct {
 	Target   kv.NodeID
-	Missed   Usage  // hints, one for each key of which the replica missed a write
+	Missed   Usage  // hints: one for each key with a write that the replica missed
 	Fallback Usage  // whole records held on behalf of the replica, as last counted
 	Dropped  uint64 // hints dropped at a size limit since the node started
 }
@@ -125,17 +125,17 @@ type target struct {
 	busy          bool      // a batch is being delivered
 	down          bool      // the target is unreachable
 	pass          *pass     // the current iteration over the node's hints or records; nil if none
-	pendingPasses []bool    // iterations still to run: true over whole records, false over hints
+	pendingPasses []bool    // remaining iterations over the node's backlog: true means its fallback records, false its hints
 	stuck         bool      // the last iteration left undelivered hints or records in the store
-	undelivered   bool      // a replica failed to pull some of the records held for this node
+	undelivered   bool      // a replica failed to pull some of the fallback records that are stored on behalf of this target
 	backoff       time.Duration
 	result        stepResult
 	// random supplies retry jitter. Each target has its own generator, so that the jitter does not depend on
 	// the order in which concurrent deliveries finish.
 	random *rand.Rand
 
-	// routed is the Ownership.Digest with which this node's entries were last checked for new replicas while
-	// it was down.
+	// routed is the value of Ownership.Digest at the last check whether this node, while down, still owns the
+	// keys that are held for it.
 	routed   uint64
 	routedAt time.Time
 }
@@ -170,7 +170,8 @@ func (t *target) backOff(now time.Time, limit time.Duration) {
 	t.delayBy(now, t.backoff)
 }
 
-// sweepTargets looks for new replicas that have hints or records awaiting handoff, if it is time to do so.
+// sweepTargets looks for replicas that have hints or records awaiting handoff and are not yet scheduled, if
+// it is time to do so.
 func (s *schedule) sweepTargets(now time.Time) {
 	if now.Before(s.sweepAt) {
 		return
@@ -189,15 +190,15 @@ func (s *schedule) sweepTargets(now time.Time) {
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.fallbackScanAt // nothing awaits handoff, so sleep until the next scan for records
+	s.sweepAt = s.fallbackScanAt // nothing awaits handoff, so sleep until the next scan for fallback records
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
 }
 
 // sweepSoon schedules a search for replicas with new hints in about sweepInterval. Further calls before that
-// search do nothing. This keeps replay deterministic: the number of random values drawn does not depend on
-// the number of wake-ups.
+// search do nothing, so the number of calls does not affect how many random values are drawn for jitter. This
+// keeps replay deterministic.
 func (s *schedule) sweepSoon(now time.Time) {
 	if s.sweepScheduled {
 		return
@@ -251,7 +252,8 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 }
 
 // planPasses schedules iterations over the hints and records stored for t, and reports whether there are any.
-// If t is down, it does so only after the partitions' replicas have changed or rerouteInterval has passed.
+// If t is down, they can only be redirected to other replicas. It then schedules them only if the ring has
+// changed or rerouteInterval has passed since the last attempt.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
 	digest := s.cfg.Ownership.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
@@ -268,8 +270,8 @@ func (s *schedule) planPasses(t *target, now time.Time) bool {
 	return len(t.pendingPasses) > 0
 }
 
-// passesFor returns the iterations that a node's backlog needs: true for the whole records held on its
-// behalf, and false for its hints. The records come first, because they may be the only copies of
+// passesFor returns one element for each iteration that a node's backlog needs: true means the whole records
+// held on its behalf, and false its hints. The records come first, because they may be the only copies of
 // acknowledged writes.
 func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	if slices.Contains(s.fallbackTargets, id) {

@@ -113,8 +113,8 @@ func TestWriteMissedDuringReplay(t *testing.T) {
 	})
 }
 
-// TestWriteMissedBetweenReplays checks that a stored hint is not rewritten between two replays, however the
-// first replay ended.
+// TestWriteMissedBetweenReplays checks that a write which is missed between two replays does not rewrite the
+// key's stored hint, regardless of how the first replay ended.
 func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
@@ -379,7 +379,7 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			}
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
-			time.Sleep(2 * time.Minute) // wait for the next retry, whose backoff is now about as long as the outage
+			time.Sleep(2 * time.Minute) // wait for the next retry; the backoff is now about as long as the replica was down
 			if w.fallbackCount() > 0 || len(w.replay.Stats().Backlogs) > 0 {
 				t.Errorf("down %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}

@@ -11,11 +11,9 @@ import (
 )
 
 // Count is the r or w of a request: how many replicas must reply. It is either a number or a keyword such as
-// quorum.
-//
-// A keyword is relative to the number of replicas that the key has, in total or in a zone. That total is n,
-// or the number of members if the cluster is smaller. A request with the zero Count uses the default r or w.
-// If that default is itself zero, it means a quorum.
+// quorum. A keyword is relative to the number of replicas that the key has: n, or the number of members if
+// the cluster is smaller. Per-zone keywords count only the replicas in a zone. The zero Count selects the
+// default r or w, or a quorum if no default is set.
 type Count struct {
 	kind   countKind
 	number int
@@ -84,8 +82,8 @@ func (c Count) Overlaps(o Count, n int) bool {
 }
 
 // neededAmong returns how many of the replicas in owners must reply. c was chosen for n replicas, which may
-// differ from len(owners), so a fixed number is scaled: n or more requires all of owners, and a majority of n
-// requires a majority of owners.
+// differ from len(owners). A number of n or more is therefore treated as "all", and any other majority of n
+// as "quorum".
 func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
 	case c.IsNumber() && c.number >= n:

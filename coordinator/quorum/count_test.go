@@ -9,7 +9,7 @@ import (
 func TestCount(t *testing.T) {
 	for _, tt := range []struct {
 		text string
-		of   []int // replies that the count requires for n = 1, 2, 3, 4, 5, 16
+		of   []int // number of replies that the count requires for n = 1, 2, 3, 4, 5, 16
 	}{
 		{"one", []int{1, 1, 1, 1, 1, 1}},
 		{"quorum", []int{1, 2, 2, 3, 3, 9}},

@@ -83,7 +83,7 @@ func (p Plan) DescribeTally(t *Tally) string {
 			shortfalls = append(shortfalls, t.labels[i]+p.describeGroup(t, g, t.NeededIn(i)))
 		}
 	}
-	// Remove duplicates, because several ring layouts may lack the same replies.
+	// Remove duplicates, because the same zone may fall short in several ring layouts.
 	slices.Sort(shortfalls)
 	return strings.Join(slices.Compact(shortfalls), "; ")
 }

@@ -18,9 +18,9 @@ type Plan struct {
 	// Groups holds one list for each active ring layout (there are two during rebalancing): the key's first N
 	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
-	// Factors holds the replication factors, other than N, that the bucket's keys may have been written with.
-	// The request must also reach its r or w under each of them, so Groups lists their replica sets after
-	// those for N. MaxN is the largest replication factor, or 0 if there is only one.
+	// Factors holds the replication factors that the bucket's keys may have been written with. The request
+	// must reach its r or w under each of them as well as under N, so their replica sets are appended to
+	// Groups. MaxN is the largest replication factor, or 0 if N is the only one.
 	Factors bucket.Factors
 	MaxN    int
 }
@@ -128,7 +128,8 @@ func (p Plan) WithFactors(w bucket.Factors) Plan {
 	for _, n := range w.All() {
 		groups := p.View.OwnersByLayout(p.Partition, n)
 		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
-			// the replica sets are equal if n equals p.N, or if the cluster has no more nodes
+			// Groups already has these replica sets if n equals p.N, or if the cluster is too small for them
+			// to differ
 			return slices.EqualFunc(groups, block, slices.Equal)
 		})
 		if !known {
@@ -156,9 +157,9 @@ func (p Plan) NewZonelessTally(c Count) *Tally {
 	return t
 }
 
-// CanSample reports whether requests under the plan may be sampled to estimate the effect of other r and w
-// values (starling whatif). They may not during rebalancing or a change of the bucket's n, because they then
-// wait for several replica sets and need more replies than r or w says.
+// CanSample reports whether requests under the plan may be sampled for starling whatif, which estimates the
+// effect of other r and w values. It is false during rebalancing or a change of the bucket's n, because a
+// request then waits for several replica sets and may need more replies than r or w says.
 func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
 // QuorumAtLeast returns c, or a quorum if c requires fewer replies or is a per-zone count. Procedures (atomic

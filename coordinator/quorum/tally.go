@@ -7,16 +7,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Tally counts replies toward a quorum in every active layout at the same time. It counts among the first n
-// replicas of each layout, or among the replicas in certain zones. A keyword (quorum, all) is relative to the
-// replicas that a layout has. If a layout has fewer replicas than a number requires, all of them suffice.
-// Replies may arrive in any order, twice, or from nodes that do not count.
+// Tally counts replies toward a quorum in every active ring layout at the same time. It counts among the
+// first n replicas of each layout, or among the replicas in certain zones. A keyword (quorum, all) is
+// relative to the replicas that a layout has. If a layout has fewer replicas than a numeric r or w requires,
+// all of them suffice. Replies may arrive in any order, twice, or from nodes that do not count.
 //
-// Reads and writes therefore overlap in every layout, even while the cluster grows. Two quorums overlap in a
-// layout of any size. With numbers r + w > n, either one of the two requires all replicas, or r + w also
-// exceeds the number of replicas.
+// Reads and writes with r + w > n therefore share a replica even in a layout with fewer than n replicas:
+// either one of the two requests needs all replicas, or r + w also exceeds their number. Two majorities
+// overlap in a layout of any size.
 //
-// Invariant: a node counts at most once in a group, and a fallback node counts for at most one replica.
+// Invariant: a node counts at most once in a replica set, and a fallback node counts for at most one replica.
 type Tally struct {
 	need       Count
 	minReplies int           // the fewest replies with which the quorum can be reached
@@ -24,7 +24,7 @@ type Tally struct {
 	// the replica sets that must each reach the quorum: the sets in owners, possibly split by zone
 	groups     [][]kv.NodeID
 	labels     []string // the name of each replica set for error messages, if the sets are zones
-	groupNeeds []int    // if not nil, the replies that each replica set needs; overrides the field need
+	groupNeeds []int    // if not nil, how many replies each replica set needs; overrides the field need
 	Votes      []Vote   // the replies so far; there are few, so a linear search beats a map
 	voteBuffer [4]Vote  // initial storage for Votes, which usually avoids an allocation
 }
@@ -32,7 +32,7 @@ type Tally struct {
 // Vote is the result of the call to one replica.
 type Vote struct {
 	Owner    kv.NodeID
-	Fallback kv.NodeID // the node that replied in place of Owner; zero if Owner did
+	Fallback kv.NodeID // the node that replied in place of the replica Owner; zero if Owner itself replied
 	Yes      bool
 	Reason   error
 }

@@ -289,7 +289,7 @@ func formatRow(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 }
 
 func formatProgress(tally *Tally) string {
-	missing := 0 // the most replies that any replica set still needs
+	missing := 0 // the largest number of replies that any replica set still needs
 	for i, g := range tally.groups {
 		yes, _ := tally.CountIn(g)
 		missing = max(missing, tally.NeededIn(i)-yes)

@@ -24,10 +24,9 @@ func (p Plan) checkZone(what string, c Count) error {
 
 // NewTally returns a Tally that counts the replies of the key's replicas toward c, taking zones into account.
 //
-// A majority in each zone is also a majority of all replicas, and so overlaps with every other quorum. A
-// majority in one zone overlaps only with counts that include a majority there. If a ring layout has no
-// replica in that zone, no write with that local quorum went to the layout, and a majority of all its
-// replicas is required instead.
+// An each_quorum is also a majority of all replicas, and so overlaps with every other quorum. A local_quorum
+// overlaps only with counts that include a majority in its zone. If a ring layout has no replica in that
+// zone, a local_quorum requires a majority of all the layout's replicas instead.
 func (p Plan) NewTally(c Count) *Tally {
 	t := p.NewZonelessTally(c)
 	if !c.ByZone() {

@@ -32,9 +32,9 @@ type Source interface {
 	Confirm(ctx context.Context, readSet coordinator.ReadSet) error
 }
 
-// WriteBuffer is the private view that a procedure (an atomic command or script) has of one key: the stored
-// records with the procedure's uncommitted writes applied. Its clock stops at the first access, so nothing
-// expires while the procedure runs. It is not safe for concurrent use.
+// WriteBuffer is the private view that an atomic command or script has of one key: the stored records with
+// its own uncommitted writes applied. The buffer reads the clock only once, at the first access, so nothing
+// expires while the command runs. It is not safe for concurrent use.
 type WriteBuffer struct {
 	source Source
 	key    kv.Key
@@ -55,9 +55,9 @@ type WriteBuffer struct {
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
 	usedOpenState bool // the running command or script has used the result of Source.Open
-	reads         int  // the number of reads from the source after Source.Open
+	reads         int  // the number of reads from the source, not counting Source.Open
 	dependencies  []dependency
-	prefix        changedPrefix // lets score queries skip leading members that were already changed
+	prefix        changedPrefix // lets score queries skip the leading sorted set members that have buffered writes
 }
 
 // item is the buffered state of the key's value, or of one member or field of its collections. Its records
@@ -109,8 +109,8 @@ type collection struct {
 	tracked  bool             // the commit will check that the collection is still empty, or still non-empty
 	known    map[string]*item // the items that were read or changed, by name
 	complete bool             // the map known contains every stored item of the collection
-	// tails maps the shortened form in which a long item name is stored to the part that was cut off. It
-	// covers the items that were listed or written. An item that is read by its full name needs no entry.
+	// tails maps each long item name, in its truncated stored form, to the part that was cut off. It covers
+	// the items that were listed or written. An item that is read by its full name needs no entry.
 	tails map[string]string
 
 	// These are running counts of the items in the map known, so that a command in a long transaction need
@@ -146,10 +146,10 @@ func (i *item) adjustCounts(by int) {
 }
 
 const (
-	// maxCleared is an upper bound on the number of items that one commit can remove, since each takes at
-	// least 64 bytes.
+	// maxCleared is an upper bound on the number of items that one commit can remove, since each removal
+	// takes at least 64 bytes of the commit's size limit.
 	maxCleared = coordinator.MaxStepBytes / 64
-	// maxClearedBytes limits the total size of the names and values that are read to remove all items of a
+	// maxClearedBytes limits how many bytes of names and values may be read in order to remove all items of a
 	// key.
 	maxClearedBytes = 256 << 20
 )
@@ -395,8 +395,8 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 		buf.expiryChanged) {
 		add(&buf.own, buf.expiryOp)
 	}
-	// Set-if-absent is safe only as the sole operation: on a conflict, only it would be withdrawn and the
-	// other writes would stay.
+	// Keep the set-if-absent flag only on a lone operation. With several, a conflict would undo only the
+	// flagged one and leave the other writes in place.
 	if len(ops) > 1 {
 		for i := range ops {
 			ops[i].Exclusive = false

@@ -27,7 +27,7 @@ type fakeSource struct {
 	home            bool
 	commits         int
 	itemReads       int
-	readsLeft       int    // the number of reads left until concurrentWrite is called
+	readsLeft       int    // the number of reads that may still happen before concurrentWrite is called
 	concurrentWrite func() // simulates a write by another client
 }
 
@@ -505,8 +505,8 @@ func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator
 	return found, more, err
 }
 
-// A script that pops sorted set members one by one must not read the popped members from the store again.
-// After a rollback, it must see them again.
+// A script that pops sorted set members one by one must not read already popped members from the store. After
+// a rollback, the popped members must be visible again.
 func TestPopsReadFewMembers(t *testing.T) {
 	const members = 100
 	c := &memberCounter{fakeSource: newFakeSource()}

@@ -18,8 +18,8 @@ type Group struct {
 	order   []*WriteBuffer // the buffers in the order of their first use
 }
 
-// NewGroup returns a Group without buffered writes. t must be the transaction on the key that represents the
-// whole key group.
+// NewGroup returns a Group without buffered writes. t must be a transaction on the special key that stands
+// for the whole key group.
 func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv.Key]*WriteBuffer{}} }
 
 // bufferFor returns the write buffer of a key, and creates it on first use. It fails if the key is not among
@@ -43,7 +43,8 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 
 // Commit stores the buffered writes of all keys atomically.
 func (g *Group) Commit(ctx context.Context) error {
-	// Only the transaction's own key was used, as is usual in a bucket with [kv.GroupSlot].
+	// The command accessed no key other than the one on which the transaction was opened, as is usual in a
+	// bucket with [kv.GroupSlot].
 	if len(g.order) == 1 && g.order[0].key == g.txn.Key {
 		return g.order[0].Commit(ctx)
 	}

@@ -64,8 +64,8 @@ func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// mergeChanges applies the buffered writes to the stored members in w. It inserts the changed members that
-// sort into w, and adjusts w.skipped for those that sort before it.
+// mergeChanges applies the buffered writes to w, a window of stored members. It inserts the changed members
+// that sort into w, and adjusts w.skipped for those that sort before it.
 func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	for _, m := range changed {
 		if w.midRange && m.existed && q.Holds(m.oldPlace) && q.Order(m.oldPlace, w.first) < 0 {
@@ -134,17 +134,17 @@ type window struct {
 	pastEnd     bool // the requested offset lies beyond the end of the score range
 }
 
-// changedPrefix records that all members from one end of a score range up to the member in the field last
-// have buffered writes. With it, a script that pops members one by one need not read the popped members
-// again.
+// changedPrefix is a run of sorted set members that all have buffered writes. It extends from one end of a
+// score range to the member in the field last. With it, a script that pops members one by one need not read
+// the popped members again.
 type changedPrefix struct {
 	start   float64 // the bound of the score range at which the prefix begins
 	reverse bool
 	last    *kv.Place // the last member of the prefix; nil if the prefix is empty
 }
 
-// prefixOf returns the record of which leading members in q's score range have buffered writes. It resets
-// that record if the previous query had a different range.
+// prefixOf returns the run of leading members in q's score range that are known to have buffered writes. The
+// run is reset to empty if the previous query had a different range.
 func (buf *WriteBuffer) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {

@@ -43,7 +43,8 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		done.Ops = append(done.Ops, one)
 		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
 	}
-	// Add the value to the undo log only if needed, because Savepoint treats any entry as a change.
+	// Without a default TTL the key's own record does not change here. Keep it out of the undo log then,
+	// because Savepoint treats any entry as a change.
 	if buf.author.TTL != 0 {
 		buf.saveForUndo(&buf.own)
 		buf.own.current = buf.author.Limit(buf.own.current, m.Ops)
@@ -126,7 +127,8 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		// A value that is written and removed in one commit must leave a tombstone, or WATCH would miss both.
+		// A value that is written and removed in one commit must leave a tombstone, or Redis WATCH would
+		// notice neither change.
 		exclusive, force := op.Exclusive && merged.Verb == 0, buf.author.Home && (done.Was || merged.Force)
 		*merged = *op
 		merged.Exclusive, merged.Force = exclusive, force && op.Verb == kv.VerbRemove && !it.existed()
@@ -135,8 +137,8 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 		}
 	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
 		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
-	// An increment after a set or a remove is merged into one set operation, which also overwrites concurrent
-	// increments.
+	// An increment that follows a set or a remove becomes a single set of the resulting number. That set also
+	// overwrites other clients' concurrent increments.
 	default:
 		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}

@@ -68,7 +68,7 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 }
 
 // After each backup, the index must match the cluster exactly. An unchanged record may be written again only
-// if the pack file that held it was due to be rewritten.
+// if its pack file was mostly outdated or was merged with other small ones.
 func TestIndexFollowsCluster(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		space := backup.Space(1 << rapid.IntRange(0, 4).Draw(t, "space"))
@@ -169,8 +169,8 @@ func TestMapRange(t *testing.T) {
 	}
 }
 
-// A backup records the cluster's round of tombstone garbage collection. That number must not be used when
-// restoring into another cluster.
+// A backup records how many rounds of tombstone garbage collection the cluster has run. That number must not
+// be used when restoring into another cluster.
 func TestReapNumber(t *testing.T) {
 	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
 	if m.ReapNumber("a", 1) != 7 || m.ReapNumber("b", 1) != 0 || m.ReapNumber("a", 9) != 0 {

@@ -27,7 +27,7 @@ type Index struct {
 // Pack describes a file of records.
 type Pack struct {
 	Name    string `json:"name"`
-	Records int    `json:"records"` // number of records in the file, including those that later backups replaced
+	Records int    `json:"records"` // number of records in the file, including those that later backups have superseded
 	Bytes   uint64 `json:"bytes"`
 }
 
@@ -229,7 +229,7 @@ func (x Index) entriesPerPack() []int {
 // Thresholds for merging packs, the files that hold records. Many small packs make a restore slow.
 const (
 	manyPacks     = 16 // if an index has more pack files than this, the smallest are merged
-	packsPerMerge = 2  // number of small pack files that one backup merges
+	packsPerMerge = 2  // number of small pack files that are merged during each backup
 )
 
 // WithoutStalePacks returns x without the entries of the pack files that should be rewritten, so that the

@@ -13,9 +13,10 @@ const (
 	maxManifestElements = 1 << 20
 	maxPartitions       = 1 << 16
 
-	// An index has no fixed size limit, because a partition may hold any number of records. However, each
-	// entry has a 64-bit digest and each pack file a 256-bit name, which do not compress. So the compressed
-	// size of an index bounds both its number of entries and the length of its list of packs.
+	// An index file has no fixed size limit, because a partition may hold any number of records. However, the
+	// 64-bit digest of each entry and the 256-bit name of each pack file do not compress. These constants use
+	// that to limit the number of entries and the length of the pack list, relative to the index's compressed
+	// size.
 	minBytesPerEntry  = 4
 	packListExpansion = 16
 	// maxEntryLine limits the length of one line of an index. It allows for a key and an item name of maximum
@@ -30,8 +31,8 @@ const (
 	maxValues         = 256 << 20
 )
 
-// checkElements refuses a JSON text with more than limit array elements and object members. An
-// element of two bytes can take hundreds once it is decoded, so the length alone is a poor bound.
+// checkElements refuses a JSON text with more than limit array elements and object members. An element of two
+// bytes can take hundreds of bytes once it is decoded, so the text's length alone is a poor bound on memory.
 func checkElements(text []byte, limit int) error {
 	if len(text) <= limit {
 		return nil

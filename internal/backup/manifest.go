@@ -39,7 +39,7 @@ type Manifest struct {
 	// Keys and Records count the keys and their records. Each item of a collection is a record of its own.
 	Keys    uint64 `json:"keys"`
 	Records uint64 `json:"records"`
-	Bytes   uint64 `json:"bytes"` // total size of the files that the backup needs, including those of earlier backups
+	Bytes   uint64 `json:"bytes"` // total size of the backup's files, including those shared with earlier backups
 	New     uint64 `json:"new"`   // size of the files that this backup wrote itself; included in Bytes
 	// Unreachable maps each replica that could not be reached to the number of partitions affected.
 	Unreachable map[string]int `json:"away,omitempty"`
@@ -47,7 +47,8 @@ type Manifest struct {
 
 // Part summarizes one partition in a manifest.
 type Part struct {
-	Reap    uint64      `json:"reap,omitempty"` // round of tombstone garbage collection just before the partition was read
+	// number of the cluster's tombstone garbage collection round just before the partition was read
+	Reap    uint64      `json:"reap,omitempty"`
 	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records
 	Records uint64      `json:"records,omitempty"`
 	Items   uint64      `json:"items,omitempty"` // number of collection items: records minus keys
@@ -107,9 +108,10 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 // Space returns the number of partitions of the cluster that was backed up.
 func (m *Manifest) Space() Space { return Space(len(m.Parts)) }
 
-// ReapNumber returns the round of tombstone garbage collection at which a partition was backed up. A
-// restoring cluster compares it with its current round. For any cluster other than the one that was backed
-// up, ReapNumber returns 0, the initial round.
+// ReapNumber returns the number of the tombstone garbage collection round during which a partition was backed
+// up. A restoring cluster compares it with its current round, to tell whether tombstones may have been
+// collected since. For any cluster other than the one that was backed up, ReapNumber returns 0, the initial
+// round.
 func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	if m.Cluster != cluster || partition < 0 || partition >= len(m.Parts) {
 		return 0

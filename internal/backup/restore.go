@@ -166,8 +166,8 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 			i, applied = len(applied), append(applied, Record{Key: target, Partition: log.Partition})
 		}
 		switch stored := applied[i]; {
-		// A replica that later took over the key wrote without seeing these pending writes, so none of them
-		// was committed.
+		// A replica that took over ordering the key's writes later did not see these pending writes, so none
+		// of them was committed.
 		case stored.Record.HomeNumber() > log.Record.HomeNumber():
 			return records, nil
 		case exists && kv.CompareVersions(stored.Record, pending) >= 0:

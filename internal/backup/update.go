@@ -11,7 +11,7 @@ import (
 // replicas.
 type Summary struct {
 	Partition   int
-	Reap        uint64 // round of tombstone garbage collection before the replicas were merged
+	Reap        uint64 // number of the cluster's tombstone garbage collection round before the replicas were merged
 	Tree        merkle.Tree
 	Unreachable []string // replicas that could not be reached
 	// Preceding names the replicas that come before this one in the partition's preference list. Writes that
@@ -20,7 +20,7 @@ type Summary struct {
 	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
 	// Unsettled means that the snapshot may hold only part of an atomic change. Either NoQuorum is set, or
-	// the replica kept receiving writes that another node was ordering.
+	// new writes that another node had ordered kept arriving at the replica.
 	Unsettled bool
 	// NoQuorum means that too few replicas were merged, so acknowledged writes to a linearizable bucket may
 	// be missing.
@@ -70,7 +70,8 @@ func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 }
 
 // AddRecord adds a record from one of the Merkle leaves in Wants to the index, and reports whether the caller
-// must write it. If so, it must be in the next pack file passed to [Update.AddPack].
+// must write the record to the backup. If so, the record must go into the next pack file passed to
+// [Update.AddPack].
 func (u *Update) AddRecord(r Record) (write bool) {
 	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
 		u.index.Entries = append(u.index.Entries, e)

@@ -40,8 +40,8 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// A bucket property that a later release added must survive decoding and merging. It is dropped only when
-// this release changes the bucket.
+// A bucket property that a later release added must survive decoding and merging. It is dropped only when a
+// node of this release changes the bucket's properties.
 func TestUnknownFieldsArePreserved(t *testing.T) {
 	e, _ := exampleTable().Get("carts")
 	e.unknownFields = "new"

@@ -95,7 +95,8 @@ func (s Stamp) Compare(o Stamp) int {
 type Entry struct {
 	Properties // zero if the bucket is deleted
 
-	// Generation counts how often the bucket has been created.
+	// Generation is the number of times that the bucket has been created, which can happen again after a
+	// delete.
 	Generation uint64
 
 	First    Stamp  // when and by which node the bucket was last created
@@ -106,12 +107,14 @@ type Entry struct {
 	Deleted bool  // the most recent change was a delete
 
 	// HasHomes is set if the bucket is linearizable: one replica, the key's home, orders the writes of each
-	// key. The flag survives even a delete of the bucket, because its records refer to their homes.
+	// key. The flag stays set even if the bucket is deleted, because that leaves the bucket's records in
+	// place and they refer to their homes.
 	HasHomes bool
 
-	// Uses lists the replication factors with which the bucket's values may have been written by default, in
-	// ascending order. Factors holds the same factors as a set. MigratedAt is the time of the last change for
-	// which all nodes have migrated their values to the new factor. Uses that ended by then are omitted.
+	// Uses lists, in ascending order, the replication factors that have been the bucket's default n and that
+	// some values may still have. Factors holds the same factors as a set. MigratedAt is the time of the last
+	// bucket change for which all nodes have migrated their values to the new factor. Factors that were last
+	// used by then are omitted.
 	Uses       []Use
 	MigratedAt kv.HLC
 	Factors    Factors

@@ -102,7 +102,7 @@ type Change struct {
 	KeepPolicy bool // ignore Policy if the bucket already exists
 	Home       bool // make the bucket linearizable, permanently
 	DefaultN   int  // the cluster's default replication factor
-	// Unless names another bucket. If that bucket exists, the change has no effect.
+	// Unless is the name of another bucket, or empty. If that bucket exists, the change has no effect.
 	Unless string
 }
 
@@ -169,9 +169,9 @@ func (t Table) Migrating() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
 }
 
-// MarkMigrated records that a node (the argument by) has moved its values of a bucket to the replication
-// factor of the given entry (the argument as). Once all members have done so, the older factors are
-// forgotten.
+// MarkMigrated records that the node by has finished migrating its values of a bucket. The argument as is the
+// bucket's entry when the migration started, and holds the target replication factor. Once all members have
+// finished, the older factors are forgotten.
 func (t Table) MarkMigrated(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
 	e, known := t.Get(name)
 	if !known || !e.sameUses(as) {

@@ -115,8 +115,8 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	}
 }
 
-// A later change from a node that missed a bucket's delete must win over the delete, but must lose if the
-// bucket was created again.
+// If one node deletes a bucket and another node changes it later without having seen the delete, the change
+// must win. It must lose if the bucket was created again after the delete.
 func TestDeleteConcurrentWithChange(t *testing.T) {
 	a, b := newNodePair(t)
 	a.put(createWith(LWW))

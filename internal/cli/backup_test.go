@@ -140,7 +140,7 @@ func (c *backupCluster) awaitCollection(path string) {
 	}
 }
 
-// plainKeys is a number of keys that is too large for one restore request.
+// plainKeys is the number of keys to write so that restoring them takes several requests.
 const plainKeys = 3*backupcmd.UndeletesPerRequest + 20
 
 // fill writes data of every type, and returns the keys that it wrote over HTTP.
@@ -178,7 +178,8 @@ func (c *backupCluster) fill() (keys []string) {
 	return keys
 }
 
-// fillPastLimits writes more keys than fit into a request, and collections that take several requests.
+// fillPastLimits writes more keys than fit into one restore request, and collections that take several
+// requests to restore.
 func (c *backupCluster) fillPastLimits() {
 	ctx, pipe := c.t.Context(), c.redis[0].Pipeline()
 	for i := range plainKeys {
@@ -268,8 +269,8 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			keys := c.fill()
 			c.run("backup", "create", c.repository)
 			collected, least := repairs.ReapEvery != 0, len(keys)
-			// Test large restores only without tombstone garbage collection. Batching is the same with it,
-			// but collecting this many tombstones is slow.
+			// Test large restores only in the case without tombstone garbage collection. Batching is the same
+			// in both cases, and collecting this many tombstones is slow.
 			if !collected && trials.All() {
 				c.fillPastLimits()
 				least = plainKeys + backup.BatchRecords
@@ -418,7 +419,7 @@ func TestBackupReadsSnapshot(t *testing.T) {
 }
 
 // A restore must not overwrite newer data, even if the restored records have much higher epochs, as in a
-// backup of another cluster. An epoch counts the changes of the replica that orders a key's writes.
+// backup of another cluster. A key's epoch rises whenever a different replica takes over ordering its writes.
 func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "old")

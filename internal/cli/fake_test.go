@@ -45,12 +45,13 @@ type fakeCluster struct {
 	keys  *clienttest.Cluster
 
 	mu          sync.Mutex
-	written     map[string]kv.Key                     // keys written, by their raw request path after /kv
-	requests    map[string]int                        // number of requests, by HTTP method
-	queries     map[string]string                     // the last query string, by HTTP method
-	dumps       map[string]string                     // the response of /replica, by node name
-	quarantined map[string][]string                   // the JSON records of /quarantine, by node name
-	outcomes    map[string][]quarantine.SiblingResult // the outcome of restoring each quarantined sibling, by record name
+	written     map[string]kv.Key   // keys written, by their raw request path after /kv
+	requests    map[string]int      // number of requests, by HTTP method
+	queries     map[string]string   // the last query string, by HTTP method
+	dumps       map[string]string   // the response of /replica, by node name
+	quarantined map[string][]string // the JSON records of /quarantine, by node name
+	// by record name, the outcome that a restore reports for each quarantined sibling
+	outcomes map[string][]quarantine.SiblingResult
 	// fault, if set, is called for every request. A nonzero result is sent as the response status, and the
 	// request is not served.
 	fault func(node string, r *http.Request) int
@@ -421,8 +422,8 @@ func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string)
 	})
 }
 
-// serveResolve restores or discards a quarantined record. A restored record stays in quarantine if none of
-// its values is live afterwards.
+// serveResolve restores or discards a quarantined record. The record stays in quarantine if the restore
+// neither wrote any of its values nor found one already present.
 func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query string) {
 	what, key := path.Split(strings.TrimPrefix(target, "/"))
 	what = strings.TrimSuffix(what, "/b/")

@@ -237,7 +237,7 @@ func changeSet(add, remove string) step {
 func letters(s string) []string {
 	all := make([]string, 0, len(s))
 	for _, c := range []byte(s) {
-		all = append(all, string(rune(c))+"\xff"[:c&1]) // every other letter gets a suffix that is not valid UTF-8
+		all = append(all, string(rune(c))+"\xff"[:c&1]) // every second letter gets a suffix that is not valid UTF-8
 	}
 	return all
 }

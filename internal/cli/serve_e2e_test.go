@@ -52,7 +52,7 @@ func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *sysc
 	s.Env = append(os.Environ(), roleVar+"=real", base.SecretVariable+"="+testSecret)
 	s.Stdin, s.Stderr, s.SysProcAttr = out, out, attributes
 	hangups := make(chan os.Signal, 1)
-	signal.Notify(hangups, syscall.SIGHUP) // otherwise the node inherits an ignored SIGHUP if the tests run under nohup
+	signal.Notify(hangups, syscall.SIGHUP) // catch SIGHUP, or the node would inherit it as ignored under nohup
 	defer signal.Stop(hangups)
 	if err := errors.Join(s.Start(), out.Close()); err != nil {
 		t.Fatal(err)
@@ -108,7 +108,8 @@ func TestServeSurvivesSignals(t *testing.T) {
 	s.awaitCleanExit()
 }
 
-// A load balancer needs time to notice that a node stops, so the node serves during the shutdown delay.
+// A node keeps serving requests during the shutdown delay, because a load balancer needs time to notice that
+// it is stopping.
 func TestServeDelaysShutdown(t *testing.T) {
 	in, out, err := os.Pipe()
 	if err != nil {

@@ -374,8 +374,8 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	}
 }
 
-// A node started without settings bootstraps its own cluster. A later start must use the same name, directory
-// and secret, even if only some of them are given.
+// A node started without settings bootstraps its own cluster. A later start must reuse the same name,
+// directory and secret, even if the command line gives only some of them.
 func TestServeAlone(t *testing.T) {
 	t.Chdir(t.TempDir())
 	dir, err := filepath.Abs("starling-data")

@@ -28,7 +28,7 @@ type Plan struct {
 
 // Node holds the name, zone and addresses of one node in a [Plan].
 type Node struct {
-	Number int // the node's number in the cluster, starting at 1
+	Number int // the node's number: 1 for n1, 2 for n2, and so on
 	Name   string
 	Zone   string
 	Listen string // client address; all addresses have the form host:port

@@ -213,7 +213,7 @@ func (s *supervisor) shutdown() error {
 		c.restartOnExit = false
 		s.stopChild(c)
 	}
-	timeout := time.NewTimer(2 * s.StopTimeout) // allow twice the time after which stopChild kills a process
+	timeout := time.NewTimer(2 * s.StopTimeout) // leave time for stopChild, which kills a process after StopTimeout
 	defer timeout.Stop()
 	for s.countRunning() > 0 {
 		select {
@@ -280,7 +280,7 @@ const (
 type child struct {
 	node   Node
 	state  state
-	starts int // number of processes started for this node; identifies late events from earlier ones
+	starts int // number of processes started for this node so far; used to recognize late events from earlier processes
 
 	process   *Process
 	stopProbe context.CancelFunc // cancels the readiness probe

@@ -157,7 +157,7 @@ func TestExitDuringRestart(t *testing.T) {
 	if _, err := r.send(OpKill, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	behaviors["n1"] = "exit-at-start" // safe without a lock: Run reads the map only after the request below
+	behaviors["n1"] = "exit-at-start" // safe without a lock: Run next reads the map when it handles the request below
 	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
 		t.Errorf("restart: %v", err)
 	}

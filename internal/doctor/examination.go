@@ -21,8 +21,8 @@ type State struct {
 }
 
 const (
-	// LowSpaceFactor sets the threshold for warning about low disk space, as a multiple of the free space
-	// below which a node refuses writes.
+	// LowSpaceFactor sets the threshold for warning about low disk space. The doctor warns below this
+	// multiple of the minimum free space that a node needs to accept writes.
 	LowSpaceFactor = 3
 	// slowSync is the fsync latency above which a disk is reported as slow. Every write waits for an fsync.
 	slowSync = 100 * time.Millisecond
@@ -230,7 +230,7 @@ func ListNonLinearizable(s State) (lines []string) {
 	against := make(map[string]string)
 	for _, report := range s.Repairs {
 		for name, why := range report.WithoutHomes {
-			against[name] = max(against[name], why) // settings may differ between nodes, so prefer a non-empty reason
+			against[name] = max(against[name], why) // nodes may be configured differently, so prefer a non-empty reason
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {

@@ -13,8 +13,9 @@ import (
 type complaint struct {
 	by      []string // names of the reporting nodes
 	address string   // address at which they try to reach the node
-	// The field listening is set if the node did not refuse the connection. The field connectsOut is set if
-	// it has connected to one of the reporting nodes. Both suggest that the node is running.
+	// The field listening is set if a connection to the node failed for a reason other than being refused.
+	// The field connectsOut is set if the node has connected to one of the reporting nodes. Both suggest that
+	// the node is running.
 	listening, connectsOut bool
 }
 
@@ -24,7 +25,7 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 		if report.Machine == nil {
 			continue
 		}
-		// Ignore nodes of release 0.3, recognizable by their missing uptime, because they keep trying to
+		// Ignore reports from nodes of release 0.3, which have no uptime, because such nodes keep trying to
 		// reach a member that was replaced.
 		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.Description, name+" is replaced") {
 			continue

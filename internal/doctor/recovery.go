@@ -76,8 +76,8 @@ func (e *examination) reportRetiring(n schema.Node) {
 }
 
 // checkReplacement reports a node replacement in progress that no other finding covers. The newest ring
-// layout lists the new node from the start, but quorums still include the old node until its partitions are
-// copied.
+// layout lists the new node as soon as the replacement begins, but quorums still include the old node until
+// its partitions are copied.
 func (e *examination) checkReplacement() {
 	reported := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == CatchingUp })
 	if e.Change != nil && strings.Contains(e.Change.Description, " replaced by ") && !reported {

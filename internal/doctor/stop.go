@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// CheckStop decides whether a node may be stopped now without losing a quorum or the only up-to-date copies
-// of some keys. An empty name asks whether any one member may be stopped.
+// CheckStop decides whether the named node may be stopped now without losing a quorum or the only up-to-date
+// copies of some keys. An empty name asks whether it is safe to stop one member, no matter which.
 //
 // A request may choose any n, so every node in the preference list of one of the node's partitions counts as
 // a replica. A replica that has not reported its state counts as down. CheckStop uses only fields that nodes
@@ -26,7 +26,7 @@ func CheckStop(s State, name string) schema.StopVerdict {
 type stopCheck struct {
 	State
 
-	target   string          // node to stop; empty means any one member
+	target   string          // node to stop; empty means one member, no matter which
 	replicas map[string]bool // the other nodes that replicate partitions of the node to stop
 	reasons  []schema.StopReason
 }
@@ -76,8 +76,7 @@ func (c *stopCheck) findReplicas() (holdsData bool) {
 	return holdsData
 }
 
-// checkQuorum adds a reason not to stop the node if keys have so few replicas that a majority needs all of
-// them.
+// checkQuorum adds a reason not to stop the node if n is so small that a majority needs all replicas.
 func (c *stopCheck) checkQuorum() {
 	if n := c.Layout.Copies.Wanted; 2*(n-1) <= n {
 		c.addf(schema.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
@@ -95,7 +94,7 @@ func (c *stopCheck) checkReplica(n schema.Node) {
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down", n.Name)
 	case !reported:
 		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Unresponsive[n.Name])
-	case standing.Partitions == 0: // Gossip has not noticed yet that the member was replaced by an empty node.
+	case standing.Partitions == 0: // An empty node responds at the member's address, and gossip has not noticed yet.
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
 	case len(n.Problems) > 0:
 		c.addf(schema.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
@@ -123,9 +122,9 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	return by
 }
 
-// checkHints adds a reason not to stop the node if the hints pending on the node holder show that another
-// replica is behind. It also adds one if holder is itself the node to stop, because it may have the only copy
-// of those writes.
+// checkHints examines the pending hints on the node named holder. It adds a reason not to stop if they show
+// that another replica of the stopping node's data is behind. If holder is itself the node to stop, any
+// pending hint is a reason, because it may have the only copy of those writes.
 func (c *stopCheck) checkHints(holder string) {
 	for _, h := range c.Repairs[holder].Hints {
 		explained := slices.ContainsFunc(c.reasons, func(r schema.StopReason) bool { return r.Node == h.Node })

@@ -87,8 +87,8 @@ type Session struct {
 
 	hash   Hash
 	hashed bool
-	// token caches the table entry of the presented token. It is valid while the table's digest equals the
-	// field digest.
+	// token caches the table entry of the presented token. The cache is valid as long as the token table's
+	// digest equals the field digest below.
 	token   Token
 	found   bool
 	digest  uint64
@@ -143,7 +143,7 @@ func (v *Session) CanRead(bucket string) bool {
 }
 
 // RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
-// creation of tokens, because they stay valid after authentication is turned on.
+// creation of tokens, because a token created then would stay valid after authentication is turned on.
 func (v *Session) RequireToken(needs Role, bucket string) error {
 	admin, err := v.identify()
 	if admin || err != nil {

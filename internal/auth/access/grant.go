@@ -58,8 +58,9 @@ const (
 // Grant describes what a token allows, and for how long.
 type Grant struct {
 	Role Role
-	// Buckets lists the buckets that the token may access, by name or by a prefix that ends in *. A plain name
-	// also covers that name with a key grouping suffix, such as ~slot. An empty list means all buckets.
+	// Buckets lists the buckets that the token may access, by name or by a prefix that ends in *. A name such
+	// as carts also covers its variants with a key grouping suffix, such as carts~slot. An empty list means
+	// all buckets.
 	Buckets []string
 	// Until is when the grant expires. The zero time means never.
 	Until time.Time

@@ -26,8 +26,9 @@ const (
 	// MaxBytes is the encoded size at which a token table accepts no new token. It is a quarter of the size
 	// limit for messages between nodes.
 	MaxBytes = 8 << 20
-	// maxLifeWhenHalfFull limits the lifetime of new tokens once the table is half full, so that revoked
-	// tokens cannot fill it permanently.
+	// maxLifeWhenHalfFull limits the lifetime of new tokens once the table is half full. A revoked token
+	// stays in the table until it expires, so tokens without an expiry could otherwise fill the table
+	// permanently.
 	maxLifeWhenHalfFull = 366 * 24 * time.Hour
 	// expiredRetention is how long an expired token stays in the table. This tolerates clock skew, and lets a
 	// node tell a client when its token expired.
@@ -55,8 +56,8 @@ type Mode struct {
 	By           kv.NodeID
 }
 
-// defaultModeTime is the timestamp of a mode that comes from a node's configuration. Every explicit command
-// is later, and so overrides it.
+// defaultModeTime is the timestamp of an authentication setting that comes from a node's configuration. Every
+// command that turns authentication on or off has a later timestamp, and so overrides it.
 const defaultModeTime kv.HLC = 1
 
 // IsDefault reports whether the mode comes from a node's configuration and no command has changed it since.
@@ -192,7 +193,8 @@ func (t Table) Set(closed bool, by kv.NodeID, now time.Time) Table {
 	return newTable(Mode{AuthRequired: closed, At: t.mode.At.Next(now), By: by}, t.tokens)
 }
 
-// SetByDefault returns the table with authentication turned on, unless it has already been turned on or off.
+// SetByDefault returns the table with authentication turned on, unless the table already has a setting,
+// whether on or off.
 func (t Table) SetByDefault() Table {
 	if t.mode != (Mode{}) {
 		return t

@@ -40,7 +40,7 @@ func sanitizeAction(action string) string {
 type Log struct {
 	log      *zap.Logger
 	refusals *rate.Limiter
-	dropped  atomic.Uint64 // number of refusals dropped since the last logged one
+	dropped  atomic.Uint64 // number of refusals that were not logged since the last one that was
 
 	mu    sync.Mutex
 	last  string // client, action and result of the last logged action
@@ -79,8 +79,8 @@ func (l *Log) isRepeat(line string) bool {
 	return false
 }
 
-// Refused logs a refused request. Refusals above the rate limit are dropped, and the next line reports their
-// number.
+// Refused logs a refused request. Refusals above the rate limit are not logged, and the next logged refusal
+// reports their number.
 func (l *Log) Refused(client string, from net.Addr, action string, reason error) {
 	if !l.refusals.Allow() {
 		l.dropped.Add(1)

@@ -64,7 +64,8 @@ func TestWhenTokenIsSent(t *testing.T) {
 	}
 }
 
-// A request whose body cannot be replayed carries the token on the first attempt.
+// A request whose body cannot be sent twice must carry the token on the first attempt, without waiting for a
+// 401.
 func TestUnreplayableBody(t *testing.T) {
 	var token bearer.Token
 	token.Set("st_1")

@@ -37,7 +37,7 @@ func TestRotation(t *testing.T) {
 	}
 }
 
-// A new node starts with the secret that the other nodes have known longest.
+// A node that first starts during a secret rotation uses the secret that the other nodes have known longest.
 func TestNewcomerDuringRotation(t *testing.T) {
 	if got := (secret.Use{}).Order(secret.Set{ours, theirs}); !got.Equal(secret.Set{theirs, ours}) {
 		t.Errorf("%x", got)

@@ -64,8 +64,9 @@ func parseLines(lines []string) (Set, error) {
 	if len(each) == len(lines) {
 		return each, nil
 	}
-	// The base64 decoders skip newlines and the hex decoder does not, so hex that spans several lines is read
-	// as base64. Existing clusters depend on that.
+	// The base64 decoders skip newlines and the hex decoder does not, so a hex secret that is wrapped over
+	// several lines is decoded as base64. Existing clusters have derived their keys that way, so this must
+	// not change.
 	whole, err := decodeSecret(strings.Join(lines, "\n"))
 	if err == nil {
 		return Set{whole}, nil

@@ -20,8 +20,8 @@ type Source interface {
 	// Summarize makes one replica of each partition in [first, last] merge the data of the other replicas. It
 	// returns the Merkle tree and other details of each merged partition.
 	Summarize(ctx context.Context, first, last int) ([]backup.Summary, error)
-	// Snapshot is like Summarize, but also makes Read return the records as of that time, until release is
-	// called.
+	// Snapshot is like Summarize, but also freezes the partitions for Read: until release is called, Read
+	// returns the records as they were when Snapshot was called.
 	Snapshot(ctx context.Context, first, last int) (summaries []backup.Summary, release func(), err error)
 	// Read calls fn sequentially with every record in the Merkle leaves that wants lists. It stops at the
 	// first error from fn and returns it.
@@ -39,7 +39,7 @@ type CreateOptions struct {
 	backup.Manifest
 
 	Space backup.Space
-	// Full rewrites all records, for when files of the last backup may be damaged.
+	// Full writes all records anew instead of reusing the last backup's files, which may be damaged.
 	Full bool
 	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
@@ -48,7 +48,7 @@ type CreateOptions struct {
 const (
 	packBytes       = 8 << 20 // approximate size of a file of records before compression
 	spanConcurrency = 2
-	spanTries       = 10 // attempts to back up a range of partitions that keep moving between nodes
+	spanTries       = 10 // maximum attempts to back up a range of partitions, which may move between nodes meanwhile
 	// checkpointInterval is how often the progress of a backup is saved.
 	checkpointInterval = 5 * time.Second
 	// finalCheckpointTimeout limits the time for saving progress after a failure, which may be a failure of
@@ -126,7 +126,7 @@ func (b *creation) prepare(ctx context.Context) error {
 	// ones.
 	if resumes || len(b.Spans) == len(before) {
 		b.Spans = slices.Clone(before)
-		copy(b.Parts, b.base.Parts) // the reused indexes need their partition summaries too
+		copy(b.Parts, b.base.Parts) // copy the partition summaries too, because the earlier backup's indexes may be reused
 	}
 	return nil
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// After a cluster's data has shrunk, a backup divides the partitions into new ranges. If that backup is
-// interrupted, the next one must still be complete.
+// After a cluster's data has shrunk, a backup divides the partitions into new ranges, each with one index
+// file. If that backup is interrupted, the next one must still be complete.
 func TestInterruptedAfterNewSpans(t *testing.T) {
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
@@ -46,7 +46,8 @@ func TestInterruptedAfterNewSpans(t *testing.T) {
 	}
 }
 
-// Backups made within one minute must be listed in order, even when their numeric suffix reaches two digits.
+// Backups made within one minute differ only in the numeric suffix of their IDs. They must be listed in order
+// even when that suffix reaches two digits.
 func TestBackupIDOrder(t *testing.T) {
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")

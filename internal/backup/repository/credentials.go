@@ -80,7 +80,8 @@ func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (
 		case value.AccessKeyID != "" || value.SecretAccessKey != "":
 			err = &credentialError{errors.New("only one of the access key and its secret is set: set both")}
 		}
-		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil { // other errors mean that the file does not exist
+		// any other error means that the provider's file does not exist
+		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil {
 			failed = wrong
 		}
 	}

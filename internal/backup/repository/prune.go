@@ -30,8 +30,8 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 	remove := max(0, len(all)-keep)
 	needed, old := make(map[string]bool), make(map[string]bool)
 	for _, s := range all[:remove] {
-		// If a backup is unreadable, its record files stay for now. A later prune removes them as
-		// unreferenced files.
+		// If a backup that is being removed is unreadable, its record files cannot be identified and stay for
+		// now. A later prune removes them as unreferenced files.
 		if err := v.markFiles(ctx, s.Manifest, old); errors.Is(err, errUnavailable) {
 			return out, err
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// Files of other programs are not taken for backups, and are not removed.
+// Files that other programs left in the repository are not mistaken for backups, and are not removed.
 func TestForeignFiles(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}

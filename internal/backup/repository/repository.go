@@ -201,12 +201,12 @@ func compareIDs(a, b string) int {
 const idFormat = "2006-01-02T1504"
 
 // nextID returns the ID for a backup that began at the given time. The ID sorts after all existing IDs of
-// that minute, even if some in between were pruned.
+// that minute, and does not fill a gap that pruning has left among them.
 func nextID(all []File, began time.Time) string {
 	minute, last := began.UTC().Format(idFormat), 0
 	for _, f := range all {
 		if number, same := strings.CutPrefix(idOf(f.Name), minute); same {
-			n, _ := strconv.Atoi(strings.TrimPrefix(number, "-")) // the first backup of a minute has no number
+			n, _ := strconv.Atoi(strings.TrimPrefix(number, "-")) // the ID of the first backup in a minute has no numeric suffix
 			last = max(last, n, 1)
 		}
 	}

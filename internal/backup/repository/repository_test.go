@@ -127,7 +127,7 @@ func TestRestoreKeepsLaterChanges(t *testing.T) {
 	}
 }
 
-// A resumed backup must not write the partitions that were finished before the interruption again.
+// A resumed backup must skip the partitions that were finished before the interruption.
 func TestInterrupted(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}

@@ -19,8 +19,7 @@ type Target interface {
 	Source
 
 	// Restore sends records to their replicas, which merge them unless they may have been deleted since the
-	// backup. To decide that, a replica compares its round of tombstone garbage collection with the one in
-	// the backup.
+	// backup. To decide that, a replica checks whether tombstones may have been garbage-collected since then.
 	Restore(ctx context.Context, records []backup.Record) (RestoreResult, error)
 	// Undelete is like Restore, but also writes the records that were deleted since the backup.
 	Undelete(ctx context.Context, batches []backup.KeyBatch) (RestoreResult, error)
@@ -137,8 +136,8 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 		return nil, 0, err
 	}
 	if first, last := m.Into.MapRange(from, to, m.Space()); m.Hashes != backup.HashVersion || first < s.First || last > s.Last {
-		// The Merkle trees cannot be compared: the cluster's use another hash, or cover keys outside this
-		// range of partitions.
+		// The Merkle trees cannot be compared, because the cluster's trees use another hash version or cover
+		// keys outside this range of partitions.
 		summaries = nil
 	}
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
@@ -232,9 +231,9 @@ func (v *Repository) readWanted(
 	return lostRecordFailures(p, wanted, damage), nil
 }
 
-// recountExpired corrects out by counting collection items as expired instead of deleted if their key has
-// expired by now. The cluster cannot tell the difference, because the key's expiry is in another record of
-// the backup.
+// recountExpired corrects the result out: collection items that the cluster reported as deleted are counted
+// as expired if their key has expired. The cluster cannot tell the difference, because the key's expiry is in
+// another record of the backup.
 func (v *Repository) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *RestoreResult) error {
 	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
 	for _, key := range out.Deleted {
@@ -294,8 +293,8 @@ func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.R
 var errFound = errors.New("found")
 
 // Find returns the records of a key in a backup: first the key's own record, then its collection items.
-// Writes that the backup holds only as pending entries of a log record are applied to them. The result is
-// empty if the backup does not contain the key.
+// Committed writes that had not yet been copied from a log record to those records are applied to them. The
+// result is empty if the backup does not contain the key.
 func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })

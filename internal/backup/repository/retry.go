@@ -181,7 +181,8 @@ const (
 	// silenceTimeout is how long the object store may send nothing while a response is expected.
 	silenceTimeout = 40 * time.Second
 	// The kernel buffers up to about maxSendBuffer bytes, and the network is assumed to carry at least
-	// minBytesPerSecond. The deadline is extended by the time that buffered data may need.
+	// minBytesPerSecond. A connection's deadline is extended by the time that sending the buffered data may
+	// take.
 	maxSendBuffer     = 4 << 20
 	minBytesPerSecond = 128 << 10
 )

@@ -53,15 +53,16 @@ func (v *Repository) undeletePacks(
 	return u.out, err
 }
 
-// findPendingWrites reads the log records first, before the keys that they refer to. A log record commits an
-// atomic change to several keys, so an acknowledged write may be in the backup only as a pending entry there.
-// The function also restores the keys that exist only as such entries.
+// findPendingWrites reads the log records before any other records. A log record commits an atomic change to
+// several keys, whose own records are updated later, so it may hold the only copy of an acknowledged write.
+// The function also restores the keys that exist only in a log record.
 func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
 	u.logs = make(map[kv.Key]backup.Record)
 	for i, p := range x.Packs {
 		logs := maps.Clone(wanted[i])
 		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
-		// Ignore the lost records here: the caller reads the same records again and reports them.
+		// Ignore records that are missing from a damaged pack: the caller reads the pack again and reports
+		// them.
 		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
 			return err
 		}
@@ -104,7 +105,8 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 // addRecord buffers a record, and restores its key if this was the key's last record.
 func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
-	if !kv.Grouped(key.Bucket) { // an ungrouped key keeps its pending writes in its own record
+	// a key that belongs to no key group has no separate log record: its own record holds its pending writes
+	if !kv.Grouped(key.Bucket) {
 		_ = u.noteLog(r)
 	}
 	u.partial[key] = append(u.partial[key], r)
@@ -119,8 +121,8 @@ func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 
 var errIncompleteList = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
 
-// restoreRemaining restores the incomplete keys, whose other records were in damaged files, and sends all
-// queued batches.
+// restoreRemaining restores the keys of which some records were lost in damaged files, and sends all queued
+// batches.
 func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
 		var usable []backup.Record

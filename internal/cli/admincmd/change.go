@@ -178,8 +178,8 @@ func printPlan(p *base.Page, plan rebalance.Plan) {
 	}
 }
 
-// describeLoss explains which acknowledged writes can be lost when k nodes are removed: any write that at
-// most k replicas acknowledged.
+// describeLoss prints which acknowledged writes can be lost when the given nodes are removed. With k nodes,
+// that is any write that at most k replicas acknowledged.
 func describeLoss(p *base.Page, lost []string) {
 	names, k := english.WordSeries(lost, "and"), len(lost)
 	if k == 1 {

@@ -124,9 +124,8 @@ type removalConfirmation struct {
 // IsBool tells the parser that the flag needs no value.
 func (*removalConfirmation) IsBool() bool { return true }
 
-// Decode takes the word after --yes as the node names being confirmed, unless that word is a flag. Otherwise
-// "remove n5 --yes n6" would treat n6 as a second node to remove, and a mistyped confirmation would remove
-// both.
+// Decode consumes the word after --yes as the node names being confirmed, unless that word is a flag. If it
+// did not, the mistyped confirmation in "remove n5 --yes n6" would be parsed as a second node to remove.
 func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error {
 	c.given = true
 	if !ctx.Scan.Peek().IsValue() {

@@ -72,7 +72,7 @@ func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 // page knows, because every local user and every web page in a local browser can reach the port.
 type consoleHandler struct {
 	key string
-	// oneTimePath redirects to the console page's URL, which contains the access key, but only once. The
+	// oneTimePath is a URL path that redirects, only once, to the console page's URL with the access key. The
 	// browser is started with this path instead of that URL, because other users can read a process's
 	// arguments.
 	oneTimePath string

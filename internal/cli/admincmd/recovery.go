@@ -72,8 +72,8 @@ func (c *clusterOKToStopCmd) Run(ctx context.Context, env *base.Env) error {
 	return fmt.Errorf("it is not safe to stop %s now", cmp.Or(verdict.Node, "a member"))
 }
 
-// awaitVerdict repeatedly checks whether the node may be stopped, until waiting cannot improve the result or
-// the --wait duration has passed. It returns the last result.
+// awaitVerdict repeatedly checks whether the node may be stopped, until the answer is yes, waiting cannot
+// change it, or the --wait duration has passed. It returns the last result.
 func (c *clusterOKToStopCmd) awaitVerdict(ctx context.Context, env *base.Env) (schema.StopVerdict, error) {
 	end := time.Now().Add(c.Wait)
 	var reported schema.StopReason

@@ -205,8 +205,8 @@ func formatPendingHints(hints []schema.HintState) string {
 	return fmt.Sprintf("%d, oldest %s", count, formatSeconds(oldest))
 }
 
-// formatCleanSince formats the time since anti-entropy last found a node's replicas identical, for the
-// partition where that is longest ago. A nil age means never.
+// formatCleanSince formats the time since anti-entropy last found a partition's replicas identical. age is
+// the longest such time, in seconds, among a node's partitions. A nil age means never.
 func formatCleanSince(age *float64) string {
 	if age == nil {
 		return "never"

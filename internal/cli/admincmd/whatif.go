@@ -114,8 +114,8 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 	}
 }
 
-// optionsForCurrentN returns the quorum settings whose n is the one that most sampled requests used. If no
-// setting is marked as current, it returns all of them.
+// optionsForCurrentN returns the r and w options for the replication factor that most sampled requests used.
+// If no option is marked as current, it returns all of them.
 func optionsForCurrentN(all []whatif.Option) []whatif.Option {
 	i := slices.IndexFunc(all, func(o whatif.Option) bool { return o.Now })
 	return slices.DeleteFunc(slices.Clone(all), func(o whatif.Option) bool { return i >= 0 && o.N != all[i].N })

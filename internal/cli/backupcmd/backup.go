@@ -107,8 +107,8 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	// Fetch how often each bucket has been deleted before reading any data. A restore then treats a bucket
-	// that is deleted during the backup as deleted after it.
+	// Before reading any data, fetch the number of times that each bucket has been deleted. If a bucket is
+	// deleted during the backup, a restore then treats it as deleted after the backup.
 	if _, err := source.Summarize(ctx, 0, 0); err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	target.SetRestoreSource(m, c.Deleted)
-	if _, err := target.Summarize(ctx, 0, 0); err != nil { // called only to fetch how often each bucket was deleted
+	if _, err := target.Summarize(ctx, 0, 0); err != nil { // called only to fetch the number of times that each bucket was deleted
 		return err
 	}
 	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
@@ -275,8 +275,8 @@ func recordNames(keys []kv.Key) (names []string) {
 	return names
 }
 
-// printRestoreResult prints the result of a restore. It lists the keys that were skipped for having newer
-// data only if --deleted was given, because the operator then expects particular keys to come back.
+// printRestoreResult prints the result of a restore. With --deleted, it also lists the keys that were skipped
+// because they have newer data, since the operator then expects particular keys to come back.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	counts := []string{"restored " + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
 	for _, skipped := range []struct {

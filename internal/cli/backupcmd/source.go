@@ -28,33 +28,34 @@ import (
 )
 
 // Cluster is a running cluster as the source of a backup or the target of a restore. It sends the requests
-// for each partition to the first reachable node in its preference list, because only the first node has the
-// writes made with n=1. It implements the Source and Target interfaces of package repository.
+// for each partition to the first reachable node in its preference list. The order matters because writes
+// made with n=1 exist only on the list's first node. Cluster implements the Source and Target interfaces of
+// package repository.
 type Cluster struct {
 	*router
 
 	manifest *backup.Manifest // the backup that is being restored
 	undelete bool             // whether to also restore data that was deleted after the backup
-	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node counts deleted
-	// records as present.
+	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node reports
+	// records that were deleted after the backup as already present.
 	oldNodeCounted atomic.Bool
 
 	mu            sync.Mutex
 	bucketDeletes map[string]uint64
-	mergedBy      map[int]string // for each partition, the node that merged its replicas for this backup
+	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
 
 	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
 	unsettled map[int]bool
 
-	queryCounts map[int]int // how often each partition range was queried, keyed by its first partition
+	queryCounts map[int]int // number of times that each partition range was queried, keyed by its first partition
 }
 
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
 	backupRequestTimeout = 3 * time.Minute
 	releaseTimeout       = 5 * time.Second
-	// maxRechecks is how many times a range of partitions is queried again at a replica that failed and then
-	// recovered. After that the next replica is used, which may lack some records.
+	// maxRechecks is how many times the backup checks whether a failed replica has recovered, for each range
+	// of partitions. After that it uses the next replica in the preference list, which may lack some records.
 	maxRechecks = 4
 )
 
@@ -250,9 +251,9 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		if p.Partition != batch[i].Partition {
 			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
 		}
-		// Replicas that precede this one in the preference list also count as missed by the backup, because
-		// this node lacks any write that only they stored. If one of them is reachable, the ring layout must
-		// have changed.
+		// The backup has also missed the replicas that precede this one in the preference list, because this
+		// node lacks any write that only they stored. The first reachable replica was chosen, so if one of
+		// them is reachable, the ring layout must have changed.
 		before := p.EarlierOwners
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
@@ -316,7 +317,7 @@ func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 const ReadChunkBytes = 8 << 20
 
 // Read calls fn with each record in the Merkle leaves that wants lists. If a replica fails, the error tells
-// the caller to query the partitions again, because another replica may lack records that the failed one had
+// the caller to request new Merkle trees, because another replica may lack records that the failed one had
 // merged.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
@@ -361,7 +362,7 @@ type recordCursor struct {
 	*Cluster
 
 	wants     []backup.Want
-	delivered map[kv.Key]bool // records already read from the first remaining Merkle leaf
+	delivered map[kv.Key]bool // records already read from the Merkle leaf that is being read
 }
 
 func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
@@ -370,7 +371,7 @@ func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
 
 // readChunk reads about ReadChunkBytes of records and then closes the response.
 func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
-	// Allow long silences: a node pauses its backup traffic while it serves clients.
+	// Use a long idle timeout, because a node pauses its backup traffic while it serves clients.
 	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
 	if err != nil {
 		return nil, err

@@ -39,8 +39,8 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 }
 
 // Records must be read from the replica that merged the other replicas' data, because another one may lack
-// some. If the first replica is skipped, the backup must report that, because only that replica has the
-// writes made with n=1.
+// some. If the first replica in the preference list is skipped, the backup must report that, because only
+// that replica has the writes made with n=1.
 func TestReadUsesOwnerThatMerged(t *testing.T) {
 	var before atomic.Value
 	before.Store([]string{})
@@ -257,8 +257,8 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 	})
 }
 
-// The node's first snapshot may hold only part of an atomic change, and its second is consistent. The backup
-// must request the second, unless too few replicas are up for a quorum.
+// The fake node's first snapshot may hold only part of an atomic change, and its second is consistent. The
+// backup must retry to get the second, unless too few replicas are up for a quorum.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
 		first   schema.PartitionTree

@@ -131,8 +131,8 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 	return words[0], nil, nil
 }
 
-// loadSecretFromEnvFile reads the secret file that STARLING_SECRET_FILE names. The variable may be meant for
-// a node whose secret the current user cannot read, so an unreadable file causes only a warning.
+// loadSecretFromEnvFile reads the secret file that STARLING_SECRET_FILE names. An unreadable file causes only
+// a warning, because the variable may have been set for a node that runs as another user.
 func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Set, err error) {
 	known, err = ReadSecrets(file, "")
 	if unread, ok := errors.AsType[*fs.PathError](err); ok {
@@ -160,7 +160,7 @@ func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 		if !roots.AppendCertsFromPEM(text) {
 			return nil, Usagef("--ca: %s holds no certificate: get the cluster's with starling ca", r.CA)
 		}
-	} else if system, err := x509.SystemCertPool(); err == nil { // on failure, trust no system CA
+	} else if system, err := x509.SystemCertPool(); err == nil { // if the system's CAs cannot be loaded, trust only the cluster's
 		roots = system
 	}
 	text, err := known.PEM()
@@ -182,9 +182,9 @@ func (r ClusterFlags) hostNames() []string {
 	return hosts
 }
 
-// WithTLS returns a context whose Caller uses TLS with cfg for all nodes. A node's certificate may name one
-// of hosts instead of the dialed address, because admin ports listen on loopback, which few certificates
-// include.
+// WithTLS returns a context whose Caller uses TLS with cfg for all nodes. A node's certificate is also
+// accepted if it is for one of the given hosts instead of the dialed address, because admin ports listen on
+// loopback, which few certificates include.
 func (c Caller) WithTLS(ctx context.Context, cfg *tls.Config, hosts []string) context.Context {
 	c.Scheme, c.RootCAs, c.HTTPClient = SchemeHTTPS, cfg.RootCAs, &http.Client{Transport: &http.Transport{
 		Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, TLSClientConfig: cfg,

@@ -125,8 +125,9 @@ func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*clie
 	return cl, nil
 }
 
-// FindNode returns the node with the given name. A failed member and its replacement may share a name.
-// FindNode then prefers the node that reported the list, which is the only entry with an admin address.
+// FindNode returns the node with the given name. A failed member and its replacement may share a name. If one
+// of the two is the node that reported the list, FindNode returns that one. It is recognizable as the only
+// entry with an admin address.
 func FindNode(nodes []schema.Node, name string) (schema.Node, bool) {
 	i := slices.IndexFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.AdminAddr != "" })
 	if i < 0 {

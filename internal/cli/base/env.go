@@ -35,8 +35,8 @@ type RunningNode interface {
 	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error
 	Close() error
-	// Rejoin is called with the error that stopped the node. It returns nil if the node may be started again,
-	// to replace the member whose disk was lost.
+	// Rejoin is called with the error that stopped the node. It returns nil if the node has lost its disk and
+	// may be started again to replace the member of the same name.
 	Rejoin(failed error) error
 }
 

@@ -13,9 +13,9 @@ import (
 	"golang.org/x/term"
 )
 
-// duplicateSignalWindow is how long a second stop signal is ignored as a duplicate of the first. Programs
-// such as timeout(1) and npm forward a signal that the process group has already received. The duplicate
-// would otherwise kill a node before it has shut down cleanly.
+// duplicateSignalWindow is the time after a stop signal during which another one is ignored as a duplicate.
+// Programs such as timeout(1) and npm forward a signal that the process group has already received. The
+// duplicate would otherwise kill a node before it has shut down cleanly.
 const duplicateSignalWindow = time.Second
 
 // SignalContext returns a context that is canceled by the first SIGINT or SIGTERM. Another such signal after

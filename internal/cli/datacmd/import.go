@@ -55,16 +55,18 @@ const importAttempts = 12
 
 // ImportResult is the JSON output of import.
 type ImportResult struct {
-	Bucket         string           `json:"bucket"`
-	Files          int              `json:"files"`
-	Bytes          int64            `json:"bytes"`
-	Stored         int              `json:"stored"`
-	Already        int              `json:"already_stored"`
-	Failed         int              `json:"failed"`
-	Retried        int              `json:"retried_attempts"`
-	Replaced       int              `json:"replaced"`        // number of files that overwrote a different value
-	ReplacedOthers int              `json:"replaced_others"` // number of overwritten values that had not come from this directory
-	Kept           int              `json:"kept"`            // number of differing values that --keep left in place
+	Bucket   string `json:"bucket"`
+	Files    int    `json:"files"`
+	Bytes    int64  `json:"bytes"`
+	Stored   int    `json:"stored"`
+	Already  int    `json:"already_stored"`
+	Failed   int    `json:"failed"`
+	Retried  int    `json:"retried_attempts"`
+	Replaced int    `json:"replaced"` // number of files that overwrote a different value
+	// number of overwritten values that an import of this directory had not written
+	ReplacedOthers int `json:"replaced_others"`
+	// number of existing values that differ from their file but were left in place because of --keep
+	Kept           int              `json:"kept"`
 	LeftOut        []unreadablePath `json:"left_out,omitempty"`
 	Symlinks       int              `json:"skipped_symlinks"`
 	Special        int              `json:"skipped_special_files"`

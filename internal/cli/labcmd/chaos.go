@@ -91,7 +91,8 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 	}
 	dir, isolated := rig.Isolated()
 	if isolated {
-		// Keep SIGTERM from killing the process: the kernel sends it repeatedly if the parent is killed.
+		// Keep SIGTERM from killing this child process before it has cleaned up: the kernel sends the signal
+		// repeatedly if the parent is killed.
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM)
 	} else if dir, err = os.MkdirTemp("", "starling-chaos-"); err != nil {
 		return err

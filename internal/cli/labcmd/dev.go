@@ -127,7 +127,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
 		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase),
 	}
-	if n.Redis != "" { // the Redis port requires r + w > n, whatever the defaults are
+	if n.Redis != "" { // pass quorums explicitly, because the Redis port requires r + w > n and the cluster's defaults may be lower
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
 	}
 	if n.Zone != "" {
@@ -163,7 +163,7 @@ type devPrinter struct {
 	nodes, portBase int
 	keepsData       bool   // whether the data is kept after the cluster stops
 	command         string // the command that runs this program in another terminal
-	ready           int    // number of times that a node has become ready so far
+	ready           int    // number of ready events so far, for all nodes
 }
 
 // commandFor returns the command that a user should type to run this program in another terminal. It avoids
@@ -396,7 +396,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 	if len(alive)+len(down) < len(c.Names) {
 		return base.Usagef("at least one of %s is not a node of this cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
-	// Remove the members that are down first, because no other member can leave until then.
+	// Remove the members that are down first, because a running member cannot leave while another is down.
 	for _, o := range []rebalance.ChangeRequest{{Kind: rebalance.KindRemove, Nodes: down}, {Kind: rebalance.KindLeave, Nodes: alive}} {
 		if len(o.Nodes) == 0 {
 			continue

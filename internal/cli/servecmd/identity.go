@@ -49,8 +49,8 @@ func (c *ServeCmd) AfterApply(k *kong.Context) error {
 }
 
 // resolveIdentity fills in the name, directory and secret that the user did not give. A node that has run
-// before finds its name and any generated secret in its directory. A node without any of these settings
-// bootstraps a single-node cluster.
+// before finds its name and any generated secret in its directory. If the user gave no name, directory, seeds
+// or secret, the node bootstraps a single-node cluster.
 func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) error {
 	dir, err := filepath.Abs(defaultDir)
 	if err != nil {

@@ -17,11 +17,11 @@ import (
 )
 
 const (
-	// defaultMemory is a node's default memory limit in bytes. In a smaller container, the default is 90% of
-	// the container's limit.
+	// defaultMemory is a node's default memory limit in bytes. In a container that is too small for it, the
+	// default is 90% of the container's limit.
 	defaultMemory = 448 << 20
-	// minHeap is the heap that a loaded node needs in addition to the record cache, for memtables, compaction
-	// buffers, Merkle trees and requests. With less, the garbage collector runs constantly.
+	// minHeap is the heap that a node under load needs in addition to the record cache, for memtables,
+	// compaction buffers, Merkle trees and requests. With less, the garbage collector runs constantly.
 	minHeap = 112 << 20
 	// relaxedGCPercent replaces Go's default GOGC of 100 when a memory limit is set. Less frequent
 	// collections make requests cheaper, and the limit still bounds the heap.
@@ -161,8 +161,8 @@ func manageThreads(getenv func(string) string) (compacting func() (ended func())
 	}
 }
 
-// setThreads chooses the number of threads. It keeps the runtime's default whenever that is the right number, because
-// the runtime follows changes of a container's CPU limit only while the program has not set GOMAXPROCS.
+// setThreads sets GOMAXPROCS for a compaction or for normal operation. It restores the runtime's default
+// whenever that is the right number, because only the default follows changes of a container's CPU limit.
 func setThreads(compacting bool) {
 	runtime.SetDefaultGOMAXPROCS()
 	proposed := runtime.GOMAXPROCS(0)
@@ -177,8 +177,8 @@ func setThreads(compacting bool) {
 
 // threadCounts returns GOMAXPROCS for normal operation and for compactions, given Go's default and the number
 // of processors. Under a CPU quota it keeps Go's default, because more threads would exhaust the quota early
-// in each period and stall the process. Otherwise it returns at least two, because flushing to disk occupies
-// one thread.
+// in each accounting period and stall the process. Without a quota it returns at least two, because flushing
+// to disk occupies one thread.
 func threadCounts(proposed, processors int) (usual, compacting int) {
 	if proposed < processors {
 		return proposed, proposed

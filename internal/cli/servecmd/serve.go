@@ -191,7 +191,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		if errors.Is(err, node.ErrHolderAlive) {
 			log.Info("waiting until the name of this node is free", zap.Error(err))
 			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
-				return nil // the command was stopped during the pause, so there is no node to close
+				return nil // the command was stopped while waiting to retry, so there is no running node to close
 			}
 		}
 		if err != nil {
@@ -200,8 +200,8 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 }
 
-// rejoinPause is the delay between attempts of a node with an empty disk to replace the member that has the
-// same name. An attempt fails until the other nodes notice that this member is down.
+// rejoinPause is the retry delay of a node that has an empty disk and tries to replace the member of the same
+// name. The attempts fail until the other nodes notice that this member is down.
 const rejoinPause = 2 * time.Second
 
 // startupPoll is the interval at which serve checks whether a starting node is ready.

@@ -59,7 +59,7 @@ type Cluster struct {
 	Program string // binary that the nodes run; initially Binary
 	Dir     string // parent of the nodes' data directories
 	Slots   int    // number of slots, each a set of addresses for one node
-	Seeds   int    // number of nodes, from the first, that are gossip seeds; initially all
+	Seeds   int    // how many nodes, starting with node 0, are gossip seeds; initially all
 	Redis   bool   // whether the nodes serve Redis clients
 
 	Host   func(slot int) string   // returns the IP address of the node with that index; nil means 127.0.0.1
@@ -301,9 +301,10 @@ func Send(method, address, target, body string) (status int, text string) {
 // portAttempts counts the port ranges tried so far, so that parallel tests never choose the same range.
 var portAttempts atomic.Int32
 
-// FreePortBase returns the start of a port range in which all ports for the given number of nodes are free.
-// The variable CHAOS_PORTS sets the first start to try. The default range lies below the kernel's ephemeral
-// ports, because an outgoing connection could otherwise take the port of a stopped node.
+// FreePortBase returns the first port of a range in which all ports for the given number of nodes are free.
+// The environment variable CHAOS_PORTS sets the port at which the search begins. By default it searches below
+// the kernel's ephemeral ports, because an outgoing connection could otherwise take the port of a stopped
+// node.
 func FreePortBase(t *testing.T, nodes int) int {
 	t.Helper()
 	first, step, bases, offset := 20000, 400, 30, os.Getpid()
