@@ -48,8 +48,8 @@ func planRepairs(replies []Reply) []Repair {
 }
 
 // maybeRolledBack returns a predicate that reports whether a reply may come from a disk that was rolled back
-// to an older state. Such a replica is catching up after data loss, and has applied fewer tombstone garbage
-// collection rounds than a healthy replica. Repairing from it could resurrect deleted values.
+// to an older state. The sign is a replica that is catching up after data loss and has missed a tombstone
+// garbage collection that a healthy replica has applied. Repairing from it could resurrect deleted values.
 func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {

@@ -31,9 +31,9 @@ type Owners interface {
 
 // Peers sends repair requests to other nodes.
 type Peers interface {
-	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. The result held
-	// reports, per key, whether the merged record is durable on that node. The result room is the number of
-	// keys that the node would accept next. A busy node returns an error, or a room of 0.
+	// RequestRepair makes the node "to" pull keys from the node "from" and merge them into its own records.
+	// It returns, for each key, whether the merged record is durable there (held), and how many more keys
+	// that node is willing to accept (room). A busy node returns an error, or a room of 0.
 	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)
 }
@@ -66,7 +66,7 @@ type queuedKey struct {
 
 // keyState is the state of a key that is queued, being repaired, or both.
 type keyState struct {
-	n      int // largest number of replicas passed to Enqueue since the key was queued
+	n      int // largest replication factor passed to Enqueue since the key was queued
 	queued bool
 	busy   bool
 }

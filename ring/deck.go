@@ -2,10 +2,12 @@ package ring
 
 import "slices"
 
-// assignHoles gives an owner to each empty slot (entry) of the partition owner table. It first tries the
-// partition's previous owners. Then it draws members from a shuffled [deck]. Each position in the owner list
-// has its own deck, which holds a member once for every slot that it lacks at that position. If no drawn
-// member fits, it takes the least overloaded eligible member, and [stage.balance] corrects that later.
+// assignHoles gives an owner to each empty entry (slot) of the partition owner table. It tries, in order:
+//
+//   - The partition's previous owners.
+//   - Members drawn from a shuffled [deck]. Each position in the owner list has its own deck, in which a
+//     member appears once for each partition that it still needs at that position.
+//   - The least overloaded eligible member. [stage.balance] corrects the overload later.
 func (st *stage) assignHoles(holes []int) {
 	holes = st.fillHoles(holes, st.findPreviousOwner)
 	decks := make([]*deck, st.n-st.first)
@@ -32,9 +34,10 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 	return left
 }
 
-// findPreviousOwner returns a member that owned the partition in the previous layout and can fill its empty
-// slot in the owner table, or none. Such a member saves copying. If it was among the first n owners, it
-// already has the data. If it was further back, it already has the keys with a larger replication factor.
+// findPreviousOwner looks for a member to fill an empty entry (slot) of the owner table, among the
+// partition's owners in the previous layout. It returns the constant none if no such member fits. A previous
+// owner needs less copying: it has all the data if it was among the first n owners, and otherwise the keys
+// with a larger replication factor.
 func (st *stage) findPreviousOwner(slot int) uint16 {
 	row, pos := st.rowOf(slot)[:st.n], st.positionOf(slot)
 	for i, m := range st.oldRow(slot / st.width) {
@@ -73,12 +76,11 @@ func (st *stage) leastLoaded(slot int) uint16 {
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // drawn members that did not fit a partition yet, by zone
-	zones   []int      // zones that have members in the field waiting
+	waiting [][]uint16 // by zone, members that were drawn but set aside because they did not fit the partition
+	zones   []int      // zones that have set-aside members
 }
 
-// lookahead limits how many of a zone's set-aside members are tried when looking for one that does not own
-// the partition yet.
+// lookahead limits how many of a zone's set-aside members drawCard tries for one partition.
 const lookahead = 16
 
 func newDeck(short, zoneOf []int, seed uint64) *deck {
@@ -92,9 +94,9 @@ func newDeck(short, zoneOf []int, seed uint64) *deck {
 	return d
 }
 
-// drawCard removes from the deck and returns a member that satisfies the predicate fits, or none. It first
-// tries the members that earlier draws set aside, preferring the zone with the most of them. Otherwise it
-// draws from the shuffled pile.
+// drawCard removes from the deck and returns a member for which fits returns true. It returns the constant
+// none if there is no such member. It first tries the members that earlier draws set aside, preferring the
+// zone with the most of them, and then draws from the shuffled pile.
 func (d *deck) drawCard(fits func(uint16) bool) uint16 {
 	zone, card := -1, 0
 	for _, z := range d.zones {

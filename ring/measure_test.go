@@ -74,7 +74,7 @@ func loads(l *Layout, n int) map[kv.NodeID]int {
 }
 
 // quotasOf returns, for each member of l, the number of partitions in which it should be among the first n
-// owners. Fractions are rounded toward the member's load in the previous layout, the argument was.
+// owners. Fractional results are rounded toward the member's load in the previous layout, "was".
 func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	load := make([]int, len(l.members))
 	carried := loads(was, n)
@@ -137,8 +137,8 @@ func leastMoved(from, to *Layout, n int) int {
 }
 
 // zoneViolations counts the prefixes of partition owner lists that are spread unevenly over zones. A prefix
-// is uneven if it has two more owners from one zone than from another zone that still has unused members. If
-// it is no longer than the number of zones, that means two owners in the same zone.
+// is uneven if one zone supplies at least two more owners than another zone that still has unused members. In
+// a prefix with no more owners than there are zones, that means two owners share a zone.
 func zoneViolations(l *Layout) int {
 	number, zone := make(map[string]int), make(map[kv.NodeID]int)
 	var size []int // number of members in each zone

@@ -46,7 +46,7 @@ func (v View) Owners(p Partition, n int) []kv.NodeID {
 	for _, l := range v.active[1:] {
 		for _, id := range l.firstOwners(p, n) {
 			if !slices.Contains(owners, id) {
-				owners = append(owners, id) // cannot modify the layout, whose slice has no spare capacity
+				owners = append(owners, id) // this append cannot overwrite the layout's table, because the slice has no spare capacity
 			}
 		}
 	}

@@ -125,8 +125,9 @@ func translateTable(prev *Layout, members []Member) []uint16 {
 	return table
 }
 
-// setSize is the number of leading owners that are chosen together, as an unordered set. Most clusters use a
-// replication factor of 3, so balance and data movement at n=3 take priority over any other n.
+// setSize is how many of a partition's first owners are chosen together, before their order is decided. It
+// equals the most common replication factor, so that even load and minimal data movement at n=3 take priority
+// over any other n.
 const setSize = 3
 
 // none marks an entry of the partition owner table that has no owner. It is never a valid member index.
@@ -138,7 +139,7 @@ type placement struct {
 	*population
 	width    int
 	seeds    []uint64 // shuffle seed of each member, derived from its id
-	old      []uint16 // previous owner table, in current member indexes; former owners are [none]
+	old      []uint16 // the previous owner table, converted to current member indexes; [none] replaces members that left
 	oldWidth int
 	table    []uint16 // table[p*width:][:width] are the owners of partition p
 }
@@ -171,8 +172,8 @@ func (pl *placement) chooseOwners(first, n int) {
 	st.balance()
 }
 
-// orderOwners performs one step of ordering each partition's leading owners, which were chosen as an
-// unordered set. It chooses which of the owners at the positions [n-1, set) takes position n-1.
+// orderOwners is one step in ordering the first "set" owners of each partition, which were chosen without an
+// order. It picks which of the owners at the positions [n-1, set) moves to position n-1.
 func (pl *placement) orderOwners(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
@@ -197,10 +198,10 @@ type stage struct {
 	limit    int  // owners at the positions [n, limit) may be swapped into [first, n)
 	open     bool // whether a partition may get an owner that is not in its list yet
 
-	load, quota []int   // for each member, in how many partitions it is, and should be, among the first n owners
+	load, quota []int   // per member, the actual and the target number of partitions in which it is among the first n owners
 	deficit     [][]int // deficit[i][m] is member m's target load minus its load at position first+i
 	slots       [][]int // for each member, the indexes of its table entries at the positions [first, n)
-	index       []int   // inverse of slots: where each table entry is in its owner's list
+	index       []int   // for each table entry, its index in slots[m], where m is the member that holds the entry
 	tally       []int   // scratch counter for each zone; zero between uses
 }
 
@@ -217,9 +218,9 @@ func (pl *placement) newStage(first, n int) *stage {
 	}
 }
 
-// evictInvalid clears the invalid entries (slots) of the partition owner table at the positions [first, n).
-// An entry is invalid if its member has left, owns the partition twice, or breaks the [zoneRule]. It returns
-// all empty entries at those positions.
+// evictInvalid clears the invalid entries of the partition owner table at the positions [first, n) of each
+// owner list. An entry is invalid if its member has left, appears twice in the list, or breaks the
+// [zoneRule]. It returns the indexes of all empty entries at those positions.
 func (st *stage) evictInvalid() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -234,9 +235,9 @@ func (st *stage) evictInvalid() (holes []int) {
 }
 
 // reorderForZones reorders each partition's owners so that the first n are spread over zones as the
-// [zoneRule] requires. It swaps into position n-1 the first suitable owner from that position on. One always
-// exists, because the whole set of leading owners obeys the rule: it contains a member of any zone that the
-// first n-1 lack.
+// [zoneRule] requires. It finds the first owner at position n-1 or later that satisfies the rule, and swaps
+// it into position n-1. One always exists, because the set of owners being ordered was itself chosen under
+// that rule.
 func (st *stage) reorderForZones() {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -299,9 +300,8 @@ func (st *stage) countLoads() {
 	}
 }
 
-// countPosition adds the owners at position pos of every partition to the members' loads, and raises their
-// target loads to those for pos+1 owners. It returns how far each member is below its target at that
-// position.
+// countPosition extends the members' loads and target loads to include position pos of every partition's
+// owner list. It returns how far each member is below its target at that position.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -319,8 +319,8 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// positionOf converts an index into the owner table to a position in its partition's owner list, counted from
-// st.first.
+// positionOf converts an index into the owner table to a position in that partition's owner list, relative to
+// st.first, the first position that this stage fills.
 func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
 // excessLoad returns how many more partitions the member m owns than its target (quota). It is negative if m

@@ -67,8 +67,8 @@ func unionIDs(a, b []kv.NodeID) []kv.NodeID {
 	return slices.Clip(slices.Compact(all))
 }
 
-// Under returns p without its proposed ring layout if that proposal is obsolete. It is obsolete if the view v
-// contains the layout, which has then become active or was withdrawn.
+// Under returns p without its proposed ring layout if the view v already contains that layout. The proposal
+// is then obsolete: it has either become active or been withdrawn.
 func (p Prospect) Under(v View) Prospect {
 	if p.Proposed != nil && v.Knows(p.Proposed.hash) {
 		p.Proposed, p.Pauses = nil, 0
@@ -109,10 +109,10 @@ func (v View) Withdraw(proposed *Layout) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{proposed.hash}})
 }
 
-// Ahead returns the view to use for synchronizing replicas. It is v with the ring layout that p proposes
-// added as if it were active, and without the nodes that have permanently left. The result has its own
-// digest, so that two nodes compare their data only if they agree on this view. If there is no proposal and
-// no member has left, Ahead returns v.
+// Ahead returns the view that anti-entropy and data transfer use. Compared with v, it treats the ring layout
+// that p proposes as already active, and omits the nodes that have permanently left. It has its own digest,
+// so that two nodes compare their data only if they agree on this view. If there is no proposal and no member
+// has left, Ahead returns v.
 func (v View) Ahead(p Prospect) View {
 	if v.Newest() == nil {
 		return v

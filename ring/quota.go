@@ -40,10 +40,11 @@ func newPopulation(members []Member, partitions int) *population {
 	return pop
 }
 
-// zoneRule limits how the first n owners of a partition are spread over zones. Owners are dealt in rounds,
-// and each round takes one owner from every zone that still has a member. So zone z supplies between least[z]
-// and most[z] owners, and all zones together supply extra owners above their minimum. If n does not exceed
-// the number of zones, least is 0 and most is 1, so all owners are in different zones.
+// zoneRule limits how the first n owners of a partition are spread over zones: as evenly as the zones' sizes
+// allow. Zone z supplies between least[z] and most[z] owners. The field extra is the number of owners left
+// once every zone has supplied its minimum.
+//
+// If n does not exceed the number of zones, least is 0 and most is 1, so all owners are in different zones.
 type zoneRule struct {
 	least, most []int
 	extra       int
@@ -67,9 +68,10 @@ func (pop *population) zoneRuleFor(n int) zoneRule {
 }
 
 // computeQuotas returns each member's quota: the number of partitions in which it should be among the first n
-// owners. Quotas are proportional to weight within two bounds: a member appears at most once per partition,
-// and each zone stays within the limits of s. It uses water-filling, which raises all quotas together until
-// they reach a bound. Remainders from rounding go first to members that already carry that extra load.
+// owners. Quotas are proportional to weight, except that a member appears at most once per partition, and
+// each zone obeys the rule s. All quotas rise together until they reach one of these bounds (water-filling).
+// Partitions left over from rounding go first to members whose current load is already higher, so that little
+// data moves.
 func (pop *population) computeQuotas(n int, s zoneRule, load []int) []int {
 	zoneQuota := pop.zoneQuotas(n, s, load)
 	quota := make([]int, len(pop.weights))
@@ -131,8 +133,8 @@ func (pop *population) shareInZone(quota []int, members []uint16, total int, loa
 	}
 }
 
-// loadAtLevel returns how many partitions the member m gets at the given level, which is the load per unit of
-// weight. The level is in units of 2^-32 partitions, so raising it by one adds at most one partition.
+// loadAtLevel returns how many partitions the member m gets if each unit of weight gets "level" partitions.
+// The level is a fixed-point number with 32 fractional bits, so raising it by one adds at most one partition.
 func (pop *population) loadAtLevel(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))
@@ -154,8 +156,8 @@ func (pop *population) highestLevel(limit int, total func(level uint64) int) uin
 	return low
 }
 
-// distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It first raises
-// the entries whose current load, carried[i], exceeds their quota, so that little data moves.
+// distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It begins with
+// the quotas that are below the current load, carried[i], so that little data moves.
 func distributeRemainder(total int, quota, room, carried []int) {
 	left := total
 	for _, q := range quota {

@@ -10,9 +10,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Removal records that a node was removed from the cluster without a majority of the members. The other
-// members may still be running on the other side of a network partition, and may have removed the removers in
-// turn.
+// Removal records that a node was removed from the cluster by members that were not a majority. The remaining
+// members may still be running on the other side of a network partition, and may have made a conflicting
+// removal of their own.
 type Removal struct {
 	ID kv.NodeID
 	// By lists, in ascending order, the members that supported the removal: those known to have stored it
@@ -33,14 +33,14 @@ func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	return nil
 }
 
-// Yields reports whether the local node must accept that it was removed from the cluster. The argument teller
-// is the node that reported the removal, and the argument by lists the members that decided it. An empty list
-// means a majority, as in [Prospect.RemovedBy].
+// Yields reports whether the local node must accept that it was removed from the cluster. "teller" is the
+// node that reported the removal, and "by" lists the members that decided it. An empty list stands for a
+// majority, as in [Prospect.RemovedBy].
 //
-// If p shows that the local side of a network partition has in turn removed one of those nodes, only one side
-// continues. A majority wins, then the larger side, then the side with the smallest id. Both sides compare
-// the members that supported each removal when it was requested. Those lists never change, so the two sides
-// never both yield.
+// During a network partition, each side may have removed nodes of the other. Then only one side continues: a
+// majority wins, then the larger side, then the side with the smallest node id. A side consists of the
+// members that supported its removal when it was requested. Those lists never change, so the two sides never
+// both yield.
 func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	if len(by) == 0 {
 		return true
@@ -50,7 +50,8 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 }
 
 // findRemovers reports whether any of the given nodes was removed from the cluster, and returns the members
-// that removed it. A nil list means a majority. If several were removed, it returns the longest such list.
+// that removed it, or nil if a majority did. If several nodes were removed, a removal by a majority takes
+// precedence, and then the one with the most members.
 func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
@@ -73,9 +74,9 @@ func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided records who removed the nodes that are gone in p but not in the earlier state, the argument before.
-// The argument by lists the members that decided it. If they are not a majority of v, Decided adds a
-// [Removal] for each newly removed member. Otherwise it returns p unchanged.
+// Decided returns p, noting the members that removed the nodes that are gone in p but not in the earlier state
+// "before". "by" lists the members that decided the removal. If they are not a majority of v, Decided adds a
+// [Removal] for each of those nodes. Otherwise it returns p unchanged.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -106,13 +107,14 @@ func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	return next
 }
 
-// Foreign reports whether a peer's view (the argument other) comes from a side of a network partition that
-// the local side has removed. The argument self is the local node's id, and v is its view. The node must not
-// merge such a view: doing so would remove the node, although the other side may be the one that has to stop.
+// Foreign reports whether a peer's view ("other") comes from across a network partition, from nodes that the
+// local side has removed from the cluster. "self" is the local node's id, and v is its view. The node must
+// not merge a foreign view: that would remove the node itself, even if the other side is the one that must
+// stop.
 //
-// A view is foreign if it has an unknown layout that omits self, omits most of the remaining members of v,
-// and contains a removed node. A layout that keeps most of the remaining members must be merged. Its author
-// merely had not learned of a removal, for example when it canceled a topology change.
+// A view is foreign if it has a layout unknown to v that contains a removed node, omits self, and omits most
+// of v's remaining members. A layout that keeps most of those members is not foreign: its author simply had
+// not learned of the removal yet.
 func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	if _, member := v.Member(self); !member || len(p.Gone) == 0 {
 		return false
@@ -141,9 +143,9 @@ func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	return in >= out
 }
 
-// Repented returns the state that a node keeps after its side of a network partition has lost and accepted
-// its removal. It drops the proposed layout and undoes the removals that lacked a majority. The argument
-// former is the node's own previous id, which stays removed.
+// Repented returns the Prospect for a node that has accepted its own removal, because its side of a network
+// partition lost to the other side. It drops the proposed layout and undoes the removals that lacked a
+// majority. The node's old id, "former", stays removed.
 func (p Prospect) Repented(former kv.NodeID) Prospect {
 	return Prospect{Gone: slices.DeleteFunc(slices.Clone(p.Gone), func(id kv.NodeID) bool {
 		return id != former && len(p.RemovedBy(id)) > 0

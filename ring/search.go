@@ -5,13 +5,13 @@ import (
 	"slices"
 )
 
-// balance transfers slots (entries of the partition owner table) between members, to bring each member's load
+// balance transfers entries (slots) of the partition owner table between members, to bring each member's load
 // close to its target (quota).
 //
-// Transfers that move no data are always allowed. Transfers that move data are made only for members that
-// miss their quota by more than a tolerance ([stage.slackOf]), and bring those members exactly to their
-// quota. For the first three owners, balance prefers chains of transfers that move data only once, even if
-// that takes other members to the edge of their tolerance.
+// A transfer is free if it causes no additional data to be copied, and free transfers are always allowed.
+// Other transfers are made only for members that miss their quota by more than a tolerance ([stage.slackOf]),
+// and bring those members exactly to their quota. For the first three owners, balance prefers chains in which
+// only one transfer copies data, even if other members then use up their tolerance.
 func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
@@ -35,9 +35,9 @@ func (st *stage) balance() {
 // correct it. This tolerance is under 2%, well within the balance goal of 5%.
 func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
 
-// alignPositions improves the balance for replication factors below three. It makes the transfers in which
-// the giving member has too many partitions at that very position of the owner list. If the argument both is
-// true, the receiving member must also have too few at that position.
+// alignPositions improves the balance for replication factors 1 and 2, which depends on the order within
+// owner lists. For each position in the list, it transfers partitions away from members that hold that
+// position too often. If "both" is true, it transfers only to members that hold that position too rarely.
 func (s *search) alignPositions(both bool) {
 	for pos, short := range s.deficit {
 		s.applyForUnbalanced(chainFilter{
@@ -49,9 +49,8 @@ func (s *search) alignPositions(both bool) {
 	}
 }
 
-// applyForUnbalanced applies the chains of partition transfers that match c and start or end at an unbalanced
-// member, one whose load is too far from its target. It begins with the chains that have such a member at
-// both ends.
+// applyForUnbalanced applies chains of partition transfers that match c and start or end at an unbalanced
+// member, one whose load is too far from its target. Chains between two unbalanced members are applied first.
 func (s *search) applyForUnbalanced(c chainFilter) {
 	from, to := c, c
 	from.from = func(u uint16) bool { return s.unbalanced[u] && c.canStart(u) }
@@ -70,7 +69,7 @@ func (s *search) applyForUnbalanced(c chainFilter) {
 type chainFilter struct {
 	moves  int                 // maximum number of transfers in a chain that may move data
 	behind bool                // transfer only to members later in the same partition's owner list
-	loose  bool                // let balanced members give or take partitions within their tolerance
+	loose  bool                // members already near their target load may also give or take partitions, within their tolerance
 	slot   func(slot int) bool // selects the owner table entries that may be transferred; nil selects all
 	from   func(m uint16) bool // selects the members that may start a chain of transfers; nil selects all
 	to     func(m uint16) bool // selects the members that may end a chain of transfers; nil selects all
@@ -80,13 +79,13 @@ func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m
 
 func (c *chainFilter) canEnd(m uint16) bool { return c.to == nil || c.to(m) }
 
-// search applies chains of slot transfers, preferring those that move the least data and then the shortest.
-// It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
-// flow in networks with power estimation", 1970). Each phase sorts the reachable members into layers, and
-// then applies chains through the layers until none is left.
+// search applies chains of partition transfers between members, preferring those that move the least data and
+// then the shortest. It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a
+// problem of maximum flow in networks with power estimation", 1970). Each phase sorts the members into layers
+// by breadth-first search, and then applies chains through the layers until none is left.
 //
-// Transfers that move no data lead from each layer to the next. When they reach no new member, transfers that
-// move data lead to one new layer, from all layers added since the last such transfer.
+// The search first follows transfers that move no data. Only when these reach no new member does it add one
+// layer of transfers that move data, starting from any layer added since it last did so.
 type search struct {
 	*stage
 	chainFilter
@@ -94,8 +93,8 @@ type search struct {
 
 	layer  []int        // breadth-first search layer of each member; -1 if unreached or a dead end
 	layers []*memberSet // members of each breadth-first search layer, without the dead ends
-	bases  []int        // indexes of layer 0 and of the search layers that are reached by moving data
-	next   []int        // for each member, the index of the next partition that it tries to give away
+	bases  []int        // indexes into layers: 0, then each layer whose members are reached by a transfer that moves data
+	next   []int        // for each member m, the index in slots[m] of the next entry that m will try to give away
 	rows   []int        // partitions already changed by the chain of transfers being built
 }
 
@@ -175,9 +174,9 @@ func (s *search) startLayers() (rest *memberSet, takers int) {
 	return rest, takers
 }
 
-// addLayer adds one layer to the breadth-first search. The new layer takes from the unreached members (rest)
-// those that can receive a partition from one of the given layers. It reports whether one of them can end a
-// chain of transfers by keeping that partition.
+// addLayer adds one layer to the breadth-first search. It consists of the unreached members (rest) that can
+// receive a partition from a member of the layers in "from". It reports whether any of them has room to keep
+// the partition, which ends a chain of transfers.
 func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (found bool) {
 	layer := s.newMemberSet()
 	reach := func(v uint16) offerResult {
@@ -220,7 +219,7 @@ func (s *search) applyChains() (applied bool) {
 // below its target load, or pass on one of its own partitions in turn. It reports whether it succeeded.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	base, _ := slices.BinarySearch(s.bases, free) // finds the next search layer whose transfers move data
+	base, _ := slices.BinarySearch(s.bases, free) // index in s.bases of the next layer that is reached by a transfer that moves data
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
 		if !s.mayChange(slot) {
@@ -242,8 +241,8 @@ func (s *search) giveOne(u uint16) bool {
 }
 
 // giveTo returns a member of the given search layer that can take over slot, an entry of the partition owner
-// table. It returns none if no member can. Unless the layer is the last, that member first passes on one of
-// its own entries.
+// table, or the constant none. In every layer but the last, the member must first make room by giving one of
+// its own entries to a later layer.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -268,14 +267,14 @@ func (s *search) mayChange(slot int) bool {
 type offerResult int
 
 const (
-	offerDropped  offerResult = iota // the member is removed from the candidates; try the next
-	offerSkipped                     // the member cannot be reached by this kind of transfer; try the next
+	offerDropped  offerResult = iota // the member declines and is removed from the candidates; try the next
+	offerSkipped                     // the member cannot receive this transfer, but stays a candidate; try the next
 	offerAccepted                    // the member takes the partition
 )
 
 // offerSlot looks for a member to take over slot, an entry of the partition owner table. It calls offer for
-// the members of a search layer, which c holds, and returns the first that accepts, or none. The argument
-// moving selects transfers that move data or transfers that do not.
+// the candidates in c, the members of one search layer, and returns the first that accepts, or the constant
+// none. If moving is true, it considers transfers that move data, and otherwise those that move none.
 func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
 	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])
@@ -329,8 +328,8 @@ func (s *search) offerToMembers(slot int, members []uint16, layer int, offer fun
 	return none
 }
 
-// zoneRuleAllows reports whether a member of zone to may replace a member of zone from among owners, the
-// first n owners of a partition.
+// zoneRuleAllows reports whether the first n owners of a partition stay evenly spread over zones if an owner
+// in the zone "from" is replaced by one in the zone "to".
 func (s *search) zoneRuleAllows(owners []uint16, from, to int) bool {
 	return from == to ||
 		s.countInZone(owners, to) < s.rule.most[to] && s.countInZone(owners, from) > s.rule.least[from]

@@ -19,14 +19,13 @@ func (v View) Heads() []*Layout {
 	return v.filterActive(func(l, m *Layout) bool { return m.DescendsFrom(l.hash) })
 }
 
-// Roots returns the active layouts that descend from no other active layout. Their owners had the complete
-// data before the current changes began.
+// Roots returns the oldest ring layouts in use: those that descend from no other layout in use. Their owners
+// held all the data before the current rebalancing began.
 func (v View) Roots() []*Layout {
 	return v.filterActive(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
 }
 
-// filterActive returns the active layouts, except each l for which out(l, m) is true for some active layout
-// m.
+// filterActive returns the active layouts, omitting a layout l if out(l, m) is true for any active layout m.
 func (v View) filterActive(out func(l, m *Layout) bool) []*Layout {
 	return slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool {
 		return slices.ContainsFunc(v.active, func(m *Layout) bool { return out(l, m) })
@@ -56,9 +55,8 @@ func (v View) Restore(old *Layout) *Layout {
 	return v.finishSuccessor(next)
 }
 
-// Replace is like [View.Succeed], but a new node (the argument by) takes over the partitions of an existing
-// member (the argument old). No other data moves, unless weights or zones change too. Errors match
-// [ErrInvalid].
+// Replace is like [View.Succeed], but the new node "by" takes over the partitions of the existing member
+// "old". No other data moves, unless weights or zones change too. Errors match [ErrInvalid].
 func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
@@ -77,8 +75,8 @@ func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	return v.finishSuccessor(*next), nil
 }
 
-// withReplacedID returns a copy of l in which one member's id (the argument old) is replaced with another
-// (the argument by). Only the fields members and slots are updated.
+// withReplacedID returns a copy of l in which the node id "by" replaces the id "old". It updates only the
+// fields members and slots, and not the fields derived from them.
 func (l *Layout) withReplacedID(old, by kv.NodeID) *Layout {
 	as := *l
 	as.members = slices.Clone(l.members)
@@ -116,7 +114,9 @@ func (v View) finishSuccessor(l Layout) *Layout {
 	}
 	l.ancestors = l.ancestors[max(0, len(l.ancestors)-MaxAncestors):]
 	next := newLayout(l)
-	for v.Knows(next.hash) { // an identical layout was withdrawn and can never be used, so change the hash
+	// an identical layout was withdrawn and its hash cannot be reused, so raise the version to change the
+	// hash
+	for v.Knows(next.hash) {
 		l.version++
 		next = newLayout(l)
 	}
@@ -134,8 +134,8 @@ func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 	return count
 }
 
-// Moved returns, for each member, the number of partitions that it must copy at replication factor n, when
-// the cluster changes from the layout l to the given one.
+// Moved returns, for each member, the number of partitions that it must receive at replication factor n when
+// the cluster changes from the layout l to next.
 func (l *Layout) Moved(next *Layout, n int) map[kv.NodeID]int {
 	moved := make(map[kv.NodeID]int)
 	for p := range l.partitions {

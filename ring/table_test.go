@@ -90,7 +90,7 @@ func (r *row) measureChange(l, to *Layout) float64 {
 	r.zones += zoneViolations(to)
 	got, least := countMoved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
-		return float64(1 + got) // the minimum is 0, so avoid dividing: 1 means optimal
+		return float64(1 + got) // the minimum is 0, so return 1 plus the amount moved instead of a ratio; 1 still means optimal
 	}
 	return float64(got) / float64(least)
 }

@@ -48,7 +48,7 @@ type View struct {
 
 	// The remaining fields are set only in views returned by [View.Ahead].
 	gone     []kv.NodeID // sorted ids of the members that are permanently gone
-	proposed *Layout     // the layout in the field active that is only proposed so far, or nil
+	proposed *Layout     // the active layout that is still only a proposal, or nil
 }
 
 // newView builds a view in canonical form. It may modify the slices that it is given.

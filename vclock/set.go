@@ -57,9 +57,9 @@ func compareHeads[V any](a, b []Versioned[V]) int {
 	return a[0].Dot.Compare(b[0].Dot)
 }
 
-// Write adds the value v to s, and returns the new set and the dot that identifies the write. The argument
-// seen is the writer's causal context: v replaces the values that it covers, and all others remain as
-// siblings. The dot's counter is one more than the actor's highest counter in s or in that context.
+// Write adds the value v to s, and returns the new set and the dot that identifies the write. The clock
+// "seen" is the writer's causal context: values whose dots it covers are replaced, and all others remain as
+// siblings of v. The new dot's counter is one more than the actor's highest counter in s or in seen.
 func (s Set[V]) Write(seen Clock, actor Actor, v V) (Set[V], Dot) {
 	d := Dot{Actor: actor, Counter: 1 + max(s.Clock.Counter(actor), seen.Counter(actor))}
 	next := s.Without(func(x Versioned[V]) bool { return seen.Covers(x.Dot) })

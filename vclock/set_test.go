@@ -124,9 +124,9 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 	}
 }
 
-// tokenAfterWrite returns the [Token] that a client receives for a write. Floor, the writes that its later
-// reads must reflect, always grows to cover the whole set. Seen, the values that its next write may replace,
-// grows only if its own value has no siblings.
+// tokenAfterWrite returns the [Token] that a client receives for a write. Its Floor (what later reads must
+// reflect) grows to cover all of s. Its Seen (what the next write may replace) grows only if the written
+// value has no siblings.
 func tokenAfterWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {

@@ -60,9 +60,8 @@ type Keyring struct {
 	secret  []byte
 	cluster []byte
 	now     func() time.Time
-	// recent caches two signing keys: the last one used for an even 30-day period (epoch), and the last one
-	// for an odd period. That covers the current and the previous period. Deriving a key costs more than
-	// signing.
+	// recent caches the signing keys of two 30-day periods (epochs), indexed by epoch modulo 2, so the
+	// current and the previous key both fit. Deriving a key costs more than signing with it.
 	recent [2]atomic.Pointer[signingKey]
 	// others holds keyrings for the cluster's other secrets. They verify tokens during a secret rotation.
 	others []*Keyring

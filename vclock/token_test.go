@@ -81,8 +81,8 @@ func TestTokenIsBoundToKeyAndCluster(t *testing.T) {
 	}
 }
 
-// The short hash of bucket and key only improves the error message. A token for another key must be rejected
-// even if that hash collides.
+// A token holds a short hash of its bucket and key, which serves only to improve error messages. A token for
+// another key must be rejected even if that hash collides.
 func TestTokenBindingIsNotTheSeal(t *testing.T) {
 	ring := keyring(midEpoch)
 	b := unseal(t, ring.Seal(sampleToken(), "carts", "k"))
@@ -219,8 +219,8 @@ func TestTokenOfManyActors(t *testing.T) {
 	}
 }
 
-// TestTokenLimit seals tokens with 4,912 entries of ten bytes, some of which take one byte more. With four
-// longer entries, the text has exactly the limit of 65,536 characters.
+// TestTokenLimit checks the size limit of a token. A clock with 4,912 entries, four of which need an extra
+// byte, encodes to exactly 65,536 characters and is accepted. One more byte is rejected.
 func TestTokenLimit(t *testing.T) {
 	ring := keyring(midEpoch)
 	seal := func(longer int) string {

@@ -23,7 +23,7 @@ func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 }
 
 // newKey is an update for the Bloom filter of a Merkle leaf. It holds the hash of a new record's storage key.
-// If unknown is set, it says instead that the leaf may contain any key.
+// If the field unknown is set, the update instead makes the filter match every key.
 type newKey struct {
 	partition uint16
 	leaf      uint8
@@ -77,8 +77,8 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	return n
 }
 
-// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The argument was is the
-// leaf's state when those keys were read. If the leaf has changed since, setLeafKeys does nothing.
+// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. It does nothing if the
+// leaf has changed since those keys were read, that is, if its state differs from the argument was.
 func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -96,11 +96,11 @@ func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, r
 	return !empty && !ts.filterExcludes(partition, leaf, hash), records
 }
 
-// pendingKeys is a bit set of the hashes of the storage keys that the commit in progress creates. It covers
-// these keys until they are added to the Bloom filters.
+// pendingKeys is a bit set of the hashes of the storage keys that the commit in progress creates. It keeps
+// these keys from appearing absent until they are added to the Bloom filters.
 type pendingKeys [256]uint64
 
-// addPending records the keys that the commit in progress creates, so that readers do not take them for
+// addPending records the keys that the commit in progress creates, so that readers do not treat them as
 // absent. It must be called before the engine makes the keys visible.
 func (ts *trees) addPending(added []newKey) {
 	if len(added) == 0 {
@@ -145,10 +145,10 @@ func (s *Store) MayHold(slot kv.Slot) bool {
 	return may
 }
 
-// loadSlotChecked is like loadSlot, for callers that may write the record. If there is no record, it first
-// checks the key's Merkle leaf to see whether the disk lost one. Otherwise the new record would look complete
-// although it lacks the lost versions. For a large leaf that check is too slow, so it is left to
-// [Options.OnSuspect].
+// loadSlotChecked is like loadSlot, for callers that may write the record. If it finds no record, it checks
+// the key's Merkle leaf in case the disk lost one. A write over an unnoticed loss would produce a record that
+// looks complete but lacks the lost versions. A large leaf is too slow to check here, so it is reported to
+// [Options.OnSuspect] instead.
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {

@@ -47,9 +47,9 @@ func loseRecord(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 
 func compareNames(a, b kv.Slot) int { return slices.Compare([]byte(a.Key.Name), []byte(b.Key.Name)) }
 
-// If the disk has lost a key's record, a write to that key must report the loss before the write is applied,
-// because the new record lacks the lost versions. The test covers several Merkle leaf sizes, with and without
-// a restart.
+// If the disk has lost a key's record, the store must report the loss before it applies a write to that key,
+// because the new record will lack the lost versions. The test covers several Merkle leaf sizes, with and
+// without a restart.
 func TestWriteOfALostKey(t *testing.T) {
 	for _, n := range []int{1, 2, 8, 9, 40} {
 		for _, restarts := range []bool{false, true} {
@@ -111,8 +111,8 @@ func TestFiltersExcludeNewKeys(t *testing.T) {
 	}
 }
 
-// A write must not scan a large Merkle leaf for lost records itself. It must report the leaf through
-// OnSuspect instead.
+// When a write finds no record in a large Merkle leaf, it must not scan the leaf for lost records. It must
+// report the leaf through OnSuspect instead.
 func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	var found suspicions
 	disk, o, slots := memory.New(), options(1), slotsInOneLeaf(1100)

@@ -30,9 +30,9 @@ type changeTracker struct {
 	committed atomic.Uint64 // last sequence number visible to readers
 
 	mu      sync.RWMutex
-	newest  [][]kv.Moment         // sequence number of the last change, by partition and leaf; 0 if unknown
-	floor   kv.Moment             // removals before this sequence number are not tracked
-	removed map[uint16]kv.Moment  // by partition, the highest sequence number of any removed record
+	newest  [][]kv.Moment         // by partition and Merkle leaf, the sequence number of the last change; 0 if unknown
+	floor   kv.Moment             // record removals are tracked only from this sequence number on
+	removed map[uint16]kv.Moment  // by partition, the highest sequence number that any record had when it was removed
 	logs    map[string]*changeLog // recent changes of each watched bucket
 	hasLogs atomic.Bool           // whether any bucket has been watched since Open
 }
@@ -41,16 +41,16 @@ type changeTracker struct {
 // of records.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
-// removedPrefix begins the names of the metadata entries that hold, for each partition, the highest sequence
-// number of any removed record.
+// removedPrefix begins the names of per-partition metadata entries. Each holds the highest change sequence
+// number that any record of the partition had when it was removed.
 const removedPrefix = "forgot/"
 
 func removedAddress(partition uint16) keys.Address {
 	return keys.Address{Space: keys.SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
 }
 
-// loadChangeTracker reads from disk what earlier runs knew about removed records: since which sequence number
-// removals are tracked, and the highest number removed in each partition.
+// loadChangeTracker loads the history of record removals from disk: the sequence number since which removals
+// are tracked and, for each partition, the highest sequence number of any removed record.
 func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same signature as the other load methods
 	t := &s.changes
 	t.assigned = kv.FirstMoment(s.Starts())
@@ -59,7 +59,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	if !s.HasSchema(kv.SchemaTimes) {
 		return nil
 	}
-	t.floor = t.assigned // if the stored floor is unreadable, treat all earlier removals as untracked
+	t.floor = t.assigned // the saved floor is unreadable, so track removals only from the current sequence number on
 	payload, _, err := s.loadPayload(floorAddress, floorAddress.Bytes())
 	if err != nil || payload == nil {
 		return nil //nolint:nilerr // without a readable floor, all history before this start is unknown
@@ -97,8 +97,8 @@ func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load
 // watch a bucket. Only the first call blocks, until the setting is committed.
 func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
-// raiseFloor advances the change sequence number to the given value, and records that removals of records
-// before that number are not tracked.
+// raiseFloor advances the sequence number of changes to the given value, and makes that value the floor: the
+// number from which removals of records are tracked.
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {
@@ -119,9 +119,9 @@ func (r *round) nextSeq() kv.Moment {
 	return t.assigned
 }
 
-// assignSeq gives a change to one of this node's records a sequence number, for watchers. If clients cannot
-// observe the change ([Change.Quiet]), the record keeps its old number. A deletion is added to the
-// partition's removal history.
+// assignSeq assigns a sequence number to a record change, so that clients watching the bucket can find it. If
+// the change is invisible to clients ([Change.Quiet]), the record keeps its old number. If it deletes the
+// record, the partition's removal history is updated.
 func (r *round) assignSeq(x *stagedSlot) {
 	if x.slot.Target != 0 || !r.s.HasSchema(kv.SchemaTimes) {
 		return
@@ -138,8 +138,8 @@ func (r *round) assignSeq(x *stagedSlot) {
 	}
 }
 
-// recordRemoval notes that a record was deleted, by updating the highest removed sequence number of its
-// partition. The argument was is the sequence number of the record's last change.
+// recordRemoval notes that a record was deleted. It raises the highest sequence number of any removed record
+// in the partition to the argument "was", the sequence number of this record's last change.
 func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
@@ -219,7 +219,7 @@ func (s *Store) RemovalHistory() (floor kv.Moment, removed map[uint16]kv.Moment)
 }
 
 // ChangedLeaves returns the Merkle leaves of a partition whose records may have changed after the given
-// sequence number. It skips the leaves before the argument from. It does not read the disk.
+// sequence number. It skips the leaves whose index is less than "from". It does not read the disk.
 func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
 	t := &s.changes
 	t.mu.RLock()
@@ -327,12 +327,12 @@ func (r *changeLog) add(n kv.News) {
 	}
 }
 
-// Changes returns, in order, the changes in a bucket after the sequence number since. The list is complete up
-// to the sequence number until. If there are no changes yet, it waits for one or for the end of ctx. If since
-// is zero, it returns the current sequence number immediately.
+// Changes returns, in order, the changes in a bucket after the sequence number "since", up to the returned
+// sequence number "until". If there are none yet, it waits for one or until ctx is done. If since is zero, it
+// immediately returns the current sequence number and no changes.
 //
-// complete is false if the in-memory log does not reach back to since. The caller must then use
-// [Store.ScanChanges].
+// The result complete is false if the in-memory log no longer holds all changes after since. The caller must
+// then use [Store.ScanChanges].
 func (s *Store) Changes(
 	ctx context.Context, bucket string, since kv.Moment,
 ) (changes []kv.News, until kv.Moment, complete bool, err error) {
@@ -367,7 +367,7 @@ func (t *changeTracker) changesAfter(
 		return nil, known, false, nil
 	}
 	r.lastRead = now
-	if *since >= known { // skip sequence numbers that were assigned but never committed
+	if *since >= known { // the caller is up to date, so skip any sequence numbers that were assigned but never committed
 		*since = max(*since, r.from)
 	}
 	if *since < r.from {

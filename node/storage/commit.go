@@ -85,7 +85,7 @@ func (s *Store) runTask(t task) error {
 // that is being committed.
 type entryState struct {
 	record  kv.Record
-	digest  uint64 // Merkle digest of the record; 0 if it is absent or held for another node
+	digest  uint64 // Merkle digest of the record; 0 if there is no record, or it is held for hinted handoff
 	payload []byte // content of an entry that is not a record
 	ref     keys.Reference
 }
@@ -96,12 +96,12 @@ type round struct {
 	s             *Store
 	written       roundCache
 	batch         engine.Batch   // operations that are not committed yet
-	deltas        []merkle.Delta // changes to the Merkle trees for exactly the records in batch
+	deltas        []merkle.Delta // changes to the Merkle trees that result from the writes in batch
 	newKeys       []newKey       // keys that batch adds to the Merkle trees
 	changes       []kv.News      // changes in batch that are to be reported to watchers
-	changedLeaves []leafID       // Merkle leaves in which batch makes client-visible changes, watched or not
+	changedLeaves []leafID       // Merkle leaves in which batch changes client-visible data, even if no client is watching
 	lastSeq       kv.Moment      // sequence number of the last change in batch
-	sync          bool           // a task requested a sync, and there is unsynced data
+	sync          bool           // the commit must sync: a task requested it, and some data is not on disk yet
 	done          []func(error)  // callbacks to run after the commit, and after its sync if sync is set
 	afterSync     []func(error)  // callbacks to run after a background sync
 	tx            Tx             // transaction of the [Step] that is being applied
@@ -109,7 +109,7 @@ type round struct {
 	losses        int            // number of times that a Merkle leaf was found to have lost records
 	err           error          // engine error; if set, the batch may or may not be stored
 
-	itemCounts     []*itemCount // collection item counts that were read or changed; changes go into batch
+	itemCounts     []*itemCount // item counts of the collections that this batch has read or changed
 	itemCountIndex map[kv.Slot]int
 	itemsSize      int // upper bound of the bytes that the changed item counts add to batch
 }
@@ -139,7 +139,7 @@ func (r *round) applyTask(t *task) {
 		return
 	}
 	async := r.s.asyncSync.observeUpdate(t.sync)
-	// Even a task that wrote nothing needs a sync if it may have read unsynced data.
+	// A task that requests a sync but wrote nothing still needs the sync if it may have read unsynced data.
 	if t.sync && (wrote || r.hasPending() || r.s.unsynced) {
 		if async {
 			r.afterSync = append(r.afterSync, t.done)
@@ -180,8 +180,8 @@ func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, err
 	return found, err
 }
 
-// recordWrite remembers a record's new state, so that later tasks in the same batch see it. For a hint
-// record, it also notes the node that the record is held for. Any other record is reported to
+// recordWrite remembers a record's new state, so that later tasks in the same batch see it. If the record is
+// held for hinted handoff, it also notes the target node. Otherwise it reports the change to
 // [Options.OnChange].
 func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	r.written.put(key, state)
@@ -250,7 +250,7 @@ func (r *round) addPlan(p *writePlan) error {
 		for _, op := range p.pieces {
 			r.makeRoom(op.Size())
 			r.batch.Add(op)
-			r.s.committing.start() // restart the stall timer: a disk that keeps accepting pieces is not stalled
+			r.s.committing.start() // each committed piece is progress, so restart the timer that detects a stalled disk
 		}
 		r.flush(true)
 	} else {
@@ -431,22 +431,23 @@ func (rs *roundCache) reset() {
 	rs.list, rs.hasDuplicates = rs.list[:0], false
 }
 
-// asyncSyncer decides where a disk sync runs. While most updates need no sync, syncs run in the background,
-// and only the updates that requested one wait. Otherwise the commit goroutine syncs, and the updates that
-// arrive meanwhile are committed together next. Only the commit goroutine uses an asyncSyncer.
+// asyncSyncer decides whether a disk sync runs in the background or in the commit goroutine. While most
+// updates need no sync, it runs in the background, so only the updates that requested it wait. Otherwise it
+// blocks the commit goroutine, and the updates that arrive meanwhile form the next batch. Only the commit
+// goroutine uses an asyncSyncer.
 type asyncSyncer struct {
 	engine         engine.Syncer // nil if the engine cannot sync in the background
-	unsyncedCredit int           // rises with each update that needs no sync, and falls with each update that does
+	unsyncedCredit int           // +1 per update without a sync, -1 per update with one; while positive, syncs run in the background
 	waiting        []func(error)
 	running        bool
 }
 
-// maxUnsyncedCredit is the number of consecutive synced updates after which syncs always run in the commit
-// goroutine.
+// maxUnsyncedCredit caps unsyncedCredit. After this many consecutive updates that request a sync, syncs
+// therefore move from the background to the commit goroutine.
 const maxUnsyncedCredit = 256
 
-// observeUpdate records whether an update requested a disk sync. It returns true if the update did and the
-// sync should run in the background.
+// observeUpdate records whether an update requested a disk sync. It returns true if the update requested one
+// and that sync should run in the background.
 func (a *asyncSyncer) observeUpdate(sync bool) bool {
 	async := sync && a.engine != nil && a.unsyncedCredit > 0
 	if sync {
@@ -457,8 +458,8 @@ func (a *asyncSyncer) observeUpdate(sync bool) bool {
 	return async
 }
 
-// startAsyncSync starts a background sync if updates are waiting for one and none is running. The end of the
-// sync is queued as an ordinary task, which the commit goroutine awaits even after Close.
+// startAsyncSync starts a background sync if updates are waiting for one and none is running. When the sync
+// finishes, it queues a task to report the result. The commit goroutine waits for that task even after Close.
 func (s *Store) startAsyncSync() {
 	a := &s.asyncSync
 	switch {

@@ -527,7 +527,8 @@ func TestBackgroundSyncFails(t *testing.T) {
 	})
 }
 
-// Stalled grows while a sync hangs, even a background sync. It stays 0 on a disk that is always slow.
+// The duration that Store.Stalled reports must grow while a sync hangs, even a background sync. It must stay
+// 0 on a disk that is slow but steady.
 func TestStalled(t *testing.T) {
 	for _, aside := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {

@@ -20,8 +20,8 @@ func (s *Store) tryRepair(err error, from, to []byte) bool {
 }
 
 // CheckFiles verifies the checksums of some of the engine's files, if the engine supports that. One goroutine
-// must call it once a second; each file is then read once per given interval. It calls the function lost for
-// each Merkle leaf from which the engine has lost records, no matter when the engine found the loss.
+// must call it once a second; each file is then read once per given interval. It calls the callback "lost"
+// for each Merkle leaf that has lost records, even if the engine found the loss outside this call.
 func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error {
 	c, ok := s.engine.(engine.Checker)
 	if !ok {
@@ -77,9 +77,9 @@ func (s *Store) leavesIn(r engine.Range) []leafID {
 	return ids
 }
 
-// markLostLeaves durably marks as damaged the leaves from which the engine lost records before the store was
-// opened. If the engine also lost part of the Merkle trees, the leaves cannot be checked, so all leaves in
-// the lost ranges are marked.
+// markLostLeaves durably marks Merkle leaves as damaged if the engine lost some of their records before the
+// store was opened. If part of the Merkle trees was lost too, there is nothing to compare the records with,
+// so it marks every leaf in the lost key ranges.
 func (s *Store) markLostLeaves(lost []engine.Range) error {
 	treesToo := overlapsTrees(lost)
 	var b engine.Batch
@@ -126,10 +126,8 @@ func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 }
 
 // damagedPrefix begins the names of the metadata entries that mark a Merkle leaf as damaged. It is followed
-// by: partition u16, leaf u8.
-//
-// The mark is written in the commit that rebuilds the leaf. Afterwards it is the only sign on disk that the
-// leaf's records may lack versions that were lost.
+// by: partition u16, leaf u8. The mark is written in the commit that rebuilds the leaf. A rebuilt leaf
+// matches its records again, so only the mark shows that versions may have been lost.
 const damagedPrefix = "damaged/"
 
 func damagedAddress(partition uint16, leaf uint8) keys.Address {
@@ -231,7 +229,8 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	if at := keys.ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
-		// read again: a damaged block, now repaired, may have hidden the value
+		// read the value again, because the first read may have missed it in a damaged block that is now
+		// repaired
 		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {

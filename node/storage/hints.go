@@ -21,13 +21,14 @@ var (
 	_ hints.FallbackStore = (*Store)(nil)
 )
 
-// SubmitMissed queues an unsynced task that stores the hints in add and then deletes those in remove. A hint
-// notes that another replica missed a write.
+// SubmitMissed queues a task, without a disk sync, that stores the hints in add and then deletes those in
+// remove. A hint notes that another replica missed a write.
 //
-// Each added hint gets a new random Edition and overwrites any existing one without reading it, because the
-// lookup would cost more than the write. A hint is deleted only if its Edition still matches. done receives,
-// for each element of remove, whether the hint was deleted; after an error that is unknown. In other
-// respects, done and the returned error behave as in [Store.Submit].
+// Each added hint gets a new random Edition and overwrites any existing hint for that key and replica,
+// without the cost of reading it. A hint is deleted only if its Edition is unchanged.
+//
+// done receives, for each element of remove, whether that hint was deleted. If done receives an error, the
+// outcome is unknown. Otherwise done and the returned error behave as in [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
 		if err := keys.CheckKey(m.Key); err != nil {
@@ -73,8 +74,8 @@ func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, e
 	return wrote, removed, nil
 }
 
-// removeMissed deletes the hint m, unless it has been rewritten since it was read and so has another Edition.
-// It also deletes a damaged hint, which cannot be replayed.
+// removeMissed deletes the hint m, unless the stored hint has a different Edition, which means that it was
+// rewritten after m was read. It also deletes a damaged hint, which cannot be replayed.
 func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	at := missedAddress(m)
 	key := at.Bytes()
@@ -199,8 +200,8 @@ func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) e
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
-// ScanFallback is like [Store.ScanHints] for one partition, and also passes each record's digest. The scan
-// resumes after the key given by the argument after, or starts at the beginning if that is zero.
+// ScanFallback is like [Store.ScanHints] for one partition, and also passes each record's digest. It returns
+// only the keys that follow the key "after", or all keys if that is the zero Key.
 func (s *Store) ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
 	first, _ := keys.TargetRange(keys.SpaceHint, target)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))

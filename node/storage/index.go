@@ -17,9 +17,9 @@ import (
 // items.
 type ListEntry struct {
 	Slot    kv.Slot
-	Record  kv.Record // the key's own record; absent if it has only collection items, or the disk lost it
+	Record  kv.Record // the key's main record; absent if the key has only collection items, or the disk lost the record
 	Digest  uint64    // digest of Record
-	Damaged bool      // the key's own record cannot be read
+	Damaged bool      // the key's main record is unreadable because of disk damage
 	Items   []Collection
 }
 
@@ -56,7 +56,7 @@ func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEnt
 }
 
 // scanIndex reads the key index for [Store.List], and returns the entries of up to limit key names. A name
-// can have several entries, which are adjacent.
+// can have several adjacent entries: one for its record, and one for each kind of collection.
 func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
 	from, to := keys.IndexRange(bucket, prefix, after)
 	names := 0
@@ -108,8 +108,9 @@ func (s *Store) appendListEntry(entries *[]ListEntry, entry kv.Slot) error {
 }
 
 // removeStaleIndexEntry queues the removal of a key index entry whose record is missing. That happens when a
-// crash loses only the record, or when a damaged record was dropped from its Merkle leaf. The entry is kept
-// while the record may merely be hidden by disk damage. If the removal fails, the next listing tries again.
+// crash loses the record but not the entry, or when a damaged record was dropped. The entry is kept as long
+// as a repair of disk damage might still restore the record. If the removal fails, the next listing tries
+// again.
 func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	_ = s.queue.put(task{done: func(error) {}, run: func(r *round) (bool, error) {
 		r.flush(false) // commit the pending batch, so that the Merkle trees match the engine
@@ -131,8 +132,8 @@ func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 		if slot.Key.Kind == kv.ItemZSet {
 			p.addScoreChange(slot, old.record, next.record)
 		}
-	// Delete the index entry even if no record existed before. A crash may have left an entry without a
-	// record, by losing either the record's creation or the entry's deletion.
+	// The record is being removed. Delete its index entry even if the record was already absent, because a
+	// crash can leave an entry without a record.
 	case !is:
 		p.entry = append(p.entry, engine.Op{Key: keys.IndexAddress(slot).Bytes(), Delete: true})
 	case !was:

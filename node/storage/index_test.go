@@ -128,7 +128,7 @@ func listAll(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (
 func formatEntries(keys []storage.ListEntry) string {
 	var b strings.Builder
 	for _, l := range keys {
-		if l.Record.Absent() && l.Items == nil { // a crash lost only the record; listing removes the stale entry
+		if l.Record.Absent() && l.Items == nil { // a crash lost the record but not its index entry; listing removes that stale entry
 			continue
 		}
 		fmt.Fprintf(&b, "%d %q %016x", l.Slot.Partition, l.Slot.Key.Name, l.Digest)
@@ -327,7 +327,8 @@ func TestMissingIndexIsBuilt(t *testing.T) {
 		dropIndex(t, disk, true)
 		for round := range 3 {
 			s = open(t, disk, options(seed))
-			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // after the first iteration, the index may be complete
+			// only the first iteration is certain to find the index still incomplete
+			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 {
 				t.Error("List succeeded without an index")
 			}
 			l, results := workload{s: s, random: random, mint: mint}, make(chan error, 1)

@@ -40,13 +40,13 @@ type indexPhase uint8
 
 const (
 	indexStale    indexPhase = 0 // the index is out of date, and its entries must be deleted first
-	indexBuilding indexPhase = 1 // being rebuilt; the Merkle leaves before indexMark.next are done
+	indexBuilding indexPhase = 1 // the index is being rebuilt; the Merkle leaves before indexMark.next are already indexed
 	indexComplete indexPhase = 2
 )
 
-// indexMark is the stored state of the key index. It includes a copy of the count of how often the store was
-// opened. An old release that does not maintain the index increments that count but not the copy, so a
-// mismatch shows that the index is stale.
+// indexMark is the stored state of the key index. It includes a copy of the store's count of Open calls. An
+// old release that does not maintain the index increments the count but not the copy, so a mismatch shows
+// that the index is stale.
 type indexMark struct {
 	starts uint64 // value of [Store.Starts] when the index was last maintained
 	phase  indexPhase
@@ -56,7 +56,7 @@ type indexMark struct {
 // indexFormat is the format version of the index entries. An index of another version is rebuilt.
 const indexFormat = 1
 
-// indexMarkBytes is the space that every batch reserves for an [indexMark].
+// indexMarkBytes is the number of bytes that every batch reserves for saving the state of the key index.
 const indexMarkBytes = engine.OpOverhead + 64
 
 var indexMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "index"}
@@ -82,11 +82,11 @@ type indexer struct {
 
 	wake        chan struct{} // signaled when the index may need to be rebuilt
 	ready       atomic.Bool
-	done, total atomic.Uint64 // number of records indexed so far, and in all
+	done, total atomic.Uint64 // number of records indexed so far, and total number to index
 
 	// Only the commit goroutine uses the following fields.
 	mark    indexMark
-	unsaved bool   // mark has changed, and the next transaction must store it
+	unsaved bool   // the index state in the field mark has changed, and the next transaction must store it
 	wiped   []byte // last storage key deleted from the stale index
 	steps   int
 }
@@ -99,9 +99,9 @@ func (x *indexer) readyError() error {
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// loadMark reads the stored state of the key index. It treats the index as stale unless the previous run of
-// the store maintained it. It returns the operation that saves the state for this run, whose number is the
-// argument starts.
+// loadMark reads the stored state of the key index. It treats the index as stale unless the store maintained
+// it the last time it was open. It returns an operation that saves the state together with "starts", the
+// current count of Open calls.
 func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
@@ -374,9 +374,9 @@ func (r *round) setItemCount(x itemCount) {
 	r.addItemCount(&x)
 }
 
-// journalLeaf records in the recovery [journal] that slot's Merkle leaf was touched, without changing the
-// leaf's digest. This makes crash recovery reindex the leaf. That is needed because a crash may lose the
-// records from which the new index entries were derived.
+// journalLeaf adds slot's Merkle leaf to the next [journal] entry without changing the leaf's digest, so that
+// crash recovery reindexes the leaf. Otherwise a crash could keep new key index entries but lose the unsynced
+// records from which they were built.
 func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {

@@ -47,9 +47,9 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	return decodeItems(payload)
 }
 
-// KindsOf returns those of the given collection types (set, hash and so on) for which a key may have items.
-// The argument own locates the key. For most keys the result is empty. It does not read the disk. While the
-// key index is being built, the error is an [IndexError].
+// KindsOf filters a list of collection types (set, hash and so on) down to those in which the key in the slot
+// "own" may have items. For most keys the result is empty. It does not read the disk. While the key index is
+// being built, the error is an [IndexError].
 func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, err error) {
 	if err := s.index.readyError(); err != nil {
 		return nil, err
@@ -104,7 +104,8 @@ const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItems
 // itemsSize returns an upper bound of the bytes that the item counts for changes add to a batch.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		n += itemCountBytes + 3*c.slot.Key.Size() // one copy of the key for the count, and up to two for the escaped index key
+		// count the key three times: once for the item count entry, and twice for the escaped index entry
+		n += itemCountBytes + 3*c.slot.Key.Size()
 	}
 	return n
 }
@@ -179,9 +180,8 @@ func (r *round) writeItemCounts() {
 	}
 }
 
-// ScanItems calls fn with the items of a collection in name order, skipping the names that sort before the
-// argument first. The argument own locates the collection's key. It gives the same guarantees as
-// [Store.ScanPartition].
+// ScanItems calls fn with the items of a collection in name order, starting with the smallest name that is >=
+// first. The slot "own" holds the collection's key. It gives the same guarantees as [Store.ScanPartition].
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
 	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
@@ -214,11 +214,11 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 }
 
 const (
-	// manyRemoved is the number of tombstones in a collection at which an in-memory index of the remaining
-	// items pays off.
+	// manyRemoved is the number of removed items (tombstones) in a collection above which it is worth
+	// building an in-memory index of the remaining items.
 	manyRemoved = 128
-	// longWalk is the number of collection items above which an in-memory index finds a position more cheaply
-	// than a scan on disk.
+	// longWalk is the number of collection items above which finding the n-th item is cheaper with an
+	// in-memory index than with a scan on disk.
 	longWalk = 1024
 )
 
@@ -243,14 +243,14 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 // index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // 0 if some items have expired, so that all count as removed
+	shown, _ := items.Count(since) // Count returns 0 if any item has expired; all items are then treated as removed
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
-// LiveItems returns the names of up to limit items of a collection in sorted order, from an in-memory index.
-// It omits names that sort before the argument first, removed items, and items last written before the time
-// since. If ok is false, the caller must use [Store.ScanItems]: either too few items are removed to justify
-// an index, or there is no memory for one.
+// LiveItems returns up to limit item names of a collection in sorted order, starting with the smallest name
+// that is >= first. It omits removed items, and items last written before the time "since". It reads an
+// in-memory index. If ok is false, the caller must use [Store.ScanItems]: either too few items are removed to
+// justify an index, or there is no memory for one.
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
 	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *liveindex.Index) { names = x.Names(first, limit) })
 	return names, ok
@@ -279,9 +279,10 @@ type Item struct {
 	Record kv.Record
 }
 
-// SmallCollection returns all items of a collection in name order. The argument own locates the collection's
-// key. ok is false if the collection is too large, or if the result might be incomplete. Unless scan is set,
-// the items are read only from the cache. The returned records lack their replica-local part ([kv.Mine]).
+// SmallCollection returns all items of the collection whose key is in the slot "own", in name order. ok is
+// false if the collection is too large, or if the result might be incomplete. On a cache miss, it scans the
+// engine only if scan is set. The returned records omit the fields that are private to this replica
+// ([kv.Mine]).
 func (s *Store) SmallCollection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
 	summary, err := s.ItemsOf(own, kind)
 	if err != nil || summary.Records > MaxSmallCollection {
@@ -389,9 +390,9 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 	return false, nil
 }
 
-// mayHaveHints reports whether the store may hold hint records for the node target in a partition. Usually it
-// has none, and this one lookup saves a lookup for each key. Target 0 means this node's own records, and
-// always gives true.
+// mayHaveHints reports whether the store may hold hinted handoff records for the node "target" in a
+// partition. Usually it holds none, so checking once per partition saves a lookup for each key. It always
+// returns true for target 0, which stands for this node's own records.
 func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	if target == 0 {
 		return true, nil
@@ -434,8 +435,9 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	return false, err
 }
 
-// recordExists reports whether a record exists after the uncommitted changes of this transaction and of
-// earlier ones in the same batch. It returns ifUntouched if none of them has touched the record.
+// recordExists reports whether a record exists, judging by the uncommitted changes of this transaction and of
+// earlier ones in the same batch. If none of them has touched the record, it returns the argument
+// ifUntouched.
 func (tx *Tx) recordExists(key []byte, ifUntouched bool) bool {
 	if i := tx.findKey(key); i >= 0 && tx.slots[i].isKnown() {
 		return !tx.slots[i].currentRecord().Absent()

@@ -54,7 +54,7 @@ func TestSmallCollection(t *testing.T) {
 			}
 		}
 	}
-	if kept > 60 { // after a change, only an empty collection can be returned without a scan
+	if kept > 60 { // a change invalidates the cached copy, so only empty collections should be returned without a scan
 		t.Errorf("a stale cached collection was returned: %d results without a scan", kept)
 	}
 }

@@ -24,7 +24,7 @@ import (
 // Only the commit goroutine uses the journal.
 type journal struct {
 	first, next    uint64 // the journal entries on disk have numbers in [first, next)
-	entries, bytes int    // number and size of the entries written since the last checkpoint began
+	entries, bytes int    // number and total size of the journal entries written since the last checkpoint began
 	checkpoint     *checkpoint
 	damagedKeys    [][]byte // storage keys of damaged entries, which the next checkpoint deletes
 }
@@ -42,7 +42,7 @@ type checkpoint struct {
 	lastEntry uint64 // number of the last journal entry that the checkpointed trees include
 	trees     []frozenTree
 	stage     checkpointStage
-	requested checkpointStage // stage to enter when the requested background sync finishes
+	requested checkpointStage // checkpoint stage to enter when the pending background sync finishes
 }
 
 // checkpointStage is the next action of a checkpoint.
@@ -62,9 +62,9 @@ const (
 	checkpointDeletes = 64
 )
 
-// pageBudget returns how many bytes of checkpointed Merkle trees (pages) to add to a batch of the given size.
-// limit is the maximum size of a transaction. The budget grows with the batch, up to half a transaction. The
-// last page may exceed it.
+// pageBudget returns how many bytes of checkpoint data (pages, one per Merkle tree) may be added to a batch
+// of writes of the given size. The budget grows with the batch, up to half of limit, the maximum transaction
+// size. The last page added may exceed the budget.
 func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
 // maxEntryDeltas limits the number of Merkle tree changes in one journal entry. The changes of one atomic
@@ -117,7 +117,8 @@ func (s *Store) maybeCheckpoint() {
 	}
 }
 
-// checkpointAll writes the Merkle trees to disk, repeating until their journal of changes is empty.
+// checkpointAll writes checkpoints of the Merkle trees until all their changes are saved and their journal is
+// empty.
 func (s *Store) checkpointAll() error {
 	for {
 		r := round{s: s}
@@ -221,8 +222,8 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 }
 
 // deleteEntries adds to the batch the deletion of some journal entries that the checkpoint has made obsolete.
-// It also stores the number of the last obsolete entry (the journal mark). The caller must call done once the
-// batch is committed.
+// It also stores the number of the last such entry, so that recovery knows where to begin. The caller must
+// call done once the batch is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()

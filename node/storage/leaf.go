@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// leafSet holds the same leaf from each Merkle tree of a partition. A partition has one tree per replication
-// factor (n_max), which is the map's key. Empty leaves are omitted.
+// leafSet holds the leaves at one index in all Merkle trees of a partition. A partition has one tree per
+// replication factor, and the map is keyed by that factor. Empty leaves are omitted.
 type leafSet map[uint8]merkle.Leaf
 
 // digestedRecord is a record together with the canonical encoding from which its digest is computed.
@@ -45,11 +45,10 @@ func (s *Store) ScanLeaf(partition uint16, leaf uint8, fn func(key kv.Key, r kv.
 	return s.ScanLeaves(partition, leaf, leaf, kv.Key{}, fn)
 }
 
-// ScanLeaves is like [Store.ScanLeaf] for the Merkle leaves [first, last]. If the argument after is not zero,
-// the scan resumes after that key, which must belong to one of the leaves.
-//
-// If the scan skipped damaged records, the error matches [ErrCorrupt] in addition to any error of fn, and
-// [DamagedLeaves] returns their leaves.
+// ScanLeaves is like [Store.ScanLeaf] for the Merkle leaves [first, last]. If the key "after" is not zero,
+// the scan starts just past it; that key must belong to one of the leaves. If the scan skipped damaged
+// records, the error matches [ErrCorrupt] in addition to any error of fn, and [DamagedLeaves] returns their
+// leaves.
 func (s *Store) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, after, decodeDigested, fn)
 }
@@ -213,8 +212,8 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// correctionDeltas returns the changes that make a Merkle leaf match its records. The argument have is the
-// leaf's current state in the trees, and found is the state computed from the records.
+// correctionDeltas returns the changes that make a Merkle leaf match its records. It takes the leaf's current
+// state in the trees (have) and the state computed from the records (found).
 func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkle.Delta {
 	all := make(leafSet)
 	maps.Copy(all, have)
@@ -228,8 +227,9 @@ func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkl
 	return out
 }
 
-// Reading a leaf that holds a large collection takes a long time. The code below checks such a leaf without
-// blocking writes and without being disturbed by them. Concurrent checks of one leaf share one scan.
+// Reading a Merkle leaf that holds a large collection takes a long time. The code below compares such a leaf
+// with its records while writes continue, without mistaking those writes for damage. Concurrent checks of one
+// leaf share one scan.
 
 // leafChecks tracks the Merkle leaves that are being compared with their records on disk, so that concurrent
 // callers can share one scan. It is safe for concurrent use.
@@ -284,8 +284,8 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 	var r leafScan
 	ended := make(chan struct{})
 	err := s.runTask(task{run: func(*round) (bool, error) {
-		// The trees and the engine agree between two commits, and a scan sees the state at its start. So hold
-		// up the commit goroutine only until the scan has started.
+		// The Merkle trees match the engine only between two commits. A scan sees the engine as of its start,
+		// so it is enough to block the commit goroutine until the scan has started.
 		r.want = s.trees.beginLeafScan(partition, leaf)
 		begun := make(chan struct{})
 		begin := sync.OnceFunc(func() { close(begun) })

@@ -20,8 +20,9 @@ type Change struct {
 	// Encoded optionally holds the result of [kv.AppendRecord] for Record, which saves encoding it again. The
 	// store does not retain the slice.
 	Encoded []byte
-	// Blobs holds the large (external) values that Record refers to and the old record did not. A blob for a
-	// value that is already stored is written again, which repairs a damaged value. Other blobs are ignored.
+	// Blobs holds the large, separately stored values that Record refers to and the old record did not. It
+	// may also hold values that are already stored; these are rewritten, which repairs any damage. Blobs that
+	// Record does not refer to are ignored.
 	Blobs []kv.Blob
 	// Quiet marks a change that clients cannot observe. Watchers are not notified of it.
 	Quiet bool
@@ -47,8 +48,8 @@ func (e *MissingBlobError) Unwrap() error { return ErrMissingBlob }
 // writePlan holds the engine operations for one or more changes. After a method has returned an error, the
 // plan must be reset.
 type writePlan struct {
-	// pieces holds the operations that write large values and large entries, split into immutable pieces.
-	// They must become durable no later than the operations in the field entry.
+	// pieces holds the operations that write large values and large entries, split into immutable pieces. The
+	// pieces must become durable no later than the records that refer to them.
 	pieces []engine.Op
 	// entry holds the operations that write the records themselves, and that delete the pieces of large
 	// values which the records have dropped.

@@ -47,7 +47,7 @@ func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest ui
 }
 
 // GetUncached is like [Store.Get], but bypasses the record cache. Checks for damage use it, because a cached
-// record may briefly refer to large values that a commit has already deleted.
+// record may briefly refer to large values that a commit has already deleted, and these would look lost.
 func (s *Store) GetUncached(slot kv.Slot) (kv.Record, error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
@@ -145,7 +145,7 @@ func readValue(e engine.Getter, at keys.Address, length, checksum uint64) ([]byt
 }
 
 // ScanPartition calls fn with every local record of a partition, in storage key order. The scan sees a
-// consistent state, except that a record larger than 256 KiB may be newer. fn may retain the record.
+// snapshot, except that a record larger than 256 KiB may reflect later writes. fn may retain the record.
 //
 // Damaged records are skipped, and make the scan return [ErrCorrupt] afterwards. If fn returns an error, the
 // scan stops and returns it unwrapped.
@@ -273,9 +273,9 @@ func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) 
 	case errors.Is(err, ErrNotFound): // the entry's parts were replaced after the scan began
 		payload, _, err = s.loadPayload(at, key)
 		return at, payload, err
-	case errors.Is(err, ErrCorrupt): // loadPayload asks the engine to repair the entry
+	case errors.Is(err, ErrCorrupt): // read the entry again with loadPayload, which asks the engine to repair it
 		reloaded, _, reloadErr := s.loadPayload(at, key)
-		if reloaded == nil && reloadErr == nil { // the repair showed that the key itself was damaged
+		if reloaded == nil && reloadErr == nil { // no entry has this key after the repair, so the key itself was damaged
 			return at, nil, s.wrapReadError(at, err)
 		}
 		return at, reloaded, reloadErr

@@ -14,9 +14,9 @@ import (
 // loadTrees restores the Merkle trees from their last checkpoint and the [journal] of later changes. It runs
 // before the commit goroutine starts.
 //
-// It reads records only in two cases. If a journal entry is missing, it rebuilds the leaves that may be
-// affected. It rebuilds all trees if the checkpoint or journal is damaged or has another hash version, or if
-// the argument lost says that the engine lost part of them.
+// It reads records only to rebuild what it cannot restore. If a journal entry is missing, it rebuilds the
+// leaves that may be affected. It rebuilds all trees if the checkpoint or journal is damaged, uses another
+// hash version, or was partly lost by the engine (the argument lost).
 func (s *Store) loadTrees(lost bool) error {
 	l := treeLoader{s: s, pageEntry: make(map[merkle.ID]uint64), suspect: make(map[leafID]struct{})}
 	if err := l.readAll(); err != nil {
@@ -30,7 +30,7 @@ func (s *Store) loadTrees(lost bool) error {
 		if err := l.rebuildAll(); err != nil {
 			return err
 		}
-		s.index.invalidate() // the key index was written by the same transactions, so rebuild it too
+		s.index.invalidate() // the transactions that write the Merkle trees also write the key index, so rebuild it too
 	case l.gap:
 		if err := l.rebuildSuspect(); err != nil {
 			return err
@@ -186,11 +186,12 @@ func (l *treeLoader) rebuildSuspect() error {
 	return nil
 }
 
-// seekRecords is the number of records that a scan reads in about the time that starting a new scan takes.
+// seekRecords is the cost of starting a new scan, expressed as the number of records that a running scan
+// reads in the same time.
 const seekRecords = 32
 
-// scanGroupLen returns how many Merkle leaves at the front of ids lie so close together on disk that one scan
-// should read them all.
+// scanGroupLen returns the length of the prefix of ids whose Merkle leaves are close enough together on disk
+// to be read with one scan.
 func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	n := 1
 	for n < len(ids) && ids[n].partition == ids[0].partition {

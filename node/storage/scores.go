@@ -16,9 +16,10 @@ import (
 // timestamp. A crash may leave an entry at a member's old score, so readers must also look up the member's
 // record.
 
-// Scores returns the page of a sorted set that q selects, and reports whether more members follow. The
-// argument own locates the set's key. It omits removed members and members last written before the time
-// since. If exact is set, stale entries that a crash left in the score index do not count toward q.Skip.
+// Scores returns the page of a sorted set that q selects, and reports whether more members follow. The slot
+// "own" holds the set's key. It omits removed members and members last written before the time "since". A
+// crash can leave stale entries in the score index; if exact is set, they do not count toward the offset
+// q.Skip.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Snapshot is a view of a store's records and their values between two transactions. It does not block
+// Snapshot is a consistent, point-in-time view of a store's records and their values. It does not block
 // writes, but the disk keeps replaced data until the snapshot is released. It is safe for concurrent use.
 type Snapshot struct {
 	store  *Store

@@ -15,7 +15,7 @@ import (
 // startsAddress is where the store saves its schema version and the count of how often it has been opened.
 var startsAddress = keys.Address{Space: keys.SpaceStore, Name: "starts"}
 
-// Starts returns the start count: how often the store has been opened, including this time, unless
+// Starts returns how often the store has been opened, including this time. The result is higher if
 // [Store.RaiseStarts] has raised it. The count is durable, so a decrease shows that the disk was rolled back.
 func (s *Store) Starts() uint64 { return s.starts.Load() }
 
@@ -85,8 +85,8 @@ func (s *Store) countStart() error {
 	return s.engine.Commit(&b, true)
 }
 
-// HasSchema reports whether the store's schema version is at least schema. A store starts with the oldest
-// version, and releases refuse to open a store whose version they do not know.
+// HasSchema reports whether the store's schema version is at least schema. A new store has the oldest
+// version. A Starling release refuses to open a store whose version it does not know.
 func (s *Store) HasSchema(schema kv.Schema) bool { return s.schema.Load() >= uint64(schema) }
 
 // RaiseSchema durably raises the store's schema version to at least schema, and waits for the commit
@@ -112,7 +112,8 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 }
 
 func (r *round) raiseSchema(schema kv.Schema) error {
-	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) { // sequence numbers for watchers begin here
+	// from this schema version on, changes get sequence numbers for watchers
+	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) {
 		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
 			return err
 		}

@@ -143,9 +143,9 @@ func (w *stopwatch) elapsed() time.Duration {
 	return time.Since(w.begun)
 }
 
-// Stalled returns how long the running commit or sync is overdue: its duration so far minus twice the median
-// sync time. So a hung disk counts as stalled, but a disk that is always slow or a long queue does not. It
-// returns 0 while the store is idle.
+// Stalled returns how much longer than normal the running commit or sync has taken: its elapsed time minus
+// twice the median sync time, or 0 if that is negative. A hung disk therefore shows as stalled, but neither a
+// steadily slow disk nor a long write queue does. It returns 0 while the store is idle.
 func (s *Store) Stalled() time.Duration {
 	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncTimes.median(), 0)
 }

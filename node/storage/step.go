@@ -67,7 +67,7 @@ type Tx struct {
 	meta      []stagedMeta // metadata entries in the order in which they were first read or changed
 	slotIndex map[string]int
 	hasHints  map[kv.Slot]bool // cached results of mayHaveHints, by target and partition
-	losses    int              // count of detected record losses (round.losses) when the step began
+	losses    int              // value of round.losses when the step began; a change means that lost records were found since
 	err       error            // error of a SetMeta call, which fails the step
 }
 
@@ -75,8 +75,8 @@ type Tx struct {
 // transaction builds a map.
 const maxLinearSlots = 8
 
-// largeStepSlots is the number of records above which a transaction takes long to compute. That time is not
-// reported as a disk stall by [Store.Stalled].
+// largeStepSlots is the number of records above which preparing a transaction takes significant CPU time.
+// [Store.Stalled] does not count that time as a disk stall.
 const largeStepSlots = 4096
 
 // stagedSlot is a record that a transaction has read or written. It holds the stored state and the
@@ -85,7 +85,7 @@ type stagedSlot struct {
 	slot    kv.Slot
 	key     []byte // storage key of the record
 	old     entryState
-	read    bool // the stored record has been loaded into the field old
+	read    bool // whether the field "old" holds the stored record
 	damaged bool // the stored record is damaged and is treated as absent
 	changed bool
 	change  Change

@@ -31,9 +31,9 @@ type Options struct {
 	// HighWater must be at least LowWater, and defaults to a tenth more. [watermark.DefaultLow] suggests a
 	// value for LowWater.
 	LowWater, HighWater uint64
-	// MetaWater is the free disk space, in bytes, below which the store refuses even to open or to write
-	// metadata. It defaults to half of LowWater. Updates that free space, such as deletes, need MetaWater
-	// plus a quarter of the difference between LowWater and MetaWater.
+	// MetaWater is the free disk space, in bytes, below which even metadata writes are refused, and Open
+	// fails. It defaults to half of LowWater. Updates that free space, such as deletes, are refused below
+	// MetaWater + (LowWater-MetaWater)/4.
 	MetaWater uint64
 	// The free space is measured again after SpaceEvery has passed (default 250 ms) or SpaceBytes have been
 	// written (default 16 MiB).
@@ -47,14 +47,14 @@ type Options struct {
 	// and share one disk sync.
 	BatchLen, BatchBytes int
 	// BeforeRound is called by the commit goroutine before it takes the next batch of updates from the queue.
-	// The default is [runtime.Gosched], which lets the callers of the previous batch submit their next
-	// updates first. Under load that makes batches several times larger, and otherwise it costs nothing.
+	// The default is [runtime.Gosched], which gives the goroutines whose updates just finished a chance to
+	// submit more. Under load that makes batches several times larger; on an idle node it costs nothing.
 	BeforeRound func()
 	// OnChange, if set, is called by the commit goroutine for each changed local record, before the change is
 	// committed.
 	OnChange func(partition uint16, key kv.Key, r kv.Record)
 	// AfterDone, if set, is called by the commit goroutine after it completes each update. The simulation
-	// uses it to let the woken goroutines run first.
+	// uses it to let the goroutines that waited for the update run before the commit goroutine continues.
 	AfterDone func()
 	// OnFailure, if set, is called once by the commit goroutine when a disk error stops all writes until the
 	// store is reopened.
@@ -66,14 +66,15 @@ type Options struct {
 	//
 	// The commit goroutine calls OnSuspect before the write is applied, so it must not block.
 	OnSuspect func(partition uint16, leaf uint8, lost bool)
-	// A checkpoint of the Merkle trees begins after JournalLen journal entries (default 32768; one per
-	// transaction) or JournalBytes of them (default 8 MiB). Open replays up to three times that much.
+	// A checkpoint of the Merkle trees begins once their journal has grown by JournalLen entries (default
+	// 32768; one per transaction) or by JournalBytes bytes (default 8 MiB). After a crash, Open may have to
+	// replay up to three times these amounts.
 	JournalLen, JournalBytes int
 	// Cache is the record cache. The store owns it and empties it on Close. If it is nil, every read goes to
 	// the engine.
 	Cache engine.Cache
-	// WarmBytes is the amount of Cache to fill from disk in the background after Open. If it is 0, only reads
-	// and writes fill the cache.
+	// WarmBytes is how many bytes of records to load into Cache in the background after Open. If it is 0,
+	// only reads and writes fill the cache.
 	WarmBytes int
 	// Overloaded, if set, reports whether the machine is overloaded, in which case cache warming and indexing
 	// slow down. It must not block.
@@ -142,7 +143,7 @@ type Store struct {
 	done     chan struct{} // closed when the commit goroutine has exited
 	closeErr error         // result of Close; valid once done is closed
 
-	committing, syncing stopwatch // measure how long the running commit and background sync take
+	committing, syncing stopwatch // elapsed time of the commit and of the background sync in progress
 }
 
 // Open returns a store on top of eng. The store takes ownership of the engine, and closes it even if Open
@@ -200,8 +201,8 @@ func open(eng engine.Engine, o Options) (*Store, error) {
 	if err := s.loadTrees(overlapsTrees(lost)); err != nil {
 		return nil, err
 	}
-	// The count of how often the store was opened is also 1 if the disk has lost that count, so it does not
-	// prove that the store is new.
+	// Starts is also 1 if the disk has lost the stored count of Open calls, so Starts alone does not prove
+	// that the store is new.
 	s.trees.fresh = s.Starts() == 1 && len(lost) == 0 && s.trees.recordCount() == 0
 	if overlapsIndex(lost) {
 		s.index.invalidate()
@@ -237,8 +238,8 @@ func (s *Store) newSession() {
 	}
 }
 
-// Recover calls fn with the state in which the engine found its write-ahead log. A loss is reported again at
-// every start until fn has returned nil.
+// Recover calls fn with the state in which the engine found its write-ahead log. Lost writes are reported
+// again after every restart, until fn has returned nil.
 func (s *Store) Recover(fn func(engine.LogState) error) error {
 	r, ok := s.engine.(engine.Replayer)
 	if !ok {

@@ -18,14 +18,14 @@ type trees struct {
 	mu         sync.RWMutex
 	partitions [][]tree                  // for each partition, its trees sorted by replication factor
 	summaries  []atomic.Pointer[summary] // cached result of [Store.Summary] by partition; nil after a change
-	fresh      bool                      // this is the store's first Open, and it was empty
+	fresh      bool                      // the store is new: it was opened for the first time, and had no records
 	filters    map[uint16]*keyfilter.Filters
-	scans      map[leafID][]newKey // keys added to each leaf since a running scan of it began
+	scans      map[leafID][]newKey // for each Merkle leaf that is being scanned, the keys added since the scan began
 	pending    pendingKeys
 }
 
-// tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, because the cost of
-// updating a leaf is dominated by CPU cache misses.
+// tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, so that finding a tree
+// in a slice causes few CPU cache misses.
 type tree struct {
 	nmax   uint8
 	dirty  bool // changed since the last checkpoint began; only the commit goroutine uses this
@@ -81,9 +81,9 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	return merkle.Tree{}
 }
 
-// Tree returns one Merkle tree over those records of a partition whose largest replication factor is not
-// below the argument least. The trees for the individual factors are read atomically, so a record whose
-// factor changes is never missed. It does not read the disk.
+// Tree returns one Merkle tree over those records of a partition whose largest replication factor is >=
+// least. It combines the trees of the individual factors atomically, so a record whose factor changes is
+// never missed. It does not read the disk.
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -108,8 +108,8 @@ type summary struct {
 	count uint64
 }
 
-// Summary returns the children of the root of [Store.Tree], and the number of records in that tree. It does
-// not read the disk.
+// Summary returns the level below the root of the Merkle tree that [Store.Tree] would return, and the number
+// of records in that tree. It does not read the disk.
 func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -275,9 +275,9 @@ func (ts *trees) recordCount() (n uint64) {
 	return n
 }
 
-// nextSpan picks a run of consecutive Merkle leaves that holds about limit records, beginning with the
-// argument first. It returns the last leaf of the run, the number of records in it, and whether more leaves
-// may follow.
+// nextSpan picks a run of consecutive Merkle leaves that begins at the leaf "first" and holds about limit
+// records. It returns the last leaf of the run, the number of records in the run, and whether more leaves may
+// follow.
 func (ts *trees) nextSpan(first leafID, limit uint64) (last leafID, records uint64, more bool) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()

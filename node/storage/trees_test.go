@@ -297,7 +297,8 @@ func TestTreesAreNotRebuilt(t *testing.T) {
 	}
 }
 
-// After a crash loses a transaction, only the leaves that later transactions touched are rebuilt.
+// If a crash loses one transaction but keeps later ones, Open must rebuild only the Merkle leaves that the
+// later ones touched.
 func TestOnlyLeavesAfterGapAreRebuilt(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
@@ -468,8 +469,8 @@ func TestRepair(t *testing.T) {
 	checkTrees(t, open(t, disk, options(2)), 3)
 }
 
-// Rebuilding a Merkle leaf or overwriting a damaged record removes the evidence of damage, so it must mark
-// the leaf as damaged. The mark must survive restarts until TrustLeaf is called.
+// Rebuilding a Merkle leaf, or overwriting a damaged record, removes the evidence of damage. So both must
+// mark the leaf as damaged, and the mark must survive restarts until TrustLeaf is called.
 func TestDamagedLeavesAreRemembered(t *testing.T) {
 	for _, tt := range []struct {
 		name string

@@ -13,9 +13,9 @@ const (
 	// warmStepRecords is the number of records that one scan of the cache warmer reads. Scans must be short,
 	// because a running scan keeps the engine from freeing old versions and compacted tables.
 	warmStepRecords = 512
-	// stepPause is the pause between two steps of a background job. It is several times the duration of a
-	// step, because a node that has just started is busy. busyStepPause applies while updates are waiting or
-	// the machine is overloaded.
+	// stepPause is the pause between two steps of a background job, such as cache warming. It is several
+	// times as long as a step, because these jobs run after a start, when the node is busy. busyStepPause
+	// replaces it while updates are waiting or the machine is overloaded.
 	stepPause     = 10 * time.Millisecond
 	busyStepPause = 20 * time.Millisecond
 )
@@ -23,9 +23,10 @@ const (
 // errStopScan stops a scan that has read enough.
 var errStopScan = errors.New("scan stopped early")
 
-// warmer fills the record cache from disk after Open. Otherwise each record in use would need one engine
-// lookup, which costs several times as much as reading it in a scan. The warmer adds records under the same
-// rules as readers. It leaves damaged records for readers to report, so that they are counted only once.
+// warmer fills the record cache from disk after Open. Otherwise the first read of each record would need an
+// engine lookup, which costs several times as much as reading the record in a scan. Like a reader, the warmer
+// does not cache a record that a concurrent commit may have replaced. It skips damaged records silently, so
+// that each is counted only once, when a reader finds it.
 type warmer struct {
 	backgroundJob
 

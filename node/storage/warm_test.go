@@ -117,7 +117,7 @@ func TestWarmCacheIsNeverStale(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		e.store.Store(s) // early enough, because the cache warmer pauses before its first scan
+		e.store.Store(s) // the warmer pauses before its first scan, so this is set in time for that scan
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 5 {
 			t.Errorf("only %d records were cached", n)

@@ -78,7 +78,7 @@ func (k *link) sendRequest(
 	switch {
 	case err == nil:
 		c.end.Store(end)
-	case k.calls.remove(id) != nil: // if the call is gone, the link has ended and already called done
+	case k.calls.remove(id) != nil: // the call is no longer in the table only if the link has ended and already called done
 		return 0, notRun(k.remote.ID, k.queueError(err))
 	}
 	return id, nil
@@ -97,7 +97,7 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
-		if c := k.calls.remove(id); c != nil { // nil if the call has just completed; then use its result
+		if c := k.calls.remove(id); c != nil { // remove returns nil if the call has just completed, in which case its result is used
 			k.abandonCall(id, c, ctx.Err())
 		}
 		err = <-answered
@@ -105,8 +105,8 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	return reply, err
 }
 
-// abandonCall fails a call whose context is done. After a cancellation it notifies the peer; the peer detects
-// a passed deadline by itself.
+// abandonCall fails a call whose context is done. If the context was canceled, it notifies the peer. An
+// expired deadline needs no message, because the peer tracks the deadline itself.
 func (k *link) abandonCall(id uint64, c *call, why error) {
 	if errors.Is(why, context.Canceled) {
 		_ = c.lane.out.addControl(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
@@ -122,8 +122,8 @@ func (k *link) queueError(err error) error {
 	return err
 }
 
-// failLostCall fails a call whose connection was lost. If the last byte of the request was never written, the
-// error says that the call has not run: the peer cannot have received the frame's complete checksum.
+// failLostCall fails a call whose connection was lost. If the request was not written completely, the error
+// says that the call has not run, because the peer ignores a frame without its final checksum.
 func (k *link) failLostCall(c *call) {
 	lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
 	c.done(nil, &CallError{Peer: k.remote.ID, MayHaveRun: c.end.Load() <= c.lane.out.sent, Err: lost})

@@ -20,8 +20,8 @@ func TestNetworkConforms(t *testing.T) {
 	transporttest.Run(t, inProcess)
 }
 
-// Inside a synctest bubble time is virtual, so this test hangs if the network waits on anything but a
-// channel.
+// This test runs in a synctest bubble, where time is virtual. It hangs if the in-process network blocks on
+// anything but a channel.
 func TestNetworkConformsInVirtualTime(t *testing.T) {
 	for _, c := range transporttest.Cases() {
 		t.Run(c.Name, func(t *testing.T) {

@@ -164,9 +164,12 @@ func (p *peer) logDialError(addr string, err error) {
 	p.t.log.Log(level, "cannot connect", zap.Stringer("node", p.id), zap.String("addr", addr), zap.Error(err))
 }
 
-// logLevelFor returns the log level for a failed connection. Some failures are routine: a node without a
-// cluster is about to join one, and a refused connection means that the node is restarting or was stopped. If
-// a different node listens at the address, such as a member's replacement, gossip will correct the address.
+// logLevelFor returns the log level for a failed connection. Three failures are routine and get a lower
+// level:
+//
+//   - One node has no cluster yet, because it is about to join one.
+//   - The connection is refused, because the node is restarting or was stopped.
+//   - A different node listens at the address, which gossip will correct.
 func logLevelFor(err error) zapcore.Level {
 	refused, ok := errors.AsType[*HandshakeError](err)
 	switch {
@@ -213,8 +216,8 @@ func closeAll(lanes []socket) {
 	}
 }
 
-// dialLane opens one connection and runs the handshake. It first assumes that the peer has TLS on or off as
-// it did last time. If that is wrong, it dials again with the opposite setting.
+// dialLane opens one connection and runs the handshake. It uses TLS if the previous connection to the peer
+// did. If the peer's TLS setting turns out to differ, it dials again with the opposite setting.
 func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
 	s, remote, err := p.t.dialConn(p.id, addr, id, plain)
@@ -261,8 +264,8 @@ func (t *TCP) dialConn(to kv.NodeID, addr string, id laneID, plain bool) (socket
 const (
 	// refusalMemory is how long Reachable reuses the result of a refused connection instead of dialing again.
 	refusalMemory = 100 * time.Millisecond
-	// maxRefusedBackoff caps the redial delay while the peer's host responds. Such attempts are cheap, and
-	// the node is likely to be back soon.
+	// maxRefusedBackoff caps the redial delay if the peer's host actively rejects connections, rather than
+	// timing out. Such attempts are cheap, and the node is likely to be back soon.
 	maxRefusedBackoff = 500 * time.Millisecond
 )
 
@@ -300,8 +303,9 @@ func (r backoff) checkDelay(now time.Time, addr string) error {
 	return r.err
 }
 
-// checkRefused is like checkDelay, but ignores the backoff, for callers that must know whether the node is
-// reachable now. It returns the last error only if addr refused a connection within refusalMemory.
+// checkRefused returns the last dial error if addr refused a connection within the last refusalMemory, and
+// nil otherwise. It replaces checkDelay for callers that must know whether the node is reachable now, and so
+// cannot wait out the backoff.
 func (r backoff) checkRefused(now time.Time, addr string) error {
 	if !errors.Is(r.err, ErrRefused) || r.addr != addr || now.Sub(r.failed) >= refusalMemory {
 		return nil

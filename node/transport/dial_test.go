@@ -40,8 +40,8 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 	}
 }
 
-// checkSilent must report an error only for the address that did not respond. Losing a connection because the
-// peer stopped responding must not delay the next dial.
+// checkSilent must report an error only for the address that did not respond. If an established connection is
+// closed because the peer stopped responding, the next dial must be allowed immediately.
 func TestRedialSilent(t *testing.T) {
 	var r backoff
 	if r.checkSilent("addr") != nil {

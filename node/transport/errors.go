@@ -40,9 +40,9 @@ var (
 	ErrNoDeadline = errors.New("the call's context has no deadline")
 )
 
-// RemovedError reports that a node was removed from the cluster without a majority. It lists the members that
-// removed the node. The node needs that list, because it may be on the larger side of a network partition,
-// and then keeps running. RemovedError matches [ErrGone].
+// RemovedError reports that a node was removed from the cluster by members that were not a majority, and
+// lists those members. The removed node uses the list to compare the two sides of a network partition: if its
+// own side is larger, it keeps running. RemovedError matches [ErrGone].
 type RemovedError struct{ By []kv.NodeID }
 
 // Error reports how many members removed the node.

@@ -56,7 +56,7 @@ func TestCallsToASilentNodeFailFast(t *testing.T) {
 	if err := call(); !transport.NotRun(err) || !errors.Is(err, transport.ErrHandshake) {
 		t.Fatalf("the first call: %v", err)
 	}
-	const calls = 1000 // these take long only if each call waits for a handshake
+	const calls = 1000 // enough calls to exceed the time limit below if each one waited for a handshake
 	begun := time.Now()
 	for range calls {
 		if err := call(); !transport.NotRun(err) || !errors.Is(err, transport.ErrHandshake) {
@@ -139,7 +139,7 @@ func TestPingsKeepAnIdleLink(t *testing.T) {
 	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Fatal(err)
 	}
-	const pings = 100 // per direction and connection; sending them takes one second
+	const pings = 100 // pings per direction and connection, which is one second's worth
 	eventually(t, func() bool { return b.Stats().BytesIn > 2*pings*transport.FrameOverhead })
 	if dials := a.Stats().Dials; dials != 2 || a.Stats().Connections != 2 {
 		t.Errorf("%d dials, %d connections", dials, a.Stats().Connections)

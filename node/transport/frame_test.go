@@ -50,8 +50,8 @@ func TestFramesSurviveAnySplit(t *testing.T) {
 	})
 }
 
-// A frame with one flipped bit, at any position, is never delivered. A flip in the length may make the reader
-// wait for more bytes; here the end of the stream takes the place of the liveness timeout.
+// A frame with one flipped bit, at any position, is never delivered. A flip in the length field may make the
+// reader wait for more bytes. A real connection would then time out; in this test the stream ends instead.
 func TestAFlippedBitDeliversNothing(t *testing.T) {
 	for _, size := range []int{0, 116, readBuffer} {
 		whole := appendFrame(nil, header{kind: kindRequest, method: 1, id: 7, budget: 1000}, make([]byte, size))

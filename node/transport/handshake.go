@@ -90,7 +90,7 @@ func readRefusal(body []byte) error {
 		for i := range e.By {
 			e.By[i] = kv.NodeID(r.Uint64())
 		}
-		if r.Err() != nil || len(e.By) == 0 { // callers would read an empty list as a removal by a majority
+		if r.Err() != nil || len(e.By) == 0 { // reject an empty list, which callers would mistake for a removal by a majority
 			return &HandshakeError{Reason: ReasonMalformed, Text: "the removal names no members", Remote: true}
 		}
 	}
@@ -166,9 +166,10 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 	return other.Hello, err
 }
 
-// isMinorityRemoval reports whether the peer is being rejected because it was removed from the cluster
-// without a majority. The peer's side of the network partition may in turn have removed this node, with more
-// votes. So the dialer waits to see whether the peer rejects it, before it rejects the peer.
+// isMinorityRemoval reports whether this node rejects the peer because members that were not a majority
+// removed the peer from the cluster. During a network partition, the peer's side may also have removed this
+// node, and with more members. So a dialer continues the handshake in this case, to learn whether it has been
+// removed itself.
 func isMinorityRemoval(refusal error) bool {
 	e, ok := errors.AsType[*HandshakeError](refusal)
 	return ok && e.Reason == ReasonRemoved

@@ -110,7 +110,7 @@ func TestOneProcessOfANode(t *testing.T) {
 	if _, err := first.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Fatal(err)
 	}
-	second := c.start(1, echoHandler, "127.0.0.1:0", process(12)) // node 1 now resolves to the address of this process
+	second := c.start(1, echoHandler, "127.0.0.1:0", process(12)) // from here on, peers that dial node 1 reach this second process
 	turnedAway := func(err error, remote bool) {
 		t.Helper()
 		refused, ok := errors.AsType[*transport.HandshakeError](err)

@@ -14,7 +14,8 @@ import (
 )
 
 // The range of protocol versions that this build supports. Two nodes use the newest version that both
-// support. A node with TLS disabled advertises no version above 2. Release 0.1 used version 1.
+// support. Version 3 adds TLS, so a node with TLS disabled advertises at most version 2. Release 0.1 used
+// version 1.
 const (
 	oldestProtocol uint16 = 2
 	newestProtocol uint16 = 3
@@ -41,7 +42,7 @@ type Hello struct {
 	Generation uint64
 }
 
-// Peer returns the sender identity for the requests on a connection that began with h.
+// Peer converts h to the [Peer] that identifies the sender of each request on the connection.
 func (h Hello) Peer() Peer {
 	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Generation: h.Generation}
 }
@@ -283,8 +284,8 @@ func idsOf(keys []proofKey) (ids secretIDs) {
 	return ids
 }
 
-// pickCommonKey returns the first key that the peer also knows. If the peer lists none of them, it returns
-// the first key.
+// pickCommonKey returns the first of keys whose secret the peer also knows. If there is none, it returns
+// keys[0].
 func pickCommonKey(keys []proofKey, other secretIDs) proofKey {
 	for _, k := range keys {
 		if slices.Contains(other[:], k.id) {

@@ -87,8 +87,9 @@ func (k *link) attachLane(i int, s socket) bool {
 	return true
 }
 
-// awaitEnd waits until the link fails, stops its lanes, and then fails the calls in flight. It does so last,
-// because only then is it known which requests were written completely. It returns the cause of the failure.
+// awaitEnd waits until the link fails, stops its connections, and then fails the calls in flight. The calls
+// come last, because only after the writers have stopped is it known which requests were sent completely. It
+// returns the cause of the failure.
 func (k *link) awaitEnd() error {
 	<-k.ctx.Done()
 	k.mu.Lock()
@@ -153,8 +154,8 @@ func (k *link) attachedLanes(yield func(*lane) bool) {
 	}
 }
 
-// laneFor returns the connection (lane) on which to send a body of the given size, since large bodies have
-// their own. If that connection is not open, it returns the argument fallback.
+// laneFor returns the connection on which to send a body of the given size: large and small bodies use
+// separate connections. If the right one is not open, it returns fallback.
 func (k *link) laneFor(size int, fallback *lane) *lane {
 	i := laneSmall
 	if size > bulkBody {
@@ -178,12 +179,14 @@ type lane struct {
 	received atomic.Bool // bytes have arrived since the last liveness check
 
 	// Only checkLiveness uses the following fields.
-	silent, stalled int    // consecutive checks without input; consecutive checks stuck in one write
+	// numbers of consecutive liveness checks that saw no incoming bytes (silent), or no write progress
+	// (stalled)
+	silent, stalled int
 	writes          uint64 // the outbox's write counter at the last liveness check
 }
 
 // stop ends the goroutines that read and write this connection. If the peer closed the link, replies may
-// still be in flight here, so stop waits up to closeFlush for them.
+// still be arriving on this connection, so reading continues for up to closeFlush.
 func (l *lane) stop(closedByPeer bool) {
 	l.out.close()
 	if !closedByPeer || l.socket.SetDeadline(time.Now().Add(closeFlush)) != nil {
@@ -221,12 +224,12 @@ func (l *lane) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// checkLiveness runs once per ping interval. It queues a ping if nothing was written since the last tick. It
-// returns an error after more than limit ticks in which the peer sent nothing, or in which one write made no
-// progress. Both sides send pings, so a ping needs no reply.
+// checkLiveness runs once per ping interval (tick). It queues a ping if nothing was written since the last
+// tick. It returns an error after more than limit ticks in which the peer sent nothing, or in which one write
+// made no progress. Both sides send pings, so a ping needs no reply.
 //
-// It counts ticks instead of reading the clock, so that a process that was suspended reads its peers'
-// buffered bytes before it declares them dead.
+// It counts ticks instead of elapsed time. A process that resumes after being suspended thus gets time to
+// read its peers' buffered bytes before it declares them dead.
 func (l *lane) checkLiveness(limit int) error {
 	writes, writing, idle := l.out.writeProgress()
 	still := writes == l.writes

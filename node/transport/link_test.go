@@ -33,7 +33,7 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	ended, err := runTicks(l, 100, 5, func(i int) {
 		l.received.Store(true)
-		if i < 21 { // alternately start and end a write; the last write never ends
+		if i < 21 { // each tick starts or ends a write; the write that starts at tick 20 never ends
 			l.out.noteWrite(0)
 		}
 	})

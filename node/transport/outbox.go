@@ -43,8 +43,8 @@ type outboxState uint8
 
 const (
 	outboxOpen      outboxState = iota
-	outboxFinishing             // rejects new frames, but writes the queued ones
-	outboxClosed                // writes nothing more
+	outboxFinishing             // the outbox rejects new frames, but still writes the queued ones
+	outboxClosed                // the outbox writes no more frames
 )
 
 func newOutbox(limit int) *outbox {
@@ -60,8 +60,9 @@ func (o *outbox) add(h header, body []byte) (end uint64, err error) {
 	return o.enqueueFrame(h, body, o.limit)
 }
 
-// addControl queues a small control frame (a ping, refusal or cancellation), which may exceed the normal
-// limit. The number of such frames is bounded by the requests that cause them.
+// addControl queues a small control frame (a ping, refusal or cancellation), even if the outbox is over its
+// size limit. The queue still cannot grow without bound, because the requests that cause such frames are
+// limited.
 func (o *outbox) addControl(h header, body []byte) error {
 	_, err := o.enqueueFrame(h, body, 2*o.limit)
 	return err
@@ -119,9 +120,9 @@ func (o *outbox) flush(to io.Writer) error {
 	}
 }
 
-// takeBatch waits for frames and returns all that are queued. The argument done is the previous batch, whose
-// memory it reuses. After waking up it yields once, so that every runnable goroutine can add its frame. Under
-// load this collects tens of frames, and when idle it costs nothing.
+// takeBatch waits for frames and returns all that are queued. It reuses the memory of the previous batch,
+// "done". After waking up it yields the processor once, so that other goroutines can add their frames. Under
+// load this collects tens of frames per write, and when idle it costs nothing.
 func (o *outbox) takeBatch(done [][]byte) ([][]byte, bool) {
 	o.mu.Lock()
 	for len(o.pending) == 0 && o.state == outboxOpen {

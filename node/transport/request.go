@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Request is an incoming call. Reply and Refuse may be called from any goroutine at any time. Only the first
-// of these calls has an effect, and none has after the caller has given up.
+// Request is an incoming call. Its methods Reply and Refuse may be called from any goroutine at any time.
+// Only the first call of either has an effect, and only if the remote caller is still waiting.
 type Request struct {
 	From   Peer
 	Method Method
@@ -62,11 +62,11 @@ func (r *Request) markAnswered() bool {
 }
 
 // NewRequest creates a request for a [Transport] implemented in another package, such as the simulation's.
-// Pass the request to a [Handler] with [Request.Serve]. Its context ends with parent, at the deadline, or
-// when the request is answered.
+// Pass the request to a [Handler] with [Request.Serve]. The request's context ends when parent ends, at the
+// deadline, or when the request is answered.
 //
-// The first Reply or Refuse calls answer on the same goroutine, either with a body that answer may keep, or
-// with [ErrBusy] or [ErrTooLarge]. answer is called at most once.
+// The callback "answer" is called at most once, synchronously, by the first Reply or Refuse. It receives
+// either the reply body, which it may keep, or the error [ErrBusy] or [ErrTooLarge].
 func NewRequest(parent context.Context, deadline time.Time, from Peer, m Method, body []byte, answer func([]byte, error)) *Request {
 	req := newRequest(parent, deadline, from, m, body)
 	req.responder = responderFunc(answer)

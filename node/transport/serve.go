@@ -74,7 +74,7 @@ func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Entry) {
 	if err != nil {
 		level := logLevelFor(err)
 		refused, _ := errors.AsType[*HandshakeError](err)
-		loggedByDialer := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs its own outdated address
+		loggedByDialer := refused != nil && refused.Reason == ReasonWrongNode // the dialer used an outdated address, and logs that itself
 		if evicted := errors.Is(err, net.ErrClosed); evicted || loggedByDialer || level > zap.DebugLevel && !t.logLimiter.Allow() {
 			level = zap.DebugLevel
 		}

@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// closeFlush is how long Close lets queued replies be written. closeWait is how long Close waits for the
-	// transport's goroutines.
+	// closeFlush is how long Close waits for queued replies to be written. closeWait is how long Close waits
+	// for the transport's goroutines to exit.
 	closeFlush = 500 * time.Millisecond
 	closeWait  = 5 * time.Second
 )
@@ -45,7 +45,7 @@ type TCP struct {
 	running    sync.WaitGroup
 	preAuth    *preauth.Pool // accepted connections that have not authenticated yet
 	sweepWake  chan struct{} // wakes sweepLoop
-	logLimiter *rate.Limiter // limits the log lines for rejected connections, which anyone can cause
+	logLimiter *rate.Limiter // rate-limits log lines about rejected connections, since any remote host can trigger them
 	randMu     sync.Mutex
 
 	mu       sync.Mutex

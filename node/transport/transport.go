@@ -49,7 +49,7 @@ type Peer struct {
 	Name       string // node name chosen by the operator
 	Start      uint64 // how many times the node has started, by its own count
 	Process    uint64 // distinguishes the processes of one node; see [Hello]
-	Generation uint64 // which of the node's successive data directories it used; see [Hello]
+	Generation uint64 // sequence number of the node's data directory, if it has had several; see [Hello]
 }
 
 // Handler serves incoming requests.

@@ -335,8 +335,8 @@ func BenchmarkGet(b *testing.B) {
 	}
 }
 
-// BenchmarkNewKeys inserts new keys until each Merkle leaf holds about 16. A quarter of a million keys in 64
-// partitions have the same density as four million keys in 1,024 partitions.
+// BenchmarkNewKeys inserts new keys until each Merkle leaf holds about 16. It uses a quarter of a million
+// keys in 64 partitions, which gives as many keys per leaf as four million keys in 1,024 partitions.
 func BenchmarkNewKeys(b *testing.B) {
 	const keys, inFlight = 1 << 18, 256
 	var actor atomic.Uint64
@@ -361,8 +361,9 @@ func BenchmarkNewKeys(b *testing.B) {
 	}
 }
 
-// BenchmarkHasItems looks up collection items of keys that have none, as tombstone garbage collection does
-// for each deleted key. The store holds an equal number of keys that have one item.
+// BenchmarkHasItems asks whether a key has collection items, as tombstone garbage collection does for each
+// deleted key. The keys that it asks about have none. The store also holds equally many keys with one item
+// each.
 func BenchmarkHasItems(b *testing.B) {
 	s := benchStore(b)
 	rec, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})

@@ -44,7 +44,7 @@ func childRun(path string, run func(*storage.Store) error) error {
 	return errors.Join(run(s), s.Close())
 }
 
-// childWrite runs 32 concurrent writers and syncs every second write. It prints the number of each
+// childWrite runs 32 concurrent writers and syncs every other write. It prints the number of each
 // acknowledged write.
 func childWrite(s *storage.Store) error {
 	var next atomic.Uint64
@@ -65,8 +65,8 @@ func childWrite(s *storage.Store) error {
 	return <-failed
 }
 
-// rotateStep is the increment between the numbers of childRotate's writes. testValue returns a large value
-// for every 50th number, so every fifth write is large.
+// rotateStep is the increment between the record numbers that childRotate writes. testValue returns a large
+// value for every 50th number, so a step of 10 makes every fifth write large.
 const rotateStep = 10
 
 // childRotate repeatedly makes enough unsynced writes to rotate the log several times, followed by one synced

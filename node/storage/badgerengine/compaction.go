@@ -114,7 +114,7 @@ func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 				continue
 			}
 			e.inspector.log.Error("could not verify all input tables of a compaction", zap.Error(err))
-			if errors.Is(err, errUnreadable) && len(open) == 1 { // with one engine open, the compaction must be its own
+			if errors.Is(err, errUnreadable) && len(open) == 1 { // if only one engine is open, the compaction must belong to it
 				e.alarm.raise(fmt.Errorf("%w: %s", err, kv.KeepDirectory))
 				runtime.Goexit() // ending the compactor's goroutine is the only way to abort a compaction
 			}
@@ -237,9 +237,9 @@ func (s *compactorSwitch) run() {
 	}
 }
 
-// isIdle reports whether there is nothing to compact and no compaction has been active recently. Level sizes
-// are not enough to tell, because they exclude the input of a running compaction. Stopping the compactors
-// would wait for that compaction, while new tables pile up and stall writes.
+// isIdle reports whether there is nothing to compact and no compaction has been active recently. LSM level
+// sizes alone could miss a running compaction, because they exclude its input. Stopping the compactors during
+// a compaction would block until it ends, while new tables pile up and stall writes.
 func (s *compactorSwitch) isIdle() bool {
 	return s.throttle.idleTime() >= s.idleTimeout && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
 }
@@ -267,13 +267,13 @@ const (
 	// This limits compactions to a quarter of one CPU, where they would otherwise use all CPUs.
 	pauseFactor = 3
 	maxPause    = time.Second
-	// l0UrgentTrigger is the number of level 0 tables at which compactions stop pausing, because tables are
-	// being flushed faster than they are compacted.
+	// l0UrgentTrigger is the number of level 0 tables at which compactions are no longer throttled, because
+	// tables are being flushed faster than they are compacted.
 	l0UrgentTrigger = l0CompactionTrigger + 1
 )
 
-// throttle pauses compactions between output tables, so that they do not take the CPU from requests for a
-// second at a time. Slow compactions delay nothing as long as level 0 has few tables.
+// throttle pauses compactions between output tables, so that they do not starve requests of CPU for long
+// stretches. Slowing compactions down delays no writes as long as level 0 has few tables.
 type throttle struct {
 	db      atomic.Pointer[badger.DB] // nil until the database is open
 	closing chan struct{}             // closed when the database begins to close

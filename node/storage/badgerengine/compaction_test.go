@@ -105,8 +105,8 @@ func compactorsRunning() bool {
 	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("runCompactor"))
 }
 
-// The function that Options.Compacting returns must be called after every compaction. A node adds threads
-// while a compaction runs, and would otherwise keep them.
+// Options.Compacting returns a function, which must be called when the compaction ends. A node adds threads
+// while a compaction runs, and would otherwise never remove them.
 func TestCompactionsAreAnnounced(t *testing.T) {
 	var begun, ended atomic.Int64
 	o := smallOptions
@@ -141,7 +141,8 @@ func TestPauseDurations(t *testing.T) {
 		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // concurrent with the previous step, so the pauses add up
 		{300 * time.Millisecond, 10 * time.Millisecond, 30 * time.Millisecond},
 		{0, time.Minute, maxPause},
-		{maxPause, 10 * time.Millisecond, 30 * time.Millisecond}, // the previous pause was capped; the rest is not carried over
+		// the previous pause was capped at maxPause, and its excess does not lengthen this one
+		{maxPause, 10 * time.Millisecond, 30 * time.Millisecond},
 	}
 	for i, s := range steps {
 		now = now.Add(s.after)
@@ -223,8 +224,8 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 			flipBit(t, path, (at*20_000+i*100+77)*8+i%8)
 		}
 	}
-	// DropPrefix compacts all level 0 tables. It also deletes the store's start counter, which this test does
-	// not need.
+	// DropPrefix is used here to force a compaction of all level 0 tables. The key that it deletes, the count
+	// of how often the store was opened, is not needed by this test.
 	if err := e.db.DropPrefix([]byte("sstarts")); err != nil {
 		t.Fatal(err)
 	}
@@ -263,7 +264,8 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	if err := s.Close(); err == nil {
 		t.Error("Close succeeded, want an error")
 	}
-	if err := closeBadger(e.db, newAlarm()); err != nil { // the engine's Close skips badger after a failure, so close it here
+	// after a failure, the engine's Close leaves badger open, so close badger here
+	if err := closeBadger(e.db, newAlarm()); err != nil {
 		t.Error(err)
 	}
 }

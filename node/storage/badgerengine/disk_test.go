@@ -93,8 +93,8 @@ func TestDiskFillsSuddenly(t *testing.T) {
 	}
 }
 
-// A small disk is full before the usual number of flushed tables has piled up. The engine
-// must compact sooner there, or overwriting one key would fill the disk permanently.
+// A small disk fills up before level 0 has the usual number of tables that starts a compaction. The engine
+// must compact sooner there, or repeatedly overwriting one key would fill the disk permanently.
 func TestOverwritesOnASmallDisk(t *testing.T) {
 	const size, key = 288 << 20, 17
 	path := mountTmpfs(t, size)
@@ -147,8 +147,8 @@ func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint6
 	return nil
 }
 
-// writeOnceThereIsSpace retries write number n while the store reports a full disk. The store needs time to
-// recheck the free space, and running compactions need time to release theirs.
+// writeOnceThereIsSpace writes the n-th test record, retrying while the store reports a full disk. The store
+// needs time to recheck the free space, and running compactions need time to free their temporary files.
 func writeOnceThereIsSpace(t *testing.T, s *storage.Store, n uint64) {
 	t.Helper()
 	tick := time.NewTicker(20 * time.Millisecond)

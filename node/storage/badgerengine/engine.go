@@ -136,7 +136,7 @@ type badgerEngine struct {
 	wal     *walSyncer
 	failed  bool // whether a commit or a sync has failed
 	// uncheckedBytes is the number of bytes committed since the engine last checked that file descriptors are
-	// available. The check is repeated several times per memtable.
+	// available. The check runs several times while one memtable fills.
 	uncheckedBytes int
 }
 
@@ -339,8 +339,8 @@ func (e *badgerEngine) Scan(from, to []byte, fn func(key, value []byte) error) e
 	return e.scanLatest(false, from, stopAt(to, fn))
 }
 
-// stopAt wraps the scan callback fn so that an ascending scan stops at the exclusive upper bound given by the
-// argument to. A nil bound means no limit.
+// stopAt wraps the scan callback fn so that an ascending scan stops before the key "to", its exclusive upper
+// bound. A nil bound means no limit.
 func stopAt(to []byte, fn func(key, value []byte) error) func(key, value []byte) error {
 	return func(key, value []byte) error {
 		if to != nil && bytes.Compare(key, to) >= 0 {
@@ -369,7 +369,7 @@ func (e *badgerEngine) View(prefix []byte, fn func(value []byte) bool) {
 		return
 	}
 	defer e.readers.endRead(version)
-	var ignored error // not returned: the caller reads the rest with Get, which reports the error
+	var ignored error // the error is dropped: the caller reads the remaining values with Get, which reports it
 	defer recoverFaults(&ignored)()
 	it := e.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{Prefix: prefix})
 	defer closeIterator(it)
@@ -387,8 +387,8 @@ func (e *badgerEngine) View(prefix []byte, fn func(value []byte) bool) {
 
 var errStopScan = errors.New("end of the range")
 
-// scanLatest calls fn for each key as of the last finished commit, starting at the key given by the argument
-// first. The order is descending if back is set. It stops when fn returns an error.
+// scanLatest calls fn for each key and value that the last finished commit left, beginning at the key
+// "first". The order is descending if back is set. It stops when fn returns an error.
 func (e *badgerEngine) scanLatest(back bool, first []byte, fn func(key, value []byte) error) error {
 	version, ok := e.readers.beginRead()
 	if !ok {
@@ -426,8 +426,8 @@ func (e *badgerEngine) scanAt(version uint64, back bool, first []byte, fn func(k
 	}
 }
 
-// newIterator returns an iterator over the given version. Its transaction need not be discarded, because a
-// read-only transaction holds no resources in badger's managed mode.
+// newIterator returns an iterator over the database as of the given commit version. Its transaction need not
+// be discarded, because a read-only transaction holds no resources in badger's managed mode.
 func newIterator(db *badger.DB, version uint64, back bool) (it *badger.Iterator, err error) {
 	defer recoverFaults(&err)()
 	o := badger.DefaultIteratorOptions

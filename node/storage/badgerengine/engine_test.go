@@ -177,7 +177,8 @@ func removeRecord(t *testing.T, s *storage.Store, n uint64) {
 	}
 }
 
-// closeOrKill closes the store cleanly if the iteration number start is odd, and simulates a kill otherwise.
+// closeOrKill closes the store cleanly in odd iterations of a test, and simulates a kill in even ones. The
+// argument start is the iteration number.
 func closeOrKill(t *testing.T, s *storage.Store, d *disk, start uint64) {
 	t.Helper()
 	if start%2 == 1 {

@@ -24,8 +24,8 @@ import (
 
 const (
 	// startupCheckTime limits the time spent verifying table checksums at startup. The newest LSM levels are
-	// verified first, because damage there can expose an older version of a key in a lower level. The
-	// periodic check (Patrol) verifies the remaining tables soon afterwards.
+	// verified first, because losing an entry there can make reads return an older version from a deeper
+	// level. The periodic check (Patrol) verifies the remaining tables soon afterwards.
 	startupCheckTime = time.Second
 	// patrolBytes is how many bytes of tables one call of Patrol, the periodic checksum check, verifies. The
 	// call may exceed it by one table.
@@ -33,8 +33,9 @@ const (
 )
 
 // inspector verifies the checksums of a database's tables, repairs the damage that it finds, and records
-// which key ranges were lost. Badger's own verification is turned off, because there a bad checksum hides all
-// keys of a block and makes a compaction drop the rest of the table. The methods are safe for concurrent use.
+// which key ranges were lost. It replaces badger's own verification, which is turned off: on a bad checksum,
+// badger hides all keys of the block, and a compaction drops the rest of the table. The methods are safe for
+// concurrent use.
 type inspector struct {
 	dir    string
 	log    *zap.Logger
@@ -50,7 +51,7 @@ type inspector struct {
 	lastChecked  map[uint64]time.Time // when each table was last verified completely, by id
 	damage       engine.Damage
 	lost         []engine.Range
-	logState     engine.LogState // worst state of the write-ahead logs found at startup
+	logState     engine.LogState // the worst damage found in any write-ahead log at startup
 }
 
 func newInspector(dir string, log *zap.Logger) *inspector {
@@ -88,8 +89,8 @@ func (in *inspector) checkTable(id uint64, part engine.Range) error {
 }
 
 // isDeleted reports whether a compaction has dropped a table from the database. It consults the manifest,
-// which badger updates first. The table's file cannot tell: badger truncates it before removing it, so for a
-// moment a deleted table looks damaged.
+// which badger updates before it deletes the file. Looking at the file would mislead: badger truncates it
+// before removing it, so for a moment a deleted table looks damaged.
 func (in *inspector) isDeleted(id uint64) bool {
 	manifest, err := readManifest(in.dir)
 	_, listed := manifest.Tables[id]
@@ -180,8 +181,8 @@ func (in *inspector) damageFound() engine.Damage {
 	return in.damage
 }
 
-// takeLost returns the key ranges in which table damage has destroyed entries, as found since the previous
-// call.
+// takeLost returns the key ranges that were found, since the previous call, to have lost entries through
+// table damage.
 func (in *inspector) takeLost() []engine.Range {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -239,8 +240,8 @@ func (k keyRange) overlaps(from, to []byte) bool {
 	return k.last == nil || bytes.Compare(k.last, from) >= 0 && (to == nil || bytes.Compare(k.first, to) < 0)
 }
 
-// listTables returns the tables of an open database. It builds the list from the manifest, which names a
-// table before badger uses it, and from the key range that was read when each table was first seen.
+// listTables returns the tables of an open database. Their ids come from the manifest, which lists a table
+// before badger uses it. Their key ranges are read once and cached.
 //
 // Badger's DB.Tables is not safe to use. It reads every table's index while holding a level's lock, so an
 // unreadable index either crashes the process or leaves the lock held forever.

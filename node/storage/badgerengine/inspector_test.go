@@ -39,8 +39,9 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
-				// interrupt, if set, runs when the engine logs the warning about a repaired bit. Every table
-				// has a flipped bit, so the test can act right after the check of the first table.
+				// interrupt, if set, is called whenever the engine logs that it has repaired a flipped bit.
+				// Every table here has one, so this lets the test act just after the first table has been
+				// checked.
 				var interrupt atomic.Pointer[func()]
 				core, logs := observer.New(zap.WarnLevel)
 				e, paths := openCopy(t, original, zap.New(core, zap.Hooks(func(zapcore.Entry) error {
@@ -53,7 +54,7 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 					flipIndexChecksum(t, path)
 				}
 				interrupt.Store(new(func() {
-					err := e.db.DropPrefix([]byte("sstarts")) // compacts all flushed tables
+					err := e.db.DropPrefix([]byte("sstarts")) // DropPrefix forces a compaction of all flushed tables
 					for _, path := range paths {
 						err = errors.Join(err, reachStage(path))
 					}
@@ -87,7 +88,7 @@ func TestLiveTableEmptiedOrRemoved(t *testing.T) {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
 				e, paths := openCopy(t, original, zap.NewNop())
-				// Badger keeps the old file mapped, so it can still be closed.
+				// Badger keeps the removed file memory-mapped, so the database can still be closed.
 				if err := errors.Join(os.Remove(paths[0]), reachStage(paths[0])); err != nil {
 					t.Fatal(err)
 				}

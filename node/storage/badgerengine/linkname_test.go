@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-// The linker matches a go:linkname directive by name and checks no types. If the two
-// declarations differ, the callee reads garbage, and only on some processors. So this package
-// may link only to methods of badger.DB that have no parameters and no results.
+// The linker matches a go:linkname directive by name and checks no types. If our declaration differs from
+// badger's, the callee reads garbage, which may go unnoticed on some processors. So this package may link
+// only to methods of badger.DB that have no parameters and no results.
 func TestLinknamesMatchBadger(t *testing.T) {
 	dir, err := exec.CommandContext(t.Context(), "go", "list", "-f", "{{.Dir}}", "github.com/dgraph-io/badger/v4").Output()
 	if err != nil {

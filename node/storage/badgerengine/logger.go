@@ -76,8 +76,9 @@ func (l logger) Debugf(format string, args ...any) {
 	}
 }
 
-// retryableFailures identify the fatal messages that are harmless when a resource shortage caused them.
-// Badger retries these operations from the same input, so no data is lost.
+// retryableFailures identify the badger error messages that are normally fatal, but harmless if the cause is
+// a shortage of file descriptors or memory. Badger retries these operations from the same input, so no data
+// is lost.
 var retryableFailures = []string{
 	"error while creating table",    // from handleMemTableFlush in badger's db.go
 	"while running compactions for", // from compactBuildTables in badger's levels.go
@@ -105,7 +106,7 @@ func (l logger) alarmIfFatal(format string, args []any) {
 type alarm struct {
 	once   sync.Once
 	raised chan struct{}
-	cause  error // why the alarm was raised; valid once the channel raised is closed
+	cause  error // why the alarm was raised; valid once the "raised" channel is closed
 
 	rotated  atomic.Bool   // set when a memtable fills up; the next commit clears it
 	flushing chan struct{} // signaled whenever a memtable fills up

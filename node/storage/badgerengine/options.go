@@ -36,12 +36,13 @@ const (
 	// one.
 	maxFullMemTables = 3
 	// l0CompactionTrigger is the number of level 0 tables that starts a compaction. A read that misses the
-	// record cache searches each of them. At l0StallTrigger tables, flushes wait for the compaction.
+	// record cache must search every level 0 table. Once there are l0StallTrigger tables, flushes wait for
+	// the compaction.
 	l0CompactionTrigger = 16
 	l0StallTrigger      = 24
-	// baseLevelSize is the target size in bytes of the first LSM level below level 0. With the memtable size
-	// that nodes use, it is about the size of a full level 0. A smaller level would be rewritten just as
-	// often, and would also spill into the next level constantly.
+	// baseLevelSize is the target size in bytes of the first LSM level below level 0. It is about the size of
+	// a full level 0, given the memtable size that nodes use. A smaller target would not reduce how often the
+	// level is rewritten, and the level would constantly overflow into the next one.
 	baseLevelSize = 128 << 20
 	// minTableSize is the smallest target size of the tables that a compaction writes. It is small for two
 	// reasons. A compaction can pause only between tables. And each of up to ten subcompactions holds a
@@ -64,7 +65,8 @@ const (
 
 // Reserve returns how many bytes the engine may need temporarily, beyond its stored data, on a disk of the
 // given size. That covers the write-ahead logs, the tables being flushed, and the output of compactions whose
-// input is not yet deleted. A low watermark below this value lets the disk fill up, which kills the process.
+// input is not yet deleted. The store must refuse writes before free space falls below this value. Otherwise
+// the disk can fill up, which kills the process.
 func (o Options) Reserve(disk uint64) uint64 {
 	table := uint64(o.memTable()) * (100 + txnPercent) / 100
 	logs := (maxFullMemTables + 1) * table
@@ -77,9 +79,9 @@ func (o Options) Reserve(disk uint64) uint64 {
 	return fixed + min(compactions, (disk-min(disk, fixed))/2)
 }
 
-// compactionTrigger returns how many flushed tables start a compaction. They may take at
-// most a quarter of the space available for data. Otherwise a small disk would fill up
-// with overwritten records, and refuse the writes that would start their compaction.
+// compactionTrigger returns the number of level 0 tables that starts a compaction. It is lower on a small
+// disk, so that these tables take at most a quarter of the space available for data. Otherwise obsolete
+// versions would fill the disk, and the store would refuse the very writes that would trigger a compaction.
 func (o Options) compactionTrigger() int {
 	if o.diskBytes == 0 {
 		return l0CompactionTrigger
@@ -88,10 +90,9 @@ func (o Options) compactionTrigger() int {
 	return int(min(max(available/4/uint64(o.memTable()), 2), l0CompactionTrigger))
 }
 
-// baseTableSize returns the table size in the base level, for a store of the given size in bytes. It grows
-// beyond minTableSize if the store would otherwise have more than manyTables tables. It is limited so that
-// the buffers of a compaction into the last level, two for each of four subcompactions, fit into half of the
-// heap limit.
+// baseTableSize returns the table size in the first LSM level below level 0, for a store of the given size in
+// bytes. It is minTableSize, or larger if the store would otherwise have more than manyTables tables. It is
+// capped so that the eight table buffers of a compaction into the last level fit into half of the heap limit.
 func baseTableSize(stored uint64, heap int64) uint64 {
 	size := uint64(minTableSize)
 	for size < maxTableSize && estimateTables(stored, size) > manyTables && 8*lastLevelTableSize(stored, 2*size) <= uint64(heap)/2 {

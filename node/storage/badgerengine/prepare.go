@@ -23,8 +23,9 @@ const (
 	// closedName is the name of the file that records the manifest's size and hash after a clean shutdown.
 	// The file does not exist while the engine is open.
 	closedName = "CLOSED"
-	// damagedName is the name of the file that records that the write-ahead logs were not intact. It is
-	// written before badger truncates the logs, and removed once the store has handled the loss.
+	// damagedName is the name of a marker file, whose presence means that the write-ahead logs were found
+	// incomplete or damaged. It is written before badger truncates the logs, and removed once the store has
+	// handled the loss.
 	damagedName = "DAMAGED"
 )
 
@@ -145,9 +146,9 @@ func flushOversizedLogs(dir string, o Options) error {
 	return closeBadger(db, alarm)
 }
 
-// hasOversizedLog reports whether a write-ahead log in dir may not fit into a memtable of the given size. A
-// log is created with twice the size of its memtable. A replay truncates the log to its contents, which take
-// up to a third more space in a memtable.
+// hasOversizedLog reports whether a write-ahead log in dir may not fit into a memtable of the given size. It
+// judges by file size. Badger creates a log file at twice its memtable size, so a file of exactly 2*size
+// fits. Replaying a log truncates the file to its entries, which need up to a third more space in a memtable.
 func hasOversizedLog(dir string, size int64) (bool, error) {
 	logs, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
@@ -186,8 +187,9 @@ func checkManifest(dir string) (badger.Manifest, error) {
 	if err := checkClosed(dir); err != nil {
 		return badger.Manifest{}, err
 	}
-	// After a crash, the table of the first flush may exist without being listed. A second table cannot,
-	// because flushes are sequential and compactions need listed tables.
+	// After a crash, the very first table may exist although the manifest does not list it yet. Two tables
+	// with an empty manifest mean damage, because flushes run one at a time and compactions read only listed
+	// tables.
 	if len(manifest.Tables) == 0 && len(tables) > 1 {
 		return badger.Manifest{}, fmt.Errorf("%w: %s lists none of the %d table files",
 			datadir.ErrIncomplete, badger.ManifestFilename, len(tables))
@@ -214,9 +216,9 @@ func readManifest(dir string) (badger.Manifest, error) {
 	return manifest, nil
 }
 
-// retryIfGrown calls read with f at its start, and again if read failed while f grew.
-// Badger's manifest parser notes the file's size first and rejects any longer entry as
-// corrupt, including a valid one that a compaction has appended since.
+// retryIfGrown rewinds f and calls read. It retries if read failed and f has grown meanwhile. Badger's
+// manifest parser notes the file's size first and rejects any longer entry as corrupt, even a valid one that
+// a compaction has just appended.
 func retryIfGrown(f *os.File, read func() error) error {
 	for {
 		before, err := f.Stat()

@@ -17,9 +17,9 @@ type readTracker struct {
 	mu      sync.Mutex
 	visible uint64             // version of the last finished commit, which new reads use
 	active  map[uint64]int     // number of reads in progress, by version
-	pinned  map[*snapshot]bool // unreleased snapshots; close does not wait for them
+	pinned  map[*snapshot]bool // snapshots that have not been released; the close method does not wait for them
 	closed  bool
-	idle    chan struct{} // created by close, and closed when the last read ends
+	idle    chan struct{} // created by the close method; closed when the last read ends
 }
 
 func newReadTracker(visible uint64) *readTracker {
@@ -38,8 +38,8 @@ func (r *readTracker) beginRead() (version uint64, ok bool) {
 	return r.visible, true
 }
 
-// pinSnapshot sets s to the version of the last finished commit, and makes compactions keep that version
-// until unpinSnapshot. It returns false if the tracker is closed.
+// pinSnapshot makes the snapshot s read at the version of the last finished commit, and makes compactions
+// keep that version until unpinSnapshot. It returns false if the tracker is closed.
 func (r *readTracker) pinSnapshot(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

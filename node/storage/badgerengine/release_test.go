@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
-// TestReleaseOpens opens a data directory that release 0.1 wrote. It compares the digest of every record and
-// the root of every Merkle tree with the values that the release itself read.
+// TestReleaseOpens opens a data directory that release 0.1 wrote. Every record digest and every Merkle root
+// must equal the value that release 0.1 read from the same directory.
 func TestReleaseOpens(t *testing.T) {
 	path := t.TempDir()
 	unpackArchive(t, "testdata/release-4f30ae9.tar.gz", path)
@@ -57,8 +57,8 @@ func TestLaterReleasesOpen(t *testing.T) {
 	t.Run("0.3", func(t *testing.T) { checkReleaseData(t, "testdata/release-3ea77b2") })
 }
 
-// checkReleaseData opens the directory in name.tar.gz, and compares every record and every Merkle
-// root with name.golden, which lists what the release itself read there.
+// checkReleaseData opens a data directory that an earlier release wrote, archived in name.tar.gz. It compares
+// every record and Merkle root with name.golden, which lists what that release read from the directory.
 func checkReleaseData(t *testing.T, name string) {
 	t.Helper()
 	path := t.TempDir()

@@ -20,8 +20,8 @@ import (
 // an output table, badger still deletes the input (see node/storage/DESIGN.md). So the engine blocks badger
 // just before it creates a file, until the resources are available.
 
-// shortageErrnos are the errors of a resource shortage, which can end without a restart. A failed sync never
-// counts as a shortage, because its unwritten data is lost.
+// shortageErrnos are the errors that mean a temporary lack of file descriptors or memory, which can end
+// without a restart. A failed sync is never treated as temporary, because its unwritten data is lost.
 var shortageErrnos = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
 
 func isShortage(err error) bool { return datadir.CausedBy(err, shortageErrnos...) }
@@ -80,11 +80,12 @@ type shortageWaiter struct {
 
 // awaitResources blocks until there are enough file descriptors and memory maps for badger to create its next
 // files.
-func (s *shortageWaiter) awaitResources() { _ = s.retryDuringShortage(probeResources) } // badger will run into any other error itself
+// other errors are ignored, because badger will hit and report them itself
+func (s *shortageWaiter) awaitResources() { _ = s.retryDuringShortage(probeResources) }
 
 // retryDuringShortage calls fn until it stops failing for lack of file descriptors or memory maps. If the
-// database begins to close meanwhile, it reports a background failure, so that Close leaves badger open
-// instead of waiting for it. Unflushed data is safe in the write-ahead logs.
+// database begins to close meanwhile, it marks the engine as failed, so that Close returns without waiting
+// for the blocked badger goroutine. Unflushed data is safe in the write-ahead logs.
 func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	err := fn()
 	if !isShortage(err) {

@@ -131,9 +131,9 @@ type blockEntry struct{ key, value []byte }
 // userKey returns the entry's key without its version suffix.
 func (e blockEntry) userKey() []byte { return e.key[:len(e.key)-versionBytes] }
 
-// salvageEntries returns the entries of a damaged block that pass their own integrity checks. Their versions
-// cannot be verified, because only the block's checksum covers them. first is the block's first key, taken
-// from the table's index.
+// salvageEntries returns the entries of a damaged table block whose own checksums, added by the store, still
+// match. Badger's version suffix on each key cannot be verified, because only the block's checksum covers it.
+// The argument first is the block's first key, taken from the table's index.
 func salvageEntries(block, first []byte) []blockEntry {
 	var out []blockEntry
 	for n := range maxChecksumLen + 1 { // try every trailer length, since the stored one may be damaged
@@ -229,9 +229,9 @@ func rebuildBlock(size int, entries []blockEntry, first []byte) []byte {
 	}
 }
 
-// encodeToSize encodes entries and a trailer as a block of size bytes, or returns nil. size assumes a trailer
-// of the maximum length, but some checksums have a shorter encoding. In that case encodeToSize changes the
-// meaningless byte *unused to get another checksum, and tries again.
+// encodeToSize encodes entries and their checksum trailer as a block of exactly size bytes, or returns nil.
+// The size leaves room for the longest trailer, but some checksums encode to fewer bytes. In that case
+// encodeToSize changes the padding byte *unused, which changes the checksum, and tries again.
 func encodeToSize(size int, entries []blockEntry, unused *byte) []byte {
 	for range 256 {
 		b := encodeEntries(entries)

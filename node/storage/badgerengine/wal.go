@@ -45,7 +45,7 @@ type walSyncer struct {
 	newest     *os.File
 	older      []*os.File // earlier logs that are not known to be durable, oldest first
 	dirDirty   bool       // whether the newest log's directory entry still needs a sync
-	dirtyBytes int        // approximate bytes written since the last writeback or sync
+	dirtyBytes int        // approximate bytes written to the log since it was last synced or its writeback was started
 
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
 	syncErr error          // first error of a sync from beginSync; read only after syncing.Wait
@@ -117,7 +117,7 @@ func (l *walSyncer) followRotation() error {
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
 func (l *walSyncer) closeDeleted() error {
-	l.syncing.Wait() // a running sync may be using the logs; this wait is rare
+	l.syncing.Wait() // a background sync may still be using these files, which is rare
 	var errs []error
 	l.older = slices.DeleteFunc(l.older, func(f *os.File) bool {
 		var st unix.Stat_t
@@ -240,8 +240,8 @@ func (e *badgerEngine) ClearLogState() error {
 	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
 }
 
-// saveLogState writes a marker file if the write-ahead logs were found incomplete or damaged. If an earlier
-// startup recorded a worse state, that state is kept until ClearLogState is called.
+// saveLogState writes a marker file if the write-ahead logs were found incomplete or damaged. If the file
+// already records worse damage from an earlier startup, it is left unchanged until ClearLogState is called.
 func (in *inspector) saveLogState() error {
 	path := filepath.Join(in.dir, damagedName)
 	text, err := os.ReadFile(path)
@@ -304,8 +304,9 @@ func isPartlyWritten(log []byte, at int) bool {
 		return false // invalid meta bytes, so the entry is damaged
 	}
 	if log[at] == 0 {
-		// The entry was written only in part: a complete one begins with a nonzero transaction flag. A memory
-		// copy may store its first bytes last, so a kill can leave them zero although later bytes are set.
+		// A complete entry begins with a nonzero transaction flag, so this one was only partly written. A
+		// memory copy may write its first bytes last, so a kill can leave them zero although later bytes are
+		// set.
 		return true
 	}
 	size := logChecksumOffset(log[at:]) + checksum

@@ -98,7 +98,7 @@ func TestLogState(t *testing.T) {
 			t.Errorf("killed at byte %d: log state %d, want intact", at, got)
 		}
 	}
-	for _, at := range starts { // a large memory copy may write its first bytes (up to a 32-byte boundary) last
+	for _, at := range starts { // simulate a kill during a large memory copy, which may write an entry's first bytes last
 		log := bytes.Clone(text)
 		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])

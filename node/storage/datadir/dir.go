@@ -52,7 +52,7 @@ type Identity struct {
 	Node    kv.NodeID
 	Name    string
 	Cluster [16]byte // id of the cluster; zero until [Dir.BindCluster]
-	Emptied bool     // the node's previous disk was lost; set by [Dir.TakeOver], reset by [Dir.ClearPending]
+	Emptied bool     // this directory replaces the node's lost disk; set by [Dir.TakeOver], reset by [Dir.ClearPending]
 
 	Former  kv.NodeID // node id before the last [Dir.Renew], or 0
 	Renewed bool      // the data belongs to the Former id and must not be served; see [Dir.Renew], [Dir.ClearPending]
@@ -153,8 +153,8 @@ func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	if m.Node == name {
 		return nil
 	}
-	// The directory has been given a new node id, and another node may have taken its old name. Store the
-	// name that the caller uses now.
+	// The directory has a new node id, and another node may have taken its old node name. So store the name
+	// that was passed to Open.
 	return d.updateMarker(func(m *marker) error {
 		m.Node = name
 		return nil

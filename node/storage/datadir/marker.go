@@ -16,9 +16,9 @@ import (
 const (
 	markerName   = "STARLING"
 	markerFormat = 1
-	// renewedFormat is the format version of the marker file while the directory holds the invalid data of a
-	// former node id ([Identity.Renewed]). The first release rejects this version, and so cannot serve that
-	// data.
+	// renewedFormat is the format version of the marker file while the directory still holds data of a former
+	// node id ([Identity.Renewed]). Release 0.1 rejects this version, which keeps it from serving that
+	// obsolete data.
 	renewedFormat = 2
 )
 
@@ -33,9 +33,9 @@ type marker struct {
 	// Emptied says that this directory replaces the node's lost disk. It is cleared once the node has
 	// recorded the data loss elsewhere.
 	Emptied bool `json:"emptied,omitzero"`
-	// Former is the directory's previous node id, which has permanently left the cluster. Renewed says that
-	// the stored data belongs to that id and is invalid. It is cleared once the node has recorded this
-	// elsewhere.
+	// Former is the directory's previous node id, which has permanently left the cluster. Renewed means that
+	// the stored data belongs to that id and must not be served. Renewed is cleared once the node has
+	// recorded that fact elsewhere.
 	Former  kv.NodeID `json:"former,omitzero"`
 	Renewed bool      `json:"renewed,omitzero"`
 }

@@ -214,7 +214,7 @@ const (
 	// LogIntact means that no completed write is missing.
 	LogIntact LogState = iota
 	// LogGap means that some writes are missing although later ones survived. This is normal after an
-	// operating system crash, because the missing writes were not synced.
+	// operating system crash, and affects only writes that were not synced.
 	LogGap
 	// LogDamaged means that writes which had reached the disk were lost to damage.
 	LogDamaged
@@ -224,7 +224,7 @@ const (
 type Replayer interface {
 	Engine
 
-	// LogState returns the worst state in which the write-ahead log was found at any startup since the last
+	// LogState returns the worst damage that any startup has found in the write-ahead log since the last
 	// ClearLogState.
 	LogState() LogState
 	// ClearLogState forgets the damage that LogState reported, so that later startups do not report it again.

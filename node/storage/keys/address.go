@@ -48,9 +48,9 @@ const (
 	// partition u16, actor u64, counter u64, piece u16. Actor and counter form the dot, the unique id of the
 	// write, so the record's key is not needed.
 	SpaceValue Space = 'v'
-	// SpaceHintValue holds the pieces of the large values of hint records. The key is the target node u64,
-	// followed by the layout of SpaceValue. A hint record shares no value with any other record, so its
-	// values can be deleted without reading other records.
+	// SpaceHintValue holds the pieces of large values whose records are kept for hinted handoff. The key is
+	// the target node u64, followed by the same fields as in SpaceValue. Each such record has its own copy of
+	// a value, so the value can be deleted without checking other records.
 	SpaceHintValue Space = 'w'
 	// SpacePart holds the pieces of records and metadata values that are too large for one entry. The key is:
 	// id u64, piece u16.
@@ -82,8 +82,9 @@ func (s Space) hasTarget() bool {
 	return s == SpaceHint || s == SpaceHintValue || s == SpaceMissed
 }
 
-// generation is reserved to distinguish a bucket from a deleted bucket of the same name. Buckets cannot be
-// deleted, so it is constant. It occupies the lower three bytes of a word whose upper byte is the item kind.
+// generation is a reserved field of storage keys, meant to distinguish a bucket from a deleted bucket of the
+// same name. Buckets cannot be deleted, so it is always 0. It takes the three bytes that follow the item
+// kind.
 const generation uint32 = 0
 
 // maxMetaName is the maximum length of a metadata name, in bytes.
@@ -92,8 +93,8 @@ const maxMetaName = 1 << 10
 // Address is a parsed storage key. Its space determines which fields are used; the others are zero.
 type Address struct {
 	Space Space
-	// Slot holds the partition, key and target node of a record or hint. For a large value it has no key, and
-	// for a key index entry no item name.
+	// Slot holds the partition, key and target node of a record or hint. Its key is empty in the address of a
+	// large value, and its item name is empty in the address of a key index entry.
 	Slot  kv.Slot
 	Dot   vclock.Dot // id of the write that created a large value
 	ID    uint64     // id of a large entry that is split into parts, or number of a journal entry
@@ -146,8 +147,8 @@ func (a Address) withPiece(i int) Address {
 	return a
 }
 
-// PiecesEnd returns the exclusive upper bound of the storage keys of the pieces into which the large value or
-// entry at this address is split.
+// PiecesEnd returns a storage key that sorts just after all pieces of the large value or entry at this
+// address. It serves as the upper bound of a scan.
 func (a Address) PiecesEnd() []byte { return Successor(a.withPiece(MaxPieces - 1).Bytes()) }
 
 // Bytes encodes the address as a storage key.
@@ -390,8 +391,8 @@ func readIndexKey(r *wire.Reader) kv.Slot {
 	return kv.Slot{Partition: binary.BigEndian.Uint16([]byte(rest[:2])), Key: k}
 }
 
-// keyValidator returns the function that validates the key of a collection, or the key of a record if
-// collection is false.
+// keyValidator returns a function that validates keys: collection keys if the argument is true, and record
+// keys otherwise.
 func keyValidator(collection bool) func(kv.Key) error {
 	if collection {
 		return checkCollection

@@ -73,13 +73,13 @@ func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	return data, nil
 }
 
-// minViewedPieces is the number of pieces from which a large value is read with [engine.Viewer] instead of
-// Get. The Viewer's buffers need about as much memory as reading two pieces with Get.
+// minViewedPieces is the smallest number of pieces for which a large value is read with [engine.Viewer]
+// instead of Get. With fewer pieces, the Viewer's buffers would cost as much memory as they save.
 const minViewedPieces = 3
 
 // viewPieces appends the pieces of a large value to data, which must be empty. It stops at the first piece
-// that is missing or damaged. It avoids badger's Get, which copies each piece three times: a few large reads
-// would then allocate more than the memory reserved for responses.
+// that is missing or damaged. It avoids badger's Get, which copies each piece three times; with Get, a few
+// large reads could exceed the node's memory budget for responses.
 func viewPieces(e engine.Viewer, first Address, length uint64, data []byte) []byte {
 	prefix := first.withPiece(0).Bytes()
 	prefix = prefix[:len(prefix)-2] // strip the piece number
@@ -131,8 +131,9 @@ func parseReference(b []byte) (Reference, error) {
 }
 
 // SealEntry adds the checksum to an envelope from [NewEnvelope], and returns the operations that store it
-// under key. A small payload needs only the operation entry. A large payload is split into parts, whose
-// storage keys use a number from the function id. entry then stores ref, the reference to those parts.
+// under key. A small payload is stored by the single operation "entry". A large payload is split and stored
+// by the operations "parts", under an id obtained from the function id. In that case "entry" stores only ref,
+// a reference to the parts.
 func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry engine.Op, ref Reference) {
 	payload := envelope[EnvelopeBytes:]
 	if len(payload) <= pieceBytes {

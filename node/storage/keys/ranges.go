@@ -22,8 +22,7 @@ func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
 	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
 }
 
-// ItemsRange returns the storage key range of the items of one collection, without the items whose names sort
-// before the argument first.
+// ItemsRange returns the storage key range of those items of one collection whose names are >= first.
 func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
 	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
 	_, to = PrefixRange(at)
@@ -46,8 +45,8 @@ func MetaRange(prefix string) (from, to []byte) {
 func IndexRange(bucket, prefix, after string) (from, to []byte) {
 	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
 	if after != "" && after >= prefix {
-		// A name ends in the bytes 0 0, so this bound skips that exact name but no longer name that begins
-		// with it.
+		// Names in index keys end with the bytes 0 0. Appending 0 1 skips the name "after" itself, but not
+		// longer names that begin with it.
 		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1)
 	}
 	return from, to

@@ -30,7 +30,7 @@ type Disk struct {
 	capacity      int      // size limit in bytes; 0 means unlimited
 	maxBatch      int
 	faults        []fault
-	generation    int // incremented by Open and Crash, which invalidates earlier engines
+	generation    int // incremented by Open and Crash; engines opened under an earlier value stop working
 }
 
 type commit struct {
@@ -123,7 +123,7 @@ func (d *Disk) Free() (uint64, error) {
 // fault is a scheduled failure of one commit or sync.
 type fault struct {
 	sync      bool
-	remaining int // calls left until the failure, including the failing call
+	remaining int // commits or syncs left until the failure, including the one that fails
 	err       error
 }
 

@@ -73,9 +73,9 @@ func (c *Cache) Set(key, value []byte) {
 	}
 }
 
-// enlargeEvery paces the conversion of the cache's memory to huge pages: one page is converted per this many
-// insertions into full shards. Each conversion blocks commits for 0.7 ms, or for several milliseconds in a
-// virtual machine.
+// enlargeEvery is the number of insertions into full shards after which one more part of the cache's memory
+// is converted to a huge page. Conversions are spread out because each blocks commits for 0.7 ms, or for
+// several milliseconds in a virtual machine.
 const enlargeEvery = 1024
 
 // enlargePages counts an insertion into a full shard. After every enlargeEvery of these, it converts the next

@@ -24,9 +24,9 @@ const (
 	// empty key.
 	headerSize = 8
 
-	// manyGaps is the number of bytes in deleted entries at which a shard starts moving live entries to
-	// reclaim the gaps, instead of evicting them. If gaps are spread evenly, this moves 16 entries for each
-	// one reclaimed, which costs less than one lookup in the engine.
+	// manyGaps is a threshold for the bytes that deleted entries (gaps) take up in a shard. Above it, the
+	// shard makes room by moving live entries to close the gaps, rather than by evicting live entries. With
+	// evenly spread gaps, closing one takes 16 moves, which costs less than one lookup in the engine.
 	manyGaps = (shardSize - ringStart) / 16
 	maxMoves = 32 // maximum number of entries moved to make room for one insertion
 
@@ -132,8 +132,9 @@ func (s *shard) evictOldest(e entry) {
 	s.first = wrapOffset(s.first + e.size())
 }
 
-// moveOldest moves e, the oldest entry, to the newest position, so that the gaps after it can be reclaimed
-// without evicting it. There is always room, because the free space ends where e begins.
+// moveOldest moves e, the oldest entry, to the newest position in the ring buffer, so that the space of the
+// deleted entries after it can be reused without evicting e. There is always room, because the free space
+// ends where e begins.
 func (s *shard) moveOldest(e entry) {
 	size, tag := e.size(), e.tag()
 	if rest := shardSize - s.next; rest < size {

@@ -74,9 +74,9 @@ func DefaultLow(total, reserve uint64) uint64 {
 	return max(MinLow(reserve), 256<<20, min(total/50, 8<<30))
 }
 
-// High returns the high watermark: the free space at which a full disk accepts writes again. It is a tenth
-// above the low watermark. On a small disk the gap is at most a quarter of the space for data, because the
-// engine's log and last tables cannot be freed even by a compaction.
+// High returns the high watermark: the free space at which a full disk accepts writes again. It is 10% above
+// the low watermark, but at most a quarter of total-low above it. Without that cap a small disk might never
+// reach it, because some engine files cannot be freed even by a compaction.
 func High(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
 // Config configures a [Guard].
@@ -174,8 +174,8 @@ func (g *Guard) Refresh() {
 	g.gauge = g.gauge.withFree(free)
 }
 
-// Status returns the free space and whether the disk counts as full. It measures again if that is due, so
-// that a caller which waits for free space before writing sees the space become available.
+// Status returns the free space and whether the disk counts as full. It takes a new measurement if one is
+// due, so that freed space is noticed even while nothing is written.
 func (g *Guard) Status() (free uint64, full bool) {
 	if g.cfg.Free != nil && g.claimRefresh() {
 		g.Refresh()

@@ -99,7 +99,7 @@ func newUptime() *uptime {
 	return l
 }
 
-// cause returns the reason why the node went down.
+// cause returns the reason why this period ended, that is, why the node went down.
 func (l *uptime) cause() error { return context.Cause(l.ctx) }
 
 // exchange holds the state of one call, from request to reply.
@@ -193,8 +193,8 @@ func (e *endpoint) sendRequest(x *exchange, request func(context.Context) *trans
 	}
 }
 
-// findRoute returns the node that receives the call x. It records in x the current uptime of both nodes, so
-// that the call fails if either goes down. The caller must hold net.mu.
+// findRoute returns the node that receives the call x. It ties x to the current [uptime] periods of both
+// nodes, so that the call fails if either goes down. The caller must hold net.mu.
 func (e *endpoint) findRoute(x *exchange) (*endpoint, error) {
 	receiver := e.net.nodes[x.to]
 	switch {

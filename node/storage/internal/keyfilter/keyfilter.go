@@ -14,11 +14,11 @@ import (
 // Filters holds a Bloom filter for each Merkle leaf of one partition. It is not safe for concurrent use.
 type Filters struct {
 	first [merkle.Leaves]uint64   // each leaf's initial Bloom filter, a single 64-bit word
-	more  map[uint8][]bloomFilter // filters added as a leaf grows; each is sized for the record count at that time
+	more  map[uint8][]bloomFilter // further Bloom filters, added as a leaf grows and sized for its record count at the time
 }
 
-// ResetLeaf replaces the Bloom filters of a Merkle leaf with a single 64-bit filter, the argument first. 0
-// matches no key, and [MatchAll] matches every key.
+// ResetLeaf replaces all Bloom filters of a Merkle leaf with the given 64-bit filter. The value 0 matches no
+// key, and [MatchAll] matches every key.
 func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
 	delete(k.more, leaf)
 	k.first[leaf] = first

@@ -27,16 +27,17 @@ import (
 const (
 	// maxBytes limits the total memory of all live indexes.
 	maxBytes = 64 << 20
-	// idleTimeout is how long an index must go unread before it may be evicted. Indexes in use are never
-	// evicted. Otherwise, when they do not all fit in memory, they would keep evicting each other and be
-	// rebuilt over and over.
+	// idleTimeout is how long an index must go unread before it may be evicted. If indexes in use could be
+	// evicted and did not all fit in memory, they would keep evicting each other and be rebuilt over and
+	// over.
 	idleTimeout = time.Minute
 	// indexOverhead is the memory that an index needs in addition to its items, in bytes.
 	indexOverhead = 1 << 10
 )
 
-// Index lists the live items of one collection: those with a value that was written at or after the cutoff
-// time since. Its methods may be called only within the callback of [Registry.Read].
+// Index lists the live items of one collection, such as the members of a set. An item is live if it has a
+// value that was written at or after the expiry cutoff in the field since. The methods may be called only
+// within the callback of [Registry.Read].
 type Index struct {
 	prefix string // common prefix of the items' storage keys
 	kind   kv.ItemKind
@@ -49,7 +50,7 @@ type Index struct {
 	backlog    []itemChange // changes committed while the index is being built
 	bytes      int
 	lastRead   time.Time
-	committing chan struct{} // closed once the running commit is applied to the index; nil if there is none
+	committing chan struct{} // closed once the commit in progress is applied to the index; nil if no commit is changing it
 }
 
 type indexState uint8
@@ -57,7 +58,7 @@ type indexState uint8
 const (
 	stateBuilding indexState = iota
 	stateReady
-	stateTooLarge // over the memory limit; an empty placeholder delays the next attempt to build it
+	stateTooLarge // the index exceeded the memory limit, and is kept empty to delay the next attempt to build it
 )
 
 // itemChange is the new state of an item. Its score is NaN if the item has none.
@@ -112,8 +113,7 @@ func (x *Index) ScoreBounds(q *kv.Scores) (from, to int) {
 	return from, max(from, to)
 }
 
-// Names returns the names of up to limit items in sorted order. It skips the names that sort before the
-// argument first.
+// Names returns up to limit item names in sorted order, starting with the smallest name that is >= first.
 func (x *Index) Names(first string, limit int) (names []string) {
 	from := x.byName.countWhile(func(p kv.Place) bool { return p.Name < first })
 	for _, p := range x.byName.slice(from, from+limit) {
@@ -296,9 +296,9 @@ func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 	l.accountGrowth(x, x.sizeOf(c.Name))
 }
 
-// mayBuild reports whether the index x may be built. If its collection has no index, there must be memory for
-// one. If it has one, that index must be idle or use a different cutoff time for expired items. l.mu must be
-// held.
+// mayBuild reports whether the index x may be built. If the collection has no index yet, there must be enough
+// memory. An existing index may be replaced only if it is idle, or is complete but uses a different expiry
+// cutoff. l.mu must be held.
 func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
 		return old.state == stateReady && old.since != x.since || old.isIdle()
@@ -362,9 +362,11 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 
 var errTooLarge = errors.New("the live index does not fit into memory")
 
-// Build tries to build the index of a collection. It returns false without scanning if there is no memory for the index, or if
-// another caller is building it. betweenCommits must run its argument while no commit is in progress, and scan must call its
-// argument with every item of the collection, in name order.
+// Build tries to build the in-memory index of a collection. It returns false without scanning if there is no
+// memory for the index, or if another caller is building it.
+//
+// The caller supplies two functions. betweenCommits must run a callback while no commit is in progress. scan
+// must pass every item of the collection to a callback, in name order.
 func (l *Registry) Build(
 	own kv.Slot, kind kv.ItemKind, since kv.HLC, betweenCommits func(func()) error, scan func(func(string, kv.Record) error) error,
 ) bool {

@@ -22,9 +22,9 @@ const MaxRecordBytes = 16 << 10
 // Coherent keeps an [engine.Cache] consistent with the engine. A commit replaces cached records as soon as
 // the engine shows the new ones.
 //
-// A reader adds the record that it read from the engine, unless a commit touched the key's lock stripe during
-// the read: the record might then be stale. In that case the reader returns the cached record, if there is
-// one. Otherwise a later reader could get an older record than this reader did.
+// After a miss, a reader caches the record that it read from the engine. But if a commit touched the key's
+// lock stripe during the read, that record is not cached, because it might be stale. The reader then prefers
+// the cached record, if there is one, so that no later read returns an older record than this one.
 //
 // Records that are stored in parts are not cached, and neither is the absence of a record.
 type Coherent struct {
@@ -175,7 +175,7 @@ func lastOpByKey(ops []engine.Op) map[string]int {
 }
 
 // applyOp updates the cache for one committed operation. If replaced is set, a later operation of the same
-// commit writes the key, and only the counters change.
+// commit overwrites the key, so applyOp updates only the counters of the key's lock stripe.
 func (c *Coherent) applyOp(op engine.Op, replaced bool, err error) {
 	s := c.stripeFor(op.Key)
 	s.mu.Lock()
@@ -206,7 +206,7 @@ func (c *Coherent) Reset() {
 	if c.Backend == nil {
 		return
 	}
-	for i := range c.stripes { // stops reads in progress from caching what they found before the reset
+	for i := range c.stripes { // keep reads in progress from caching records that they read before the reset
 		c.stripes[i].mu.Lock()
 		c.stripes[i].commits++
 		c.stripes[i].mu.Unlock()
