@@ -98,7 +98,7 @@ func TestObjectStore(t *testing.T) {
 	if err := repo.Remove(t.Context(), "packs/none"); err != nil {
 		t.Errorf("remove a missing file: %v", err)
 	}
-	if _, err := openRepository(t, "s3://none").Choose(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "make it first") {
+	if _, err := openRepository(t, "s3://none").Choose(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "create it first") {
 		t.Errorf("use a missing bucket: %v", err)
 	}
 }
