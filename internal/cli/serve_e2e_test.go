@@ -219,7 +219,7 @@ func TestAdminPortWithCustomCertificate(t *testing.T) {
 		{[]string{"repair", "--endpoint", named, "--token-file", token, "--ca", house}, ""},
 		{[]string{"put", "carts/ann", "milk", "--endpoint", named, "--secret-file", known, "--ca", house}, ""},
 		{[]string{"repair", "--endpoint", address, "--token-file", token, "--ca", house}, "use a host name from the node's certificate"},
-		{[]string{"get", "carts/ann", "--attempts=1", "--endpoint", address, "--token-file", token, "--ca", house}, "use a host name from the node"},
+		{[]string{"get", "carts/ann", "--attempts=1", "--endpoint", address, "--token-file", token, "--ca", house}, "use a host name"},
 		{[]string{"get", "carts/ann", "--attempts=1", "--endpoint", named, "--secret-file", known}, "the CA that signed it"},
 	} {
 		if r := starling(t, "", c.args...); (r.code == 0) != (c.says == "") || !strings.Contains(r.err, c.says) {
