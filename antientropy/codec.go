@@ -17,8 +17,8 @@ const messageVersion = 1
 // Limits that the decoders enforce. Senders stay far below them.
 const (
 	maxPartitions = 1 << 12 // maximum partitions in one request
-	// maximum inner Merkle tree nodes in one request; at this limit, the reply with their leaf hashes is 1
-	// MiB
+	// maxSummaries limits the inner Merkle tree nodes in one request. At this limit, the reply with their leaf
+	// hashes is 1 MiB.
 	maxSummaries   = 1 << 13
 	maxParts       = 1 << 12 // maximum Merkle leaves, or slices of leaves, in one request
 	maxDigests     = 1 << 16 // maximum record digests listed for one Merkle leaf, or one slice of a leaf

@@ -371,7 +371,7 @@ func (e *exchange) newFence() Fence {
 // They send individual digests only for the slices that differ.
 
 const (
-	// a Merkle leaf with at least this many records is split into slices, whose checksums are compared first
+	// A Merkle leaf with at least this many records is split into slices, whose checksums are compared first.
 	largeLeafRecords = 1 << 10
 	sliceRecords     = 1 << 7 // approximate number of records in each slice of a large Merkle leaf
 )

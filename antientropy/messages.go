@@ -51,7 +51,8 @@ type Refusal uint8
 const (
 	RefusedView        Refusal = 1 // the nodes disagree about the ring layouts
 	RefusedHashVersion Refusal = 2 // the nodes use different hash versions, so one needs an upgrade
-	// the responder has just started, and does not know yet whether its disk was restored to an older state
+	// RefusedUnregistered means that the responder has just started, and does not know yet whether its disk was
+	// restored to an older state.
 	RefusedUnregistered Refusal = 3
 
 	lastRefusal = RefusedUnregistered

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// how often the network fault is switched on or off; not a multiple of any timer interval in a node
+	// flapInterval is how often the network fault is switched on or off. It is not a multiple of a node's timers.
 	flapInterval = 700 * time.Millisecond
 	linkDelay    = 50 * time.Millisecond
 	noiseShare   = 0.01

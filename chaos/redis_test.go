@@ -126,8 +126,8 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			l := run.redisLoad
 			proxy := startFlawedProxy(t, run.hosts[0], c.flaw)
-			// Use many short histories, because in a single long one a later write could hide the injected
-			// bug.
+			// Use many short histories, because in a single long one a later write could hide the
+			// injected flaw.
 			for range 16 {
 				sendCommands(t, l, run.hosts[0], 1)
 				sendCommands(t, l, proxy, 3)

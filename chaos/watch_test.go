@@ -28,8 +28,8 @@ import (
 const (
 	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
-	// number of keys that are rewritten constantly, so that an event delivered late would show up as a stale
-	// value
+	// hotKeys is the number of keys that are rewritten constantly, so that an event delivered late would show up
+	// as a stale value.
 	hotKeys      = 20
 	otherKeys    = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
 	deleted      = math.MaxInt

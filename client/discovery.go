@@ -24,7 +24,7 @@ const (
 const (
 	roundTimeout  = 10 * time.Second
 	rosterTimeout = 3 * time.Second // time limit for one node's response
-	// maximum number of failed endpoints, and separately of replacement candidates, that one search probes
+	// maxProbes limits the failed endpoints, and separately the replacement candidates, that one search probes.
 	maxProbes   = 16
 	maxSearches = 4 // maximum number of possible replacement nodes that are probed concurrently
 )

@@ -123,6 +123,12 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	if op.NameTail != "" {
 		it.collection.noteTail(op.Item.Name, op.NameTail)
 	}
+	buf.foldOp(it, op, done)
+	return done, nil
+}
+
+// foldOp combines op, which was just applied with the result done, with the item's earlier buffered operation.
+func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 	switch merged := &it.op; {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
@@ -142,7 +148,6 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	default:
 		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
-	return done, nil
 }
 
 // isRedundantAdd reports whether op adds a member that the set already has, so that op need not be stored. If

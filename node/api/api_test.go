@@ -477,7 +477,7 @@ const (
 	metaLimit  = 8 << 10  // metadata of one value
 	headLimit  = 96 << 10 // request line and headers
 	headBuffer = 4 << 10  // initial read buffer of a connection
-	// bytes at the start of each request body that do not count against the server's memory budget
+	// The first uncountedBytes of each request body do not count against the server's memory budget.
 	uncountedBytes = 8 << 10
 	mutationLimit  = 6*coordinator.MaxMutationBytes + 64<<10 // JSON body of a request that changes a counter or a collection
 )

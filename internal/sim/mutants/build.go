@@ -118,8 +118,8 @@ type bugSwitch struct {
 	code   string
 }
 
-// makeSwitches returns a bugSwitch for each function whose body a planted bug edits. It reports false if the
-// bug edits anything else.
+// makeSwitches returns a bugSwitch for each function whose body a planted bug edits. It reports false if
+// anything else is edited.
 func makeSwitches(bug string, edited map[string][]byte) (switches []bugSwitch, ok bool, err error) {
 	for _, name := range slices.Sorted(maps.Keys(edited)) {
 		text, err := os.ReadFile(name)

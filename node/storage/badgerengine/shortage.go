@@ -79,8 +79,7 @@ type shortageWaiter struct {
 }
 
 // awaitResources blocks until there are enough file descriptors and memory maps for badger to create its next
-// files.
-// other errors are ignored, because badger will hit and report them itself
+// files. It ignores other errors, because badger will hit and report them itself.
 func (s *shortageWaiter) awaitResources() { _ = s.retryDuringShortage(probeResources) }
 
 // retryDuringShortage calls fn until it stops failing for lack of file descriptors or memory maps. If the
