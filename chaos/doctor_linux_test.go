@@ -136,8 +136,8 @@ func (c *doctorCluster) freeSpaceTimes(t *testing.T, times float64) string {
 func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 	const ahead = "func() time.Time { return time.Now().Add(2*time.Minute) }"
 	c.Program = buildPatched(t, map[string][2]string{
-		"../node/storage/badgerengine/datasync_linux.go": {
-			"func datasync(f *os.File) error {\n", "func datasync(f *os.File) error {\n\t_ = unix.Nanosleep(&unix.Timespec{Nsec: 200e6}, nil)\n",
+		"../node/storage/internal/fileio/syncer_linux.go": {
+			"Sync(f *os.File) error {\n", "Sync(f *os.File) error {\n\t_ = unix.Nanosleep(&unix.Timespec{Nsec: 200e6}, nil)\n",
 		},
 		"../node/store.go": {
 			"Now: time.Now, Clock: core.NewClock(time.Now)",

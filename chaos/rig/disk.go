@@ -152,9 +152,10 @@ func ChangeBootID(ctx context.Context, dir string) error {
 }
 
 // FailSyncs uses strace to make every fsync, fdatasync and msync of a process fail with EIO. The calls fail
-// from the time FailSyncs returns until stop is called.
+// from the time FailSyncs returns until stop is called. It makes io_submit fail too, so that a node cannot
+// sync asynchronously and falls back to fdatasync.
 func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
-	const calls = "fsync,fdatasync,msync"
+	const calls = "fsync,fdatasync,msync,io_submit"
 	ctx, cancel := context.WithCancel(ctx)
 	cmd := exec.CommandContext(ctx, "strace", "-f", "-p", strconv.Itoa(pid), "-o", os.DevNull, //nolint:gosec // the pid of a child
 		"-e", "trace="+calls, "-e", "inject="+calls+":error=EIO")

@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
 const logSuffix = ".mem"
@@ -47,6 +48,7 @@ type walSyncer struct {
 	dirDirty   bool       // whether the newest log's directory entry still needs a sync
 	dirtyBytes int        // approximate bytes written to the log since it was last synced or its writeback was started
 
+	syncer  *fileio.Syncer
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
 	syncErr error          // first error of a sync from beginSync; read only after syncing.Wait
 }
@@ -72,7 +74,8 @@ func newWALSyncer(dir string, size int64) (*walSyncer, error) {
 	if l.dirFile, err = os.Open(dir); err != nil {
 		return nil, errors.Join(err, l.newest.Close())
 	}
-	preallocate(l.newest, size)
+	l.syncer = fileio.NewSyncer()
+	l.prepareNewest()
 	return l, nil
 }
 
@@ -109,10 +112,18 @@ func (l *walSyncer) followRotation() error {
 	if err != nil {
 		return fmt.Errorf("open the new write-ahead log: %w", err)
 	}
-	preallocate(f, l.fullSize)
 	l.older = append(l.older, l.newest)
 	l.number, l.newest, l.dirDirty = l.number+1, f, true
+	l.prepareNewest()
 	return l.closeDeleted()
+}
+
+// prepareNewest reserves the disk space of the newest log, and turns off read-ahead in it. Read-ahead fills
+// the page cache with ever larger units (large folios), and a sync writes a whole unit if one of its bytes has
+// changed. Each sync would then write about half a megabyte instead of one page.
+func (l *walSyncer) prepareNewest() {
+	fileio.Preallocate(l.newest, l.fullSize)
+	fileio.SetReadAhead(l.dir, logSuffix, false)
 }
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
@@ -135,7 +146,7 @@ func (l *walSyncer) closeDeleted() error {
 func (l *walSyncer) noteWrite(bytes int) {
 	if l.dirtyBytes += bytes; l.dirtyBytes >= writebackBytes {
 		l.dirtyBytes = 0
-		startWriteback(l.newest)
+		fileio.StartWriteback(l.newest)
 	}
 }
 
@@ -167,16 +178,16 @@ func (l *walSyncer) syncFiles(dirDirty bool, older []*os.File, newest *os.File) 
 		}
 	}
 	for _, f := range older {
-		if err := errors.Join(datasync(f), f.Close()); err != nil {
+		if err := errors.Join(l.syncer.Sync(f), f.Close()); err != nil {
 			return err
 		}
 	}
-	return datasync(newest)
+	return l.syncer.Sync(newest)
 }
 
 func (l *walSyncer) close() error {
 	l.syncing.Wait()
-	err := errors.Join(l.newest.Close(), l.dirFile.Close())
+	err := errors.Join(l.newest.Close(), l.dirFile.Close(), l.syncer.Close())
 	for _, f := range l.older {
 		err = errors.Join(err, f.Close())
 	}

@@ -1,0 +1,96 @@
+package fileio
+
+import (
+	"bufio"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// Sync makes the contents of f durable, along with the metadata needed to read them.
+func Sync(f *os.File) error {
+	for {
+		err := unix.Fdatasync(int(f.Fd()))
+		if !errors.Is(err, unix.EINTR) {
+			return os.NewSyscallError("fdatasync", err)
+		}
+	}
+}
+
+// StartWriteback asks the kernel to start writing the dirty pages of f, and does not wait. The next sync
+// reports any error.
+func StartWriteback(f *os.File) {
+	_ = unix.SyncFileRange(int(f.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)
+}
+
+// Preallocate reserves disk blocks for the first bytes of a sparse file. Without them, a write through a
+// memory map kills the process with SIGBUS if another program fills the disk. If Preallocate fails, the
+// store's free space check is the only protection.
+func Preallocate(f *os.File, bytes int64) {
+	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, 0, bytes)
+}
+
+// PunchHole returns the disk space of a part of f to the file system. That part then reads as zeros. The error
+// matches [errors.ErrUnsupported] if the file system cannot do that.
+func PunchHole(f *os.File, offset, length int64) error {
+	const mode = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_KEEP_SIZE
+	for {
+		err := unix.Fallocate(int(f.Fd()), mode, offset, length)
+		if !errors.Is(err, unix.EINTR) {
+			return os.NewSyscallError("fallocate", err)
+		}
+	}
+}
+
+// SkipHole returns the first position in f, at or after offset, that is not in a hole. It returns [io.EOF] if
+// there is none.
+func SkipHole(f *os.File, offset int64) (int64, error) {
+	next, err := f.Seek(offset, unix.SEEK_DATA)
+	if errors.Is(err, unix.ENXIO) {
+		return 0, io.EOF
+	}
+	return next, err
+}
+
+// SetReadAhead turns the kernel's read-ahead on or off for this process's memory maps of those files in dir
+// whose names end in suffix. It finds the maps in /proc, because badger does not expose them. Errors are
+// ignored, since they cost only speed. For the same reason it does not matter if a map is removed meanwhile.
+func SetReadAhead(dir, suffix string, on bool) {
+	advice := uintptr(unix.MADV_RANDOM)
+	if on {
+		advice = unix.MADV_NORMAL
+	}
+	dir, _ = filepath.Abs(dir)
+	dir, err := filepath.EvalSymlinks(dir)
+	if err != nil {
+		return
+	}
+	maps, err := os.Open("/proc/self/maps")
+	if err != nil {
+		return
+	}
+	defer maps.Close() //nolint:errcheck // only read from
+	for lines := bufio.NewScanner(maps); lines.Scan(); {
+		if start, end, ok := parseMap(lines.Text(), dir, suffix); ok {
+			_, _, _ = unix.Syscall(unix.SYS_MADVISE, start, end-start, advice)
+		}
+	}
+}
+
+// parseMap returns the address range in a line of /proc/self/maps, if the line describes a file in dir whose
+// name ends in suffix. The line begins with "start-end " in hexadecimal, and ends with the file's path.
+func parseMap(line, dir, suffix string) (start, end uintptr, ok bool) {
+	if !strings.HasSuffix(line, suffix) || !strings.Contains(line, " "+dir+"/") {
+		return 0, 0, false
+	}
+	addresses, _, _ := strings.Cut(line, " ")
+	first, last, _ := strings.Cut(addresses, "-")
+	from, fromErr := strconv.ParseUint(first, 16, 64)
+	to, toErr := strconv.ParseUint(last, 16, 64)
+	return uintptr(from), uintptr(to), fromErr == nil && toErr == nil
+}

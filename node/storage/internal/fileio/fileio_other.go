@@ -1,0 +1,40 @@
+//go:build !linux
+
+package fileio
+
+import (
+	"errors"
+	"os"
+)
+
+// Sync makes the contents of f durable. On macOS, Go also flushes the drive's cache, which a plain fsync does
+// not.
+func Sync(f *os.File) error { return f.Sync() }
+
+// Syncer syncs files. On this platform it blocks a thread while it does so.
+type Syncer struct{}
+
+// NewSyncer returns a Syncer.
+func NewSyncer() *Syncer { return &Syncer{} }
+
+// Sync makes the contents of f durable.
+func (*Syncer) Sync(f *os.File) error { return Sync(f) }
+
+// Close does nothing on this platform.
+func (*Syncer) Close() error { return nil }
+
+// StartWriteback does nothing, because only Linux can start writing a file without waiting for it.
+func StartWriteback(*os.File) {}
+
+// Preallocate does nothing on this platform. The store's free space check is the only protection against a
+// full disk.
+func Preallocate(*os.File, int64) {}
+
+// PunchHole returns [errors.ErrUnsupported] on this platform.
+func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
+
+// SkipHole returns offset, which treats the holes of a file as zeros.
+func SkipHole(_ *os.File, offset int64) (int64, error) { return offset, nil }
+
+// SetReadAhead does nothing on this platform.
+func SetReadAhead(string, string, bool) {}
