@@ -22,6 +22,7 @@ var layers = []layer{
 	{path: "internal/netio/rawconn", rank: 0},
 	{path: "internal/fdlimit", rank: 0},
 	{path: "internal/notify", rank: 0},
+	{path: "internal/keytable", rank: 0},
 	{path: "internal/hugepage", rank: 0},
 	{path: "internal/trials", rank: 0},
 	{path: "internal/linear", rank: 0},

@@ -3,9 +3,10 @@ package resp
 import (
 	"context"
 	"math"
-	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -23,48 +24,31 @@ const (
 // keyLimiter limits the number of concurrent requests per key. The zero value is ready to use, and safe for
 // concurrent use.
 type keyLimiter struct {
-	mu   sync.Mutex
-	keys map[kv.Key]*keyQueue
+	keytable.Table[kv.Key, keyQueue]
 }
 
 // keyQueue is the semaphore of one key.
 type keyQueue struct {
-	permits         chan struct{}
-	total, admitted int // queued commands, and how many of them hold a request slot; guarded by keyLimiter.mu
+	permits  chan struct{}
+	admitted atomic.Int32 // number of queued commands that hold a request slot
 }
 
-// joinQueue registers a request for a key and returns the key's queue, or nil if the queue is full. The first
+// joinQueue registers a request for a key and returns the key's entry, or nil if the queue is full. The first
 // request for a key sets the number of permits.
-func (t *keyLimiter) joinQueue(key kv.Key, permits int, admitted bool, limit int) *keyQueue {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	queue := t.keys[key]
-	if queue == nil {
-		if t.keys == nil {
-			t.keys = make(map[kv.Key]*keyQueue)
-		}
-		queue = &keyQueue{permits: make(chan struct{}, permits)}
-		t.keys[key] = queue
-	}
-	if queue.total >= limit || admitted && queue.admitted >= maxAdmittedPerKey {
+func (t *keyLimiter) joinQueue(key kv.Key, permits int, admitted bool, limit int) *keytable.Entry[keyQueue] {
+	e := t.Join(key, limit, func() keyQueue { return keyQueue{permits: make(chan struct{}, permits)} })
+	if e != nil && admitted && e.Value.admitted.Add(1) > maxAdmittedPerKey {
+		t.leaveQueue(key, e, admitted)
 		return nil
 	}
-	queue.total++
-	if admitted {
-		queue.admitted++
-	}
-	return queue
+	return e
 }
 
-func (t *keyLimiter) leaveQueue(key kv.Key, queue *keyQueue, admitted bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (t *keyLimiter) leaveQueue(key kv.Key, e *keytable.Entry[keyQueue], admitted bool) {
 	if admitted {
-		queue.admitted--
+		e.Value.admitted.Add(-1)
 	}
-	if queue.total--; queue.total == 0 {
-		delete(t.keys, key)
-	}
+	t.Leave(key, e)
 }
 
 // limitAttempt retries a blocked client's command once a permit for the key is free. While it waits for the
@@ -74,11 +58,11 @@ func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, attempt func(
 	queue := t.joinQueue(key, maxBlockedAttempts, false, math.MaxInt)
 	defer t.leaveQueue(key, queue, false)
 	select {
-	case queue.permits <- struct{}{}:
+	case queue.Value.permits <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	defer func() { <-queue.permits }()
+	defer func() { <-queue.Value.permits }()
 	return attempt()
 }
 
@@ -91,19 +75,19 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	}
 	defer limiter.leaveQueue(key, queue, admitted)
 	select {
-	case queue.permits <- struct{}{}:
+	case queue.Value.permits <- struct{}{}:
 	default: // rare: all permits are in use
-		if err := c.awaitPermit(queue); err != nil {
+		if err := c.awaitPermit(queue.Value.permits); err != nil {
 			return err
 		}
 	}
-	defer func() { <-queue.permits }()
+	defer func() { <-queue.Value.permits }()
 	return send()
 }
 
 // awaitPermit waits for a permit to send a command on a busy key. Meanwhile the command gives up its slot in
 // the node's limit on concurrent requests, unless it shares that slot with other commands.
-func (c *call) awaitPermit(queue *keyQueue) error {
+func (c *call) awaitPermit(permits chan struct{}) error {
 	if !c.admitted {
 		c.server.Leave()
 		c.leftAdmission = true
@@ -111,7 +95,7 @@ func (c *call) awaitPermit(queue *keyQueue) error {
 	timer := time.NewTimer(keyQueueTimeout)
 	defer timer.Stop()
 	select {
-	case queue.permits <- struct{}{}:
+	case permits <- struct{}{}:
 	case <-timer.C:
 		return busyKeyError("the command timed out in the queue for its key")
 	case <-c.Ctx.Done():
@@ -122,7 +106,7 @@ func (c *call) awaitPermit(queue *keyQueue) error {
 	}
 	err := c.server.awaitAdmission()
 	if c.leftAdmission = err != nil; err != nil {
-		<-queue.permits
+		<-permits
 	}
 	return err
 }

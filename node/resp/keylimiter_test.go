@@ -57,8 +57,8 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 		}
 		close(end)
 		all.Wait()
-		if counted.Load() != 0 || len(s.keyLimiter.keys) != 0 {
-			t.Errorf("%d admissions and %d key queues were not released", counted.Load(), len(s.keyLimiter.keys))
+		if counted.Load() != 0 || s.keyLimiter.Len() != 0 {
+			t.Errorf("%d admissions and %d key queues were not released", counted.Load(), s.keyLimiter.Len())
 		}
 	})
 }

@@ -6,14 +6,12 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 )
 
 // keyLock is a fair readers-writer lock on one key. A shared lock has the weight 1.
-type keyLock struct {
-	sem   *semaphore.Weighted
-	count int // the requests that hold the lock or wait for it; guarded by homeState.mu
-}
+type keyLock = keytable.Entry[*semaphore.Weighted]
 
 const (
 	// exclusiveWeight is the semaphore weight that locks a [keyLock] exclusively: its whole capacity.
@@ -37,17 +35,17 @@ type heldLocks struct{ own, group heldLock }
 // lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
 func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 	return hr.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
-		if l.sem.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
+		if l.Value.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
 		defer hr.noteResume() // requests that waited for a key group's lock all resume at once; let the simulation order them
-		return l.sem.Acquire(ctx, weight) == nil
+		return l.Value.Acquire(ctx, weight) == nil
 	})
 }
 
 // tryLock takes shared locks for a request, if that is possible without waiting.
 func (h *homeState) tryLock(key kv.Key) (s heldLocks, ok bool) {
-	s, err := h.lockWith(key, false, func(l *keyLock, weight int64) bool { return l.sem.TryAcquire(weight) })
+	s, err := h.lockWith(key, false, func(l *keyLock, weight int64) bool { return l.Value.TryAcquire(weight) })
 	return s, err == nil
 }
 
@@ -69,20 +67,24 @@ func (h *homeState) lockWith(key kv.Key, exclusive bool, acquire func(*keyLock, 
 }
 
 func (h *homeState) lockKey(key kv.Key, weight int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
-	l, crowded := h.retainLock(key)
-	if !crowded && acquire(l, weight) {
-		return heldLock{key, l, weight}, nil
+	limit := fanout.MaxQueue
+	if group, ok := key.Group(); ok && group == key {
+		limit = exclusiveWeight / 2 // a key group's lock gets a high limit: many keys share it, and each already limits its own queue
 	}
-	h.releaseLock(key, l)
-	if crowded {
+	l := h.locks.Join(key, limit, func() *semaphore.Weighted { return semaphore.NewWeighted(exclusiveWeight) })
+	if l == nil {
 		return heldLock{}, fanout.ErrQueueFull
 	}
-	return heldLock{}, fanout.ErrQueueTimeout
+	if !acquire(l, weight) {
+		h.locks.Leave(key, l)
+		return heldLock{}, fanout.ErrQueueTimeout
+	}
+	return heldLock{key, l, weight}, nil
 }
 
 // tryUpgrade makes the lock exclusive if no other request holds it or waits for it, and reports whether it did.
 func (h *heldLock) tryUpgrade() bool {
-	if !h.lock.sem.TryAcquire(exclusiveWeight - h.weight) {
+	if !h.lock.Value.TryAcquire(exclusiveWeight - h.weight) {
 		return false
 	}
 	h.weight = exclusiveWeight
@@ -93,37 +95,8 @@ func (h *heldLock) tryUpgrade() bool {
 func (h *homeState) unlock(s heldLocks) {
 	for _, at := range [...]heldLock{s.own, s.group} {
 		if at.lock != nil {
-			at.lock.sem.Release(at.weight)
-			h.releaseLock(at.key, at.lock)
+			at.lock.Value.Release(at.weight)
+			h.locks.Leave(at.key, at.lock)
 		}
-	}
-}
-
-// retainLock returns the lock of a key and increments its reference count. crowded reports that too many
-// requests hold it or wait for it.
-func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	l = h.locks[key]
-	if l == nil {
-		if h.locks == nil {
-			h.locks = make(map[kv.Key]*keyLock)
-		}
-		l = &keyLock{sem: semaphore.NewWeighted(exclusiveWeight)}
-		h.locks[key] = l
-	}
-	l.count++
-	limit := fanout.MaxQueue
-	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // a key group's lock gets a high limit: many keys share it, and each already limits its own queue
-	}
-	return l, l.count > limit
-}
-
-func (h *homeState) releaseLock(key kv.Key, l *keyLock) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if l.count--; l.count == 0 {
-		delete(h.locks, key)
 	}
 }

@@ -10,11 +10,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -24,13 +26,13 @@ import (
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
-	locks map[kv.Key]*keyLock
 	// caughtUp and caughtUpOlder map the hashes of keys to the epoch in which this node merged them from a
 	// quorum. Most keys need no entry, because their records carry the epoch. When caughtUp is full it
 	// replaces caughtUpOlder. Keys that are forgotten this way are merged again on their next use.
 	caughtUp, caughtUpOlder map[uint64]uint64
 
 	flights    singleflight.Group // lets concurrent requests share the start of a leadership term, or a Merkle tree comparison
+	locks      keytable.Table[kv.Key, *semaphore.Weighted]
 	procedures procedureQueues
 	arrivals   atomic.Uint64 // numbers requests in their order of arrival
 

@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -72,44 +72,31 @@ func (l *Lease) ValidUnder(v ring.View) bool {
 // keyQueues makes this node's procedures (scripts or commands) on a key run one at a time. It is safe for
 // concurrent use.
 type keyQueues struct {
-	mu     sync.Mutex
-	queues map[kv.Key]*queue
+	keytable.Table[kv.Key, chan *Lease]
 }
 
-// queue holds the procedures (scripts or commands) that run on a key or wait for it.
-type queue struct {
-	free    chan *Lease // holds one element while the key is unlocked: the previous user's lease, or nil
-	waiting int         // number of requests that hold or wait for the key; guarded by keyQueues.mu
+// queue is shared by the procedures that run on a key or wait for it. Its channel holds one element while the
+// key is unlocked: the previous user's lease, or nil.
+type queue = keytable.Entry[chan *Lease]
+
+func newUnlockedKey() chan *Lease {
+	free := make(chan *Lease, 1)
+	free <- nil
+	return free
 }
 
 // lockKey waits until no other request of this node holds the key, and returns the lease that the previous
 // request has left, if any. After an error it may still return a lease, which no other request waits for, and
 // which the caller must release.
 func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
-	qs.mu.Lock()
-	q := qs.queues[key]
+	q := qs.Join(key, fanout.MaxQueue, newUnlockedKey)
 	if q == nil {
-		q = &queue{free: make(chan *Lease, 1)}
-		q.free <- nil
-		if qs.queues == nil {
-			qs.queues = make(map[kv.Key]*queue)
-		}
-		qs.queues[key] = q
-	}
-	full := q.waiting >= fanout.MaxQueue
-	if !full {
-		q.waiting++
-	}
-	qs.mu.Unlock()
-	if full {
 		return nil, nil, fanout.ErrQueueFull
 	}
 	select {
-	case previous := <-q.free:
+	case previous := <-q.Value:
 		return q, previous, nil
 	case <-ctx.Done():
-		qs.mu.Lock()
-		defer qs.mu.Unlock()
 		return nil, qs.leaveQueue(q, key), fanout.ErrQueueTimeout
 	}
 }
@@ -117,23 +104,20 @@ func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, e
 // unlockKey frees the key, and passes the lease to the next waiting request. If the lease is too old or no
 // request waits, it returns the lease, which the caller must release.
 func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *Lease) {
-	qs.mu.Lock()
-	defer qs.mu.Unlock()
 	if previous != nil && time.Since(previous.requested) > maxReuseAge {
 		previous, unused = nil, previous
 	}
-	q.free <- previous
+	q.Value <- previous
 	return cmp.Or(qs.leaveQueue(q, key), unused)
 }
 
 // leaveQueue removes one request from the key's queue. If that was the last, it returns the lease that was
 // left in the queue.
 func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
-	if q.waiting--; q.waiting > 0 {
-		return nil
+	if qs.Leave(key, q) {
+		return <-q.Value
 	}
-	delete(qs.queues, key)
-	return <-q.free
+	return nil
 }
 
 // WithLease runs fn while this node holds the lease of a key. The context of fn ends before the lease does.

@@ -17,7 +17,7 @@ func TestAbandonedLeaseIsReleased(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	q.waiting++ // simulate a second request that waits for the key
+	l.Join(cart, 2, newUnlockedKey) // simulate a second request that waits for the key
 	held := &Lease{key: cart, requested: time.Now()}
 	if unused := l.unlockKey(q, cart, held); unused != nil {
 		t.Error("the lease was released although a procedure waits for it")
@@ -25,7 +25,7 @@ func TestAbandonedLeaseIsReleased(t *testing.T) {
 	if unused := l.leaveQueue(q, cart); unused != held {
 		t.Error("the lease was not returned for release")
 	}
-	if len(l.queues) != 0 {
+	if l.Len() != 0 {
 		t.Error("the empty queue was not removed")
 	}
 }
