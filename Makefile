@@ -103,7 +103,7 @@ compare: build ## measure Starling beside other stores and the limits, ROUNDS (5
 
 .PHONY: guard
 guard: BASE = HEAD
-guard: ## compare the processor time of requests with that of the commit BASE (HEAD); OPTIONS=--help lists more
+guard: ## compare processor time, rates and disk writes with those of the commit BASE (HEAD); OPTIONS=--help lists more
 	bench/guard/guard.sh $(BASE) $(OPTIONS)
 
 .PHONY: entered

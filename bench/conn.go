@@ -1,9 +1,12 @@
 package bench
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"time"
 )
 
 // Conn is a connection to the system under test, used by one goroutine. Every call has its own deadline.
@@ -25,7 +28,41 @@ type Reply struct {
 	Found    bool   // whether a read found a value
 	Siblings int    // number of concurrent values that the key has
 	Token    []byte // causal context token, or nil; valid until the next call on the connection
-	Value    []byte // response body of an HTTP read; valid until the next call on the connection
+	Value    []byte // body of an HTTP response, or text of a Redis reply; valid until the next call on the connection
+}
+
+const (
+	clientBuffer = 16 << 10
+	maxResponse  = 64 << 20
+)
+
+// socket is a network connection with its buffers, shared by the HTTP and Redis clients.
+type socket struct {
+	conn     net.Conn
+	in       *bufio.Reader
+	out      []byte // the request that is being built
+	timeout  time.Duration
+	deadline time.Time
+}
+
+func newSocket(conn net.Conn, timeout time.Duration) socket {
+	return socket{conn: conn, in: bufio.NewReaderSize(conn, clientBuffer), timeout: timeout}
+}
+
+func (s *socket) Close() error { return s.conn.Close() }
+
+// send writes the request. It moves the connection's deadline forward only occasionally, because doing so for
+// every request would reset a timer each time. The effective timeout of a request is therefore between one
+// and two times the configured one.
+func (s *socket) send() error {
+	if now := time.Now(); s.deadline.Sub(now) <= s.timeout {
+		s.deadline = now.Add(2 * s.timeout)
+		if err := s.conn.SetDeadline(s.deadline); err != nil {
+			return err
+		}
+	}
+	_, err := s.conn.Write(s.out)
+	return err
 }
 
 // StatusError is an error response from the server. The connection remains usable.

@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"bufio"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -32,6 +31,8 @@ type HTTP struct {
 	Timeout           time.Duration // timeout of one request
 	// WriteID, if set, returns the ID for the next write, by which the cluster recognizes a retry.
 	WriteID func() string
+	// Headers lists additional headers for GET and PUT requests, each as "Name: value".
+	Headers []string
 }
 
 const (
@@ -40,9 +41,6 @@ const (
 	headerWriteID  = "X-Starling-Write-Id"
 
 	statusSiblings = fasthttp.StatusMultipleChoices
-
-	clientBuffer = 16 << 10
-	maxResponse  = 64 << 20
 )
 
 // Dial opens the i-th connection of a benchmark run. It is a [Dial] function.
@@ -68,7 +66,7 @@ func (h *HTTP) openConn(ctx context.Context, i int) (*httpConn, error) {
 		return nil, err
 	}
 	c := &httpConn{
-		HTTP: h, conn: nc, in: bufio.NewReaderSize(nc, clientBuffer),
+		HTTP: h, socket: newSocket(nc, h.Timeout),
 		path: " /kv/" + h.Bucket + "/", readSuffix: h.requestSuffix(u.Host, h.Query), writeSuffix: h.requestSuffix(u.Host, h.Query, h.WriteQuery),
 	}
 	return c, nil
@@ -101,6 +99,9 @@ func (h *HTTP) requestSuffix(host string, queries ...url.Values) string {
 	if h.Token != "" {
 		line += "Authorization: Bearer " + h.Token + "\r\n"
 	}
+	for _, header := range h.Headers {
+		line += header + "\r\n"
+	}
 	return line
 }
 
@@ -108,13 +109,10 @@ func (h *HTTP) requestSuffix(host string, queries ...url.Values) string {
 // generator shares the cores with the servers.
 type httpConn struct {
 	*HTTP
+	socket
 
-	conn                          net.Conn
-	in                            *bufio.Reader
-	out                           []byte
 	path, readSuffix, writeSuffix string
 	response                      fasthttp.Response
-	deadline                      time.Time
 }
 
 func (c *httpConn) Get(key []byte) (Reply, error) {
@@ -151,8 +149,6 @@ func (c *httpConn) Put(key, value, token []byte) (Reply, error) {
 	return Reply{}, c.statusError(status)
 }
 
-func (c *httpConn) Close() error { return c.conn.Close() }
-
 func (c *httpConn) startRequest(method string, key []byte, tail string) {
 	c.out = append(append(c.out[:0], method...), c.path...)
 	c.out = append(append(c.out, key...), tail...)
@@ -166,10 +162,7 @@ func (c *httpConn) addHeader(name string, value []byte) {
 var errClosing = errors.New("the server closed the connection")
 
 func (c *httpConn) roundTrip() (status int, err error) {
-	if err := c.extendDeadline(); err != nil {
-		return 0, err
-	}
-	if _, err := c.conn.Write(c.out); err != nil {
+	if err := c.send(); err != nil {
 		return 0, err
 	}
 	if err := c.response.ReadLimitBody(c.in, maxResponse); err != nil {
@@ -179,18 +172,6 @@ func (c *httpConn) roundTrip() (status int, err error) {
 		return 0, fmt.Errorf("%w after status %d", errClosing, c.response.StatusCode())
 	}
 	return c.response.StatusCode(), nil
-}
-
-// extendDeadline moves the connection's deadline forward only occasionally, because doing so for every
-// request would reset a timer each time. The effective timeout of a request is therefore between one and two
-// times the configured one.
-func (c *httpConn) extendDeadline() error {
-	now := time.Now()
-	if c.deadline.Sub(now) > c.Timeout {
-		return nil
-	}
-	c.deadline = now.Add(2 * c.Timeout)
-	return c.conn.SetDeadline(c.deadline)
 }
 
 func (c *httpConn) buildReply(found bool) Reply {

@@ -22,7 +22,7 @@ func roundTrip(
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		value, _ := io.ReadAll(r.Body)
 		requested = strings.Join([]string{
-			r.Method, r.RequestURI, r.Header.Get(headerContext), r.Header.Get(headerWriteID), string(value),
+			r.Method, r.RequestURI, r.Header.Get(headerContext), r.Header.Get(headerWriteID), r.UserAgent() + string(value),
 		}, "|")
 		for name, v := range header {
 			w.Header().Set(name, v)
@@ -62,6 +62,10 @@ func TestHTTP(t *testing.T) {
 		},
 		"get missing key":  {do: get, status: 404, requested: "GET|/kv/b/k1|||", want: Reply{Siblings: 1}},
 		"get with a query": {h: query, do: get, status: 200, requested: "GET|/kv/b/k1?r=2|||", want: Reply{Found: true, Siblings: 1}},
+		"get with a header": {
+			h: HTTP{Headers: []string{"User-Agent: test"}}, do: get, status: 200,
+			requested: "GET|/kv/b/k1|||test", want: Reply{Found: true, Siblings: 1},
+		},
 		"get of siblings": {
 			do: get, status: 300, header: map[string]string{headerSiblings: "3"},
 			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 3},

@@ -117,6 +117,24 @@ func TestClosedLoop(t *testing.T) {
 	})
 }
 
+func TestLoadEndsAfterANumberOfRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := testLoad(newFakeStore(10*time.Millisecond), "mix")
+		c.Requests = 202
+		if c.Validate() == nil {
+			t.Error("a number of requests was accepted together with a warm-up")
+		}
+		c.WarmUp = 0
+		if r := mustRun(t, c); r.Done != 202 || r.Seconds != 0.51 || !isNear(r.Throughput, 400) {
+			t.Errorf("%d requests in %g s at %g per second, want 202 in 0.51 s", r.Done, r.Seconds, r.Throughput)
+		}
+		c.Duration = 100 * time.Millisecond
+		if r := mustRun(t, c); r.Done != 40 {
+			t.Errorf("%d requests in 100 ms, want 40", r.Done)
+		}
+	})
+}
+
 // If the store stalls for a second, the latency of every request scheduled during the stall must include its
 // wait.
 func TestOpenLoopCountsFromWhenDue(t *testing.T) {

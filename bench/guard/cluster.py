@@ -1,7 +1,12 @@
-"""A cluster of three nodes on this machine, for the scripts that compare two builds."""
-import os, re, signal, subprocess, sys, time
+"""Clusters of three nodes on this machine, each with a load generator, for the scripts that compare two builds."""
+import contextlib, json, os, re, signal, subprocess, sys, tempfile, time
 
-clusters = []  # every cluster that was started; the script must stop them
+# The defaults of a job for the load generator. load/main.go describes the fields.
+JOB = dict(connections=64, keys=50_000, size=100, pipeline=1, seconds=300)
+
+
+class LoadError(Exception):
+    """A request of the load generator failed."""
 
 
 def die(why):
@@ -9,26 +14,76 @@ def die(why):
     sys.exit(2)
 
 
+@contextlib.contextmanager
+def start_clusters(binaries, port_base, settings):
+    """Yields one cluster for each binary. Afterwards it stops the clusters and deletes their data."""
+    for binary in binaries:
+        if not os.access(binary, os.X_OK) or os.path.isdir(binary):
+            die(f"{binary} is not executable: build one with: go build -o {binary} ./cmd/starling")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    with tempfile.TemporaryDirectory(prefix="starling-guard-") as folder, contextlib.ExitStack() as cleanup:
+        if subprocess.run(["go", "build", "-o", f"{folder}/load", "./load"], cwd=os.path.dirname(os.path.abspath(__file__))).returncode:
+            die("the load generator does not build")
+        clusters = []
+        for i, binary in enumerate(binaries):
+            clusters.append(Cluster(os.path.realpath(binary), port_base + 10 * i, f"{folder}/{i}", settings, f"{folder}/load"))
+            cleanup.callback(clusters[-1].stop)
+            clusters[-1].wait_until_ready()
+        try:
+            yield clusters
+        except LoadError as e:
+            die(e)
+
+
+def run_load(clusters, *jobs):
+    """Runs the jobs concurrently on all the clusters. Returns the result of the first job for each cluster."""
+    for c in clusters:
+        print(json.dumps([c.address_job(**job) for job in jobs]), file=c.load.stdin, flush=True)
+    results = [json.loads(c.load.stdout.readline() or die("the load generator has exited")) for c in clusters]
+    for c, result in zip(clusters, results):
+        if result["error"]:
+            raise LoadError(f"{c.binary}: {result['error']}")
+    return results
+
+
 class Cluster:
-    def __init__(self, binary, base, folder, settings):
-        log = folder + ".log"
+    def __init__(self, binary, base, folder, settings, generator):
+        self.binary, self.log, self.pids, self.stopped = binary, folder + ".log", [], False
+        self.admins = [f"http://127.0.0.1:{base + 101 + i}" for i in range(3)]
         settings = [w for s in settings for w in ("--set", s)]
         command = [binary, "dev", "--nodes", "3", "--port-base", str(base), "--dir", folder, *settings]
-        self.base, self.pids, self.stopped, self.contexts = base, [], False, folder + ".contexts"
-        self.dev = subprocess.Popen(command, stdout=open(log, "w"), stderr=subprocess.STDOUT, start_new_session=True)
-        clusters.append(self)
+        self.dev = subprocess.Popen(command, stdout=open(self.log, "w"), stderr=subprocess.STDOUT, start_new_session=True)
+        self.load = subprocess.Popen([generator], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True)
+
+    def wait_until_ready(self):
         until = time.time() + 60
-        while "\nready:" not in (said := open(log).read()):
+        while "\nready:" not in (said := open(self.log).read()):
             if self.dev.poll() is not None or time.time() > until:
-                die(f"{binary} failed to start a cluster: {said[-2000:]}")
+                die(f"{self.binary} failed to start a cluster: {said[-2000:]}")
             time.sleep(0.1)
         self.pids = [int(x) for x in re.findall(r"pid +(\d+)", said)]
-        self.nodes = ",".join(re.findall(r"pid.*?http://(\S+)", said))
+        self.http = re.findall(r"pid.*?(http://\S+)", said)
         self.redis = re.findall(r"redis (\S+)", said)
 
-    def cpu_time(self):
-        """Returns the CPU time of the three nodes in nanoseconds, including threads that have exited."""
-        return sum(time.clock_gettime_ns((~pid << 3) | 2) for pid in self.pids)  # Linux's ID for the CPU clock of another process
+    def address_job(self, nodes=(0, 1, 2), **job):
+        """Completes a job with the defaults and with the addresses of the given nodes."""
+        return JOB | job | {"endpoints": [(self.redis if "command" in job else self.http)[i] for i in nodes]}
+
+    def cpu_time(self, *others):
+        """Returns the CPU time of the three nodes and the other given processes in nanoseconds, including threads that have exited."""
+        return sum(time.clock_gettime_ns((~pid << 3) | 2) for pid in (*self.pids, *others))  # Linux's ID for the CPU clock of another process
+
+    def disk_bytes(self):
+        """Returns the bytes that the three nodes have written to disk, or to cached pages that will be written to disk."""
+        return sum(int(re.search(r"^write_bytes: (\d+)", open(f"/proc/{pid}/io").read(), re.M)[1]) for pid in self.pids)
+
+    def wait_until_idle(self):
+        """Waits, for ten seconds at most, until the nodes together use less than a tenth of a core."""
+        for _ in range(100):
+            before = self.cpu_time()
+            time.sleep(0.1)
+            if self.cpu_time() - before < 10e6:
+                return
 
     def set_paused(self, yes):
         if yes != self.stopped:
@@ -38,6 +93,8 @@ class Cluster:
             time.sleep(0 if yes else 0.4)  # let the cluster catch up after it resumes
 
     def stop(self):
+        self.load.kill()
+        self.load.wait()
         self.set_paused(False)
         self.dev.send_signal(signal.SIGINT)
         try:

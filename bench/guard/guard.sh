@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds a commit and the working tree, and compares their CPU time per request: guard.sh COMMIT [options of ab.py]
+# Builds a commit and the working tree, and compares their performance: guard.sh COMMIT [options of ab.py]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 commit=${1:?name the commit to compare with: make guard BASE=commit}

@@ -5,22 +5,19 @@ Each build runs a cluster of three nodes, and the two are measured in turn.
 
 starved   Calls between nodes per successful INCR, while every node may run for only a part of each 100 ms.
 failover  The longest time without a reply after the home of a key is stopped with SIGSTOP.
-queue     LPUSH commands a second on one list in database 8, with synced writes. Needs redis-benchmark (Debian: redis-tools).
 scripts   Bytes between nodes for each EVALSHA of a 20 KB script."""
-import argparse, collections, concurrent.futures, os, random, re, selectors, shutil, signal, socket, statistics, subprocess, sys
-import tempfile, threading, time, urllib.request
+import argparse, collections, concurrent.futures, hashlib, os, random, re, selectors, signal, socket, sys, threading, time, urllib.request
 
 sys.dont_write_bytecode = True
-from cluster import Cluster, clusters, die
+from cluster import die, run_load, start_clusters
 
 p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-p.add_argument("measurement", choices=["starved", "failover", "queue", "scripts"])
+p.add_argument("measurement", choices=["starved", "failover", "scripts"])
 p.add_argument("old", help="the baseline starling binary")
 p.add_argument("new", help="the binary to compare with it")
-p.add_argument("--clients", type=int, help="connections, spread over the nodes (default: 256 for starved, 80 for queue)")
+p.add_argument("--clients", type=int, default=256, help="starved: connections, spread over the nodes (default 256)")
 p.add_argument("--share", type=float, default=10, help="starved: percent of the time in which a node runs (default 10)")
 p.add_argument("--seconds", type=float, default=10, help="starved: length of the load (default 10)")
-p.add_argument("--rounds", type=int, default=5, help="queue: rounds for each build (default 5)")
 p.add_argument("--port-base", type=int, default=17000, help="the clusters use the 400 ports above this one (default 17000)")
 o = p.parse_args()
 
@@ -53,7 +50,7 @@ class Connection:
 
 def metric(cluster, name):
     """Returns a counter of each node."""
-    pages = (urllib.request.urlopen(f"http://127.0.0.1:{cluster.base + 101 + i}/metrics", timeout=30).read().decode() for i in range(3))
+    pages = (urllib.request.urlopen(f"{admin}/metrics", timeout=30).read().decode() for admin in cluster.admins)
     return [sum(map(float, re.findall(rf"^starling_{name}(?:{{.*}})? (\S+)", page, re.M))) for page in pages]
 
 
@@ -85,7 +82,7 @@ def throttle(pid, stop):
 
 
 def starved(cluster):
-    connections = [Connection(cluster.redis[i % 3]) for i in range(o.clients or 256)]
+    connections = [Connection(cluster.redis[i % 3]) for i in range(o.clients)]
     for first in range(0, 6000, 500):  # every partition gets its home
         connections[0].send([f"INCR counter:{key}" for key in range(first, first + 500)])
         while connections[0].pending:
@@ -153,64 +150,17 @@ def failover(cluster):
     return ", ".join(results)
 
 
-def benchmark(cluster, clients, requests, *command):
-    """Sends a command in database 8 through all nodes, and returns the commands a second."""
-    runs, begun = [], time.time()
-    for i, address in enumerate(cluster.redis):
-        host, port = address.rsplit(":", 1)
-        options = ["-h", host, "-p", port, "--dbnum", "8", "-q", "-c", str((clients + i) // 3), "-n", str(requests // 3)]
-        runs.append(subprocess.Popen(["redis-benchmark", *options, *command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
-    for run in runs:
-        output = run.communicate(timeout=120)[0]
-        if run.returncode or "rror" in output:
-            die(f"redis-benchmark failed: {output[-300:]}")
-    return requests / (time.time() - begun)
-
-
-def queue():
-    push = lambda cluster, n: benchmark(cluster, o.clients or 80, n, "LPUSH", "jobs", "x" * 100)
-    for cluster in clusters:
-        push(cluster, 3000)
-    rounds = []
-    for _ in range(o.rounds):
-        rounds.append([])
-        for cluster in clusters:
-            before = cluster.cpu_time()
-            rounds[-1] += [push(cluster, 9000), (cluster.cpu_time() - before) / 9000 / 1000]
-    old, old_cost, new, new_cost = map(statistics.median, zip(*rounds))
-    ratios = sorted(r[2] / r[0] for r in rounds)
-    print(f"old: {old:.0f} commands a second, {old_cost:.0f} us of processor time each")
-    print(f"new: {new:.0f} commands a second, {new_cost:.0f} us of processor time each")
-    print(f"ratio: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
-
-
 def scripts(cluster):
-    host, port = cluster.redis[0].rsplit(":", 1)
     source = "-- " + "x" * 20_000 + "\nreturn redis.call('INCR', KEYS[1])"
-    sha = subprocess.check_output(["redis-cli", "-h", host, "-p", port, "SCRIPT", "LOAD", source], text=True).strip()
+    run_load([cluster], dict(command=["SCRIPT", "LOAD", source], connections=1, requests=1))
     before = sum(metric(cluster, "transport_sent_bytes_total"))
-    benchmark(cluster, 3, 600, "EVALSHA", sha, "1", "counter")
+    command = ["EVALSHA", hashlib.sha1(source.encode()).hexdigest(), "1", "counter"]
+    for node in range(3):
+        run_load([cluster], dict(command=command, database=8, nodes=[node], connections=1, requests=200))
     return f"{(sum(metric(cluster, 'transport_sent_bytes_total')) - before) / 600:.0f} bytes between nodes for each EVALSHA"
 
 
-for binary in (o.old, o.new):
-    if not os.access(binary, os.X_OK) or os.path.isdir(binary):
-        die(f"{binary} is not executable: build one with: go build -o {binary} ./cmd/starling")
-if o.measurement in ("queue", "scripts") and not shutil.which("redis-benchmark"):
-    die("redis-benchmark is missing: apt install redis-tools")
-folder = tempfile.mkdtemp(prefix="starling-homes-")
-signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
-try:
-    durability = "async" if o.measurement == "starved" else "sync"
-    for i, binary in enumerate((o.old, o.new)):
-        Cluster(os.path.realpath(binary), o.port_base + 10 * i, f"{folder}/{i}", [f"durability={durability}"])
-    if o.measurement == "queue":
-        queue()
-    else:
-        measure = {"starved": starved, "failover": failover, "scripts": scripts}[o.measurement]
-        for name, cluster in zip(("old", "new"), clusters):
-            print(f"{name}: {measure(cluster)}", flush=True)
-finally:
-    for cluster in clusters:
-        cluster.stop()
-    shutil.rmtree(folder, ignore_errors=True)
+measure = {"starved": starved, "failover": failover, "scripts": scripts}[o.measurement]
+with start_clusters((o.old, o.new), o.port_base, ["durability=async" if measure is starved else "durability=sync"]) as clusters:
+    for name, cluster in zip(("old", "new"), clusters):
+        print(f"{name}: {measure(cluster)}", flush=True)

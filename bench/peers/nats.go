@@ -24,7 +24,11 @@ const (
 	natsBucket = "bench"
 	natsStream = "KV_" + natsBucket
 	natsKey    = "$KV." + natsBucket + "."
+
+	maxReply = 64 << 20 // the largest accepted reply, in bytes
 )
+
+var errReply = errors.New("malformed reply")
 
 // NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Like the official
 // clients, it uses direct reads, which any replica may serve. If the argument always is true, every write is
@@ -185,9 +189,15 @@ func (c *natsConn) Put(key, value, _ []byte) (bench.Reply, error) {
 	return bench.Reply{Found: true}, nil
 }
 
-func (c *natsConn) extendDeadline() (err error) {
-	c.deadline, err = extendDeadline(c.conn, c.deadline)
-	return err
+// extendDeadline moves the connection's deadline forward only occasionally, so that a call gets between one
+// and two times callTimeout.
+func (c *natsConn) extendDeadline() error {
+	now := time.Now()
+	if c.deadline.Sub(now) > callTimeout {
+		return nil
+	}
+	c.deadline = now.Add(2 * callTimeout)
+	return c.conn.SetDeadline(c.deadline)
 }
 
 // sendRequest publishes payload to the NATS subject formed by appending rest to subject. It returns the reply

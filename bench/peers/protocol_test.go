@@ -38,40 +38,21 @@ func scriptedServer(t *testing.T, lines int, response string) net.Conn {
 	return client
 }
 
-func TestRedis(t *testing.T) {
-	for name, tt := range map[string]struct {
-		response string
-		put      bool
-		found    bool
-		err      string
-	}{
-		"a value":     {response: "$5\r\nvalue\r\n", found: true},
-		"empty value": {response: "$0\r\n\r\n", found: true},
-		"no value":    {response: "$-1\r\n"},
-		"an error":    {response: "-LOADING not yet\r\n", err: "LOADING"},
-		"nonsense":    {response: "?\r\n\r\n", err: "malformed"},
-		"cut":         {response: "x", err: "closed"},
-		"written":     {put: true, response: "+OK\r\n:2\r\n", found: true},
-		"no replica":  {put: true, response: "+OK\r\n:0\r\n", err: "no replica"},
-	} {
-		lines := 5 // lines in the encoding of GET k
-		if tt.put {
-			lines = 14 // lines in the encoding of SET k v and WAIT 1 5000
-		}
-		conn := scriptedServer(t, lines, tt.response)
-		c := &redisConn{conn: conn, in: bufio.NewReader(conn)}
-		if tt.err == "closed" {
-			go conn.Close() // close the connection before or during the response
-		}
-		var a bench.Reply
-		var err error
-		if tt.put {
-			a, err = c.Put([]byte("k"), []byte("v"), nil)
-		} else {
-			a, err = c.Get([]byte("k"))
-		}
-		if a.Found != tt.found || (err != nil) != (tt.err != "") || err != nil && tt.err != "closed" && !strings.Contains(err.Error(), tt.err) {
-			t.Errorf("%s: %+v, %v", name, a, err)
+// waitReply is a connection on which every write ends with the given reply to WAIT.
+type waitReply struct {
+	bench.Conn
+
+	replicas string
+}
+
+func (c waitReply) Put(_, _, _ []byte) (bench.Reply, error) {
+	return bench.Reply{Found: true, Value: []byte(c.replicas)}, nil
+}
+
+func TestRedisWriteNeedsAReplica(t *testing.T) {
+	for replicas, fails := range map[string]bool{"0": true, "2": false} {
+		if _, err := (redisConn{waitReply{replicas: replicas}}).Put(nil, nil, nil); (err != nil) != fails {
+			t.Errorf("WAIT returned %s: error %v", replicas, err)
 		}
 	}
 }
@@ -136,14 +117,11 @@ func TestEtcdMessages(t *testing.T) {
 }
 
 func FuzzReplies(f *testing.F) {
-	f.Add([]byte("$5\r\nvalue\r\n"))
 	f.Add([]byte("HMSG in 1 12 12\r\nNATS/1.0\r\n\r\n\r\n"))
 	f.Add([]byte("MSG in 1 5\r\nvalue\r\n"))
 	f.Add(appendField(nil, fieldPairs, []byte("pair")))
 	f.Fuzz(func(_ *testing.T, b []byte) {
 		_, _ = hasField(b, fieldPairs)
-		in := bufio.NewReader(strings.NewReader(string(b)))
-		_, _, _ = (&redisConn{in: in}).readReply()
 		line, _, _ := strings.Cut(string(b), "\r\n")
 		n := natsConn{in: bufio.NewReader(strings.NewReader(string(b)))}
 		var fields [][]byte
