@@ -99,8 +99,8 @@ func (h *HTTP) requestSuffix(host string, queries ...url.Values) string {
 	if h.Token != "" {
 		line += "Authorization: Bearer " + h.Token + "\r\n"
 	}
-	for _, header := range h.Headers {
-		line += header + "\r\n"
+	if len(h.Headers) > 0 {
+		line += strings.Join(h.Headers, "\r\n") + "\r\n"
 	}
 	return line
 }

@@ -52,11 +52,12 @@ func TestRedis(t *testing.T) {
 		{sent: read, replies: "*0\r\n", err: "unsupported"},
 		{sent: read, replies: "$5\r\nva", err: "EOF"},
 	}
-	want, replies := []string{selectDB}, []string{"+OK\r\n"}
+	want, replies := bytes.NewBufferString(selectDB), bytes.NewBufferString("+OK\r\n")
 	for _, r := range requests {
-		want, replies = append(want, r.sent), append(replies, r.replies)
+		want.WriteString(r.sent)
+		replies.WriteString(r.replies)
 	}
-	address, received := serveReplies(t, strings.Join(replies, ""))
+	address, received := serveReplies(t, replies.String())
 	client := Redis{
 		Endpoints: []string{"", address}, Database: 8, Timeout: time.Minute,
 		Read: func(p *Pipeline, key []byte) { p.Add("GET", key) },
@@ -82,7 +83,7 @@ func TestRedis(t *testing.T) {
 		}
 	}
 	conn.Close()
-	if got := received(); got != strings.Join(want, "") {
+	if got := received(); got != want.String() {
 		t.Errorf("the server received %q, want %q", got, want)
 	}
 }
