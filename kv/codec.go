@@ -479,7 +479,8 @@ const (
 	SchemaLists Schema = 5 // adds lists and streams
 	SchemaTimes Schema = 6 // adds the sequence numbers by which clients watch for changes
 	// SchemaLarge adds long names of collection items, transaction log records with more than
-	// [MaxPendingWritesOld] writes, and acknowledged writes that are stored only in such a log record.
+	// [MaxPendingWritesOld] writes, acknowledged writes that are stored only in such a log record, and blob
+	// files for large values.
 	SchemaLarge Schema = 7
 
 	// SchemaLatest is the newest schema that this release supports.

@@ -310,6 +310,7 @@ func (n *Node) startServers() (err error) {
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
 	n.serving.Go(n.watchSecrets)
+	n.serving.Go(func() { n.AdoptBlobFiles(n.running) })
 	if n.sharesName && !n.Options().JoinManual {
 		n.serving.Go((&replacer{changeService: changeService{n}}).run)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -80,6 +81,18 @@ func (c *Core) allowLarge(ctx context.Context) error {
 		return &kv.Error{Code: kv.CodeTooLarge, Outcome: kv.NotApplied, Message: refusal.Message, RetryAfter: refusal.RetryAfter}
 	}
 	return err
+}
+
+// AdoptBlobFiles lets the storage engine keep large values in blob files, as soon as it has such a value and
+// all members can read those files. Until then the disk stays readable by release 0.3. It returns when blob
+// files are enabled, or when ctx is done.
+func (c *Core) AdoptBlobFiles(ctx context.Context) {
+	keeper, ok := c.world.Engine.(engine.BlobKeeper)
+	for ok && !c.store.HasSchema(kv.SchemaLarge) && deadline.Sleep(ctx, livenessPollInterval) == nil {
+		if keeper.WantsBlobFiles() && len(c.pendingLayouts.PendingView().Members()) > 0 {
+			_ = c.allowLarge(ctx) // after a refusal, large values stay in the engine's tables until the next attempt
+		}
+	}
 }
 
 // HasOldMember reports whether a connected member says that it runs the previous release.

@@ -74,7 +74,7 @@ func (s *Store) countStart() error {
 		s.starts.Store(starts)
 	}
 	s.starts.Add(1)
-	s.schema.Store(uint64(schema))
+	s.setSchema(schema)
 	var b engine.Batch
 	b.Set(key, keys.Seal(key, appendStarts(keys.NewEnvelope(16), schema, s.Starts())))
 	mark, err := s.index.loadMark(s.Starts())
@@ -83,6 +83,14 @@ func (s *Store) countStart() error {
 	}
 	b.Add(mark)
 	return s.engine.Commit(&b, true)
+}
+
+// setSchema records the schema version that is on disk, and lets the engine use what that version allows.
+func (s *Store) setSchema(schema kv.Schema) {
+	s.schema.Store(uint64(schema))
+	if keeper, ok := s.engine.(engine.BlobKeeper); ok && schema >= kv.SchemaLarge {
+		keeper.EnableBlobFiles()
+	}
 }
 
 // HasSchema reports whether the store's schema version is at least schema. A new store has the oldest
@@ -126,7 +134,7 @@ func (r *round) raiseSchema(schema kv.Schema) error {
 		return err
 	}
 	if r.flush(true); r.err == nil {
-		r.s.schema.Store(max(uint64(schema), r.s.schema.Load()))
+		r.s.setSchema(max(schema, kv.Schema(r.s.schema.Load())))
 	}
 	return r.err
 }

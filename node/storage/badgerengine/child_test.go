@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -24,15 +25,14 @@ func isChild() bool { return os.Getenv(childEnv) != "" }
 func childMain() int {
 	mode, path, _ := strings.Cut(os.Getenv(childEnv), " ")
 	run := map[string]func(*storage.Store) error{
-		"write": childWrite, "rotate": childRotate, "async": childAsync, "hold": childHold,
+		"write": childWrite, "rotate": childRotate, "async": childAsync, "hold": childHold, "overwrite": childOverwrite,
 	}[mode]
-	err := childRun(path, run)
+	err := childRun(&disk{path: path, blobs: mode == "write" || mode == "overwrite"}, run)
 	_, _ = fmt.Fprintln(os.Stdout, "ended:", err)
 	return 1
 }
 
-func childRun(path string, run func(*storage.Store) error) error {
-	d := &disk{path: path}
+func childRun(d *disk, run func(*storage.Store) error) error {
 	e, err := d.openWith(smallOptions)
 	if err != nil {
 		return err
@@ -88,6 +88,32 @@ func childRotate(s *storage.Store) error {
 func childAsync(s *storage.Store) error {
 	for n := s.Starts() << 32; ; n++ {
 		if err := submitWrite(s, n, false); err != nil {
+			return err
+		}
+		printLine(n)
+	}
+}
+
+// overwrittenKeys are keys for which revisionValue is large enough for a blob file, and for which
+// writeRevision does not sync.
+var overwrittenKeys = []uint64{17, 62, 107, 152, 377}
+
+// childOverwrite durably stores large values, and then overwrites them forever without syncing. Now and then it
+// lets the engine free the old values. It prints the number of each revision that it has written to all keys.
+func childOverwrite(s *storage.Store) error {
+	for n := uint64(0); ; n++ {
+		for _, key := range overwrittenKeys {
+			if err := writeRevision(s, key, n, false); err != nil {
+				return err
+			}
+		}
+		var err error
+		if n == 0 {
+			err = submitWrite(s, 1, true)
+		} else if n%20 == 0 {
+			err = s.CheckFiles(time.Hour, nil)
+		}
+		if err != nil {
 			return err
 		}
 		printLine(n)

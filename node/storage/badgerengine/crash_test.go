@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
@@ -118,6 +119,9 @@ func (l loopDisk) mountDisk(t *testing.T) {
 func (l loopDisk) cutPower(t *testing.T) {
 	t.Helper()
 	const shutdown, noLogFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN is _IOR('X', 125, __u32)
+	if err := os.WriteFile(filepath.Join(l.path, "control"), []byte(unsyncedText), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	f, err := os.Open(l.path)
 	if err != nil {
 		t.Fatal(err)
@@ -127,12 +131,22 @@ func (l loopDisk) cutPower(t *testing.T) {
 	}
 }
 
+// unsyncedText is written to a control file just before the power is cut, and is not synced.
+const unsyncedText = "this must not survive"
+
+// remountDisk makes the disk usable again after cutPower. It fails the test if the control file survived,
+// because such a power cut would prove nothing.
 func (l loopDisk) remountDisk(t *testing.T) {
 	t.Helper()
 	if err := unix.Unmount(l.path, 0); err != nil {
 		t.Fatal(err)
 	}
 	l.mountDisk(t)
+	control := filepath.Join(l.path, "control")
+	if text, _ := os.ReadFile(control); string(text) == unsyncedText {
+		t.Fatal("the power cut did not drop unsynced data")
+	}
+	_ = os.Remove(control) // it may not exist; rewriting an existing file would make ext4 flush it
 }
 
 func newLoopDisk(t *testing.T) loopDisk {
@@ -145,7 +159,7 @@ func newLoopDisk(t *testing.T) loopDisk {
 		t.Skipf("NOT TESTED: a power cut: making a file system: %v %s", err, out)
 	}
 	l.mountDisk(t)
-	t.Cleanup(func() { _ = unix.Unmount(l.path, 0) })
+	t.Cleanup(func() { _ = unix.Unmount(l.path, unix.MNT_DETACH) })
 	return l
 }
 
@@ -183,6 +197,49 @@ func TestPowerCut(t *testing.T) {
 		}
 		checkTrees(t, s)
 		closeStore(t, s)
+	}
+}
+
+// The power fails while large values are overwritten without syncs and their old blobs are freed. Each key may
+// lose its latest revisions, but must still have a whole value: no pointer may outlive its blob.
+func TestPowerCutKeepsBlobs(t *testing.T) {
+	l := newLoopDisk(t)
+	d := &disk{path: filepath.Join(l.path, "data"), blobs: true}
+	for round := range 4 {
+		child, lines := startChild(t, "overwrite", d.path)
+		for range 41 + 5*round {
+			if !lines.Scan() {
+				t.Fatal("the child process exited early")
+			}
+		}
+		l.cutPower(t)
+		waitChild(t, child, lines)
+		l.remountDisk(t)
+		s := openStore(t, d)
+		for range 2 { // before and after the walk that frees the garbage
+			checkLargeValues(t, s)
+			d.patrolAll(t)
+		}
+		if size := d.lastEngine(t).blobs.files.Size(); size == 0 || size > 1<<20 {
+			t.Errorf("round %d: the blob files occupy %d bytes", round, size)
+		}
+		checkTrees(t, s)
+		closeStore(t, s)
+	}
+}
+
+// checkLargeValues checks that each of overwrittenKeys has one value, which matches its checksum.
+func checkLargeValues(t *testing.T, s *storage.Store) {
+	t.Helper()
+	for _, key := range overwrittenKeys {
+		r, err := s.Get(testSlot(key))
+		if err != nil || len(r.Live) != 1 {
+			t.Fatalf("key %d has %d values: %v", key, len(r.Live), err)
+		}
+		v := r.Live[0]
+		if _, err := s.Value(testSlot(key), v.Dot, v.Value.Length, v.Value.Checksum); err != nil {
+			t.Fatalf("key %d: %v", key, err)
+		}
 	}
 }
 

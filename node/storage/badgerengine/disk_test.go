@@ -36,13 +36,19 @@ func mountTmpfs(t *testing.T, bytes int) string {
 // The store's own writes fill a disk that also holds another file. The process must survive, reads must
 // continue, and writes must resume once the other file is removed.
 func TestDiskFull(t *testing.T) {
+	t.Run("tables", func(t *testing.T) { testDiskFull(t, false) })
+	t.Run("blob files", func(t *testing.T) { testDiskFull(t, true) })
+}
+
+func testDiskFull(t *testing.T, blobs bool) {
+	t.Helper()
 	const size = 640 << 20
 	path := mountTmpfs(t, size)
 	other := filepath.Join(path, "other")
 	if err := os.WriteFile(other, make([]byte, 100<<20), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	d := &disk{path: filepath.Join(path, "data")}
+	d := &disk{path: filepath.Join(path, "data"), blobs: blobs}
 	e := d.Open(t)
 	o := testOptions()
 	o.Free, o.SpaceBytes, o.QueueBytes = d.live.dir.Free, 1<<20, 4<<20
@@ -91,6 +97,37 @@ func TestDiskFillsSuddenly(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+}
+
+// A blob that does not fit on the disk fails its commit and changes nothing. Deleting other blobs still works,
+// and makes room for it.
+func TestBlobOnAFullDisk(t *testing.T) {
+	path := mountTmpfs(t, 64<<20)
+	d := &disk{path: filepath.Join(path, "data"), blobs: true}
+	e := d.Open(t)
+	defer e.Close()
+	commitRange(t, e, 0, 20, firstRevision)
+	other := filepath.Join(path, "other")
+	if err := os.WriteFile(other, make([]byte, 64<<20), 0o600); !errors.Is(err, unix.ENOSPC) {
+		t.Fatalf("fill the disk: %v", err)
+	}
+	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
+	commitOps(t, e, deleteBlob(0))
+	d.expectBlobSpace(t, 19) // there is now room for one blob, so the next commit is written in part
+	var b engine.Batch
+	b.Add(setBlob(1, 1), setBlob(2, 1), deleteBlob(3))
+	if err := e.Commit(&b, true); !errors.Is(err, engine.ErrDiskFull) {
+		t.Fatalf("commit: %v, want ErrDiskFull", err)
+	}
+	d.expectBlobSpace(t, 19)
+	for n := 1; n < 20; n++ {
+		expectBlob(t, e, n, 0)
+	}
+	commitRange(t, e, 10, 20, deleteBlob)
+	d.expectBlobSpace(t, 9)
+	commitOps(t, e, b.Ops()...)
+	d.expectBlobSpace(t, 8)
+	expectBlob(t, e, 2, 1)
 }
 
 // A small disk fills up before level 0 has the usual number of tables that starts a compaction. The engine

@@ -24,8 +24,9 @@ import (
 // disk is a data directory for tests. It simulates a kill by continuing with a copy of the files, taken while
 // the engine is open.
 type disk struct {
-	path string
-	live *engineWithDir
+	path  string
+	blobs bool // whether engines on this disk keep large values in blob files, whatever the store's schema
+	live  *engineWithDir
 }
 
 func (d *disk) Open(tb testing.TB) engine.Engine {
@@ -59,6 +60,9 @@ func (d *disk) openWith(o Options) (engine.Engine, error) {
 	checker, ok := e.(engine.Checker)
 	if !ok {
 		return nil, fmt.Errorf("engine of type %T", e)
+	}
+	if keeper, ok := e.(engine.BlobKeeper); ok && d.blobs {
+		keeper.EnableBlobFiles()
 	}
 	d.live = &engineWithDir{Checker: checker, dir: dir}
 	return d.live, nil

@@ -84,7 +84,18 @@ func (r *readTracker) publishVersion(version uint64) (oldest uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.visible = version
-	oldest = version
+	return r.oldestLocked()
+}
+
+// oldestVersion returns the oldest version that a read or snapshot may still need.
+func (r *readTracker) oldestVersion() uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.oldestLocked()
+}
+
+func (r *readTracker) oldestLocked() uint64 {
+	oldest := r.visible
 	for v := range r.active {
 		oldest = min(oldest, v)
 	}
@@ -138,7 +149,7 @@ func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error
 		return engine.ErrClosed
 	}
 	defer s.engine.readers.endRead(s.version)
-	return s.engine.scanAt(s.version, false, from, stopAt(to, fn))
+	return s.engine.scanAt(s.version, scanRange{from: from, to: to}, fn)
 }
 
 func (s *snapshot) Release() { s.engine.readers.unpinSnapshot(s) }

@@ -29,10 +29,11 @@ var rotFlag = flag.Int("rot", 0, "number of rounds in TestRot (default 12; 60 wi
 
 const rotKeys = 150
 
-// revisionValue returns the n-th revision of a key's value. Some values are too large to be stored inline.
+// revisionValue returns the n-th revision of a key's value. Some values are too large to be stored inline,
+// and a few of those are large enough for a blob file.
 func revisionValue(key, n uint64) []byte {
 	text := fmt.Sprintf("key %d, edition %d. ", key, n)
-	return []byte(strings.Repeat(text, 1+int(key*7%40)*int(key%9/8*20+1)))
+	return []byte(strings.Repeat(text, 1+int(key*7%40)*int(key%9/8*40+1)))
 }
 
 func writeRevision(s *storage.Store, key, n uint64, repair bool) error {
@@ -88,6 +89,7 @@ func (f dirContents) writeTo(tb testing.TB, dir string) {
 func newUsedDirs(t *testing.T) []dirContents {
 	t.Helper()
 	d := newDisk(t)
+	d.blobs = true
 	var out []dirContents
 	for n := range uint64(4) {
 		s := openStore(t, d)
@@ -128,7 +130,7 @@ func TestRot(t *testing.T) {
 		dir := t.TempDir()
 		disks[round%len(disks)].writeTo(t, dir)
 		what := damageFile(t, dir, random)
-		outcome := checkRecovery(t, &disk{path: dir}, others, what)
+		outcome := checkRecovery(t, &disk{path: dir, blobs: true}, others, what)
 		seen[outcome]++
 		if err := os.RemoveAll(dir); err != nil {
 			t.Fatal(err)
@@ -140,8 +142,8 @@ func TestRot(t *testing.T) {
 	t.Logf("%d rounds: %v", rounds, seen)
 }
 
-// damageFile flips one bit in a random file of the engine, or overwrites a few bytes of a table. It returns a
-// description of the damage.
+// damageFile flips one bit in a random file of the engine, or overwrites a few bytes of a table or blob file.
+// It returns a description of the damage.
 func damageFile(t *testing.T, dir string, random *rand.Rand) string {
 	t.Helper()
 	all := readFiles(t, filepath.Join(dir, "engine"))
@@ -159,7 +161,7 @@ func damageFile(t *testing.T, dir string, random *rand.Rand) string {
 		return name + " is empty"
 	}
 	at := random.IntN(used)
-	if !strings.HasSuffix(name, tableSuffix) || random.IntN(4) > 0 {
+	if !strings.HasSuffix(name, tableSuffix) && !strings.HasPrefix(name, blobsFolder) || random.IntN(4) > 0 {
 		flipBit(t, path, at*8+random.IntN(8))
 		return fmt.Sprintf("%s, a bit of byte %d of %d", name, at, len(text))
 	}

@@ -95,6 +95,35 @@ func TestFileDescriptorShortage(t *testing.T) {
 	closeStore(t, s)
 }
 
+// Without a file descriptor, a blob cannot be read, which must not be mistaken for damage. A commit that needs
+// a new blob file waits.
+func TestBlobsDuringAShortage(t *testing.T) {
+	d := newBlobDisk(t)
+	e := d.Open(t)
+	commitOps(t, e, setBlob(0, 0))
+	d.Kill(t) // after a restart, the next blob needs a new file
+	e = d.Open(t)
+	defer e.Close()
+	d.waitForFlush(t)
+	release := useUpFiles(t)
+	if _, err := e.Get(blobKey(0)); !errors.Is(err, engine.ErrShortage) {
+		t.Errorf("read: %v, want ErrShortage", err)
+	}
+	done := make(chan error, 1)
+	go func() {
+		var b engine.Batch
+		b.Add(setBlob(1, 0))
+		done <- e.Commit(&b, true)
+	}()
+	eventually(t, "the commit waits", func() bool { return d.lastEngine(t).Shortage() != nil })
+	release()
+	if err := <-done; err != nil {
+		t.Fatal(err)
+	}
+	expectBlob(t, e, 0, 0)
+	expectBlob(t, e, 1, 0)
+}
+
 // canRead reports whether a read completes within the given time. Reads block if the shortage has stopped
 // badger in the middle of a log rotation.
 func canRead(t *testing.T, s *storage.Store, within time.Duration) bool {

@@ -2,10 +2,11 @@ package badgerengine
 
 import (
 	"bytes"
-	"hash/crc32"
 	"math/rand/v2"
 	"os"
 	"testing"
+
+	"github.com/starling-kv/starling/node/storage/internal/bitflip"
 
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -58,7 +59,7 @@ func FuzzDamagedBlock(f *testing.F) {
 		{first, []byte("\x00\x00\x00one")},
 		{[]byte("key-b\x00\x00\x00\x00\x00\x00\x00\x01"), []byte("\x01\x00\x00")},
 	})
-	f.Add(appendTrailer(whole, crc32.Checksum(whole, castagnoli)))
+	f.Add(appendTrailer(whole, bitflip.Checksum(whole)))
 	f.Fuzz(func(t *testing.T, block []byte) {
 		if bit, ok := findFlippedBit(block); ok {
 			repaired := bytes.Clone(block)

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/bitflip"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
@@ -356,10 +356,10 @@ func containsTxnEnd(b []byte) bool {
 // logEntrySize returns the size of the log entry at the start of b, or 0 if that entry is damaged or missing.
 func logEntrySize(b []byte) int {
 	end := logChecksumOffset(b)
-	if end == 0 || crc32.Checksum(b[:end], castagnoli) != binary.BigEndian.Uint32(b[end:]) {
+	if end == 0 || !bitflip.IsIntact(b[:end+bitflip.ChecksumBytes]) {
 		return 0
 	}
-	return end + 4
+	return end + bitflip.ChecksumBytes
 }
 
 // logChecksumOffset returns the offset of the checksum of the log entry at the start of b, computed from the
@@ -390,14 +390,7 @@ func logChecksumOffset(b []byte) int {
 // start of b to match its checksum.
 func findFlippedBitInEntry(b []byte) (bit int, ok bool) {
 	if end := logChecksumOffset(b); end > 0 {
-		difference := crc32.Checksum(b[:end], castagnoli) ^ binary.BigEndian.Uint32(b[end:])
-		if difference&(difference-1) == 0 { // the flipped bit is in the checksum itself
-			var d [4]byte
-			binary.BigEndian.PutUint32(d[:], difference)
-			bit, _ := findDifferingBit(d[:], make([]byte, 4))
-			return end*8 + bit, true
-		}
-		if bit, ok := locateBitByCRC(difference, end*8); ok {
+		if bit, ok := bitflip.Find(b[:end+bitflip.ChecksumBytes]); ok {
 			return bit, true
 		}
 	}

@@ -2,12 +2,11 @@ package badgerengine
 
 import (
 	"bytes"
-	"encoding/binary"
-	"hash/crc32"
 	"os"
 	"testing"
 
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/bitflip"
 )
 
 // A sync must cover the logs from before a rotation, and the engine must close the logs that badger has
@@ -140,7 +139,7 @@ func TestLogState(t *testing.T) {
 func FuzzDamagedLog(f *testing.F) {
 	log := append(make([]byte, logHeaderLen), metaTxn, 0, 11, 2, 0)
 	log = append(log, "key\x00\x00\x00\x00\x00\x00\x00\x01v1"...)
-	f.Add(append(binary.BigEndian.AppendUint32(log, crc32.Checksum(log[logHeaderLen:], castagnoli)), make([]byte, 32)...))
+	f.Add(append(bitflip.AppendChecksum(log, log[logHeaderLen:]), make([]byte, 32)...))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		log := bytes.Clone(b)
 		_, end := repairLog(log)

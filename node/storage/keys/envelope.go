@@ -27,6 +27,9 @@ type payloadKind byte
 const (
 	kindWhole payloadKind = 0 // the payload is the data itself
 	kindParts payloadKind = 1 // the data is split into parts, and the payload is a [Reference] to them
+	// kindPointer means that the engine keeps the real envelope in a blob file, and the payload says where.
+	// Only the engine sees this kind.
+	kindPointer payloadKind = 2
 )
 
 // NewEnvelope returns an empty envelope with capacity for a payload of size bytes. Append the payload to it,
@@ -45,6 +48,22 @@ func Unseal(key, envelope []byte) ([]byte, error) {
 
 // IsWhole reports whether a sealed envelope holds the data itself, rather than a reference to parts.
 func IsWhole(envelope []byte) bool { return payloadKind(envelope[1]) == kindWhole }
+
+// SealPointer returns the envelope that an engine stores under key in place of a value that it keeps in a blob
+// file. location says where the value is.
+func SealPointer(key, location []byte) []byte {
+	return sealAs(kindPointer, key, append(NewEnvelope(len(location)), location...))
+}
+
+// UnsealPointer returns the location in an intact envelope from [SealPointer]. It returns false for any other
+// value.
+func UnsealPointer(key, envelope []byte) (location []byte, ok bool) {
+	if len(envelope) < EnvelopeBytes || payloadKind(envelope[1]) != kindPointer {
+		return nil, false
+	}
+	_, location, err := openEnvelope(key, envelope)
+	return location, err == nil
+}
 
 // sealAs fills in the header of an envelope from [NewEnvelope] that will be stored under key.
 func sealAs(k payloadKind, key, envelope []byte) []byte {

@@ -19,6 +19,9 @@ import (
 // the meantime.
 const (
 	pieceBytes = 256 << 10
+	// minLargePieceBytes is the size from which a piece may be kept in a blob file. A blob wastes half a disk
+	// block on average and needs a sync of its own, which does not pay for smaller pieces.
+	minLargePieceBytes = 16 << 10
 	// MaxPieces is the largest number of pieces per value, because a piece number has 16 bits.
 	MaxPieces = 1 << 16
 )
@@ -33,7 +36,7 @@ func SetPieces(first Address, data []byte) []engine.Op {
 	for i := 0; len(data) > 0; i++ {
 		n := min(len(data), pieceBytes)
 		key := first.withPiece(i).Bytes()
-		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...))})
+		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...)), Large: n >= minLargePieceBytes})
 		data = data[n:]
 	}
 	return ops
@@ -43,7 +46,8 @@ func SetPieces(first Address, data []byte) []engine.Op {
 func DeletePieces(first Address, length uint64) []engine.Op {
 	ops := make([]engine.Op, 0, PieceCount(length))
 	for i := range int(PieceCount(length)) {
-		ops = append(ops, engine.Op{Key: first.withPiece(i).Bytes(), Delete: true})
+		large := length-uint64(i)*pieceBytes >= minLargePieceBytes
+		ops = append(ops, engine.Op{Key: first.withPiece(i).Bytes(), Delete: true, Large: large})
 	}
 	return ops
 }
@@ -55,7 +59,10 @@ func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	if count > MaxPieces {
 		return nil, fmt.Errorf("%w: invalid length of %d bytes", engine.ErrCorrupt, length)
 	}
-	data := make([]byte, 0, min(length, 16<<20))
+	var data []byte
+	if count != 1 { // a single piece is returned without a copy
+		data = make([]byte, 0, min(length, 16<<20))
+	}
 	if viewer, ok := e.(engine.Viewer); ok && count >= minViewedPieces {
 		data = viewPieces(viewer, first, length, data)
 	}
@@ -67,6 +74,9 @@ func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 		}
 		if uint64(len(piece)) != want {
 			return nil, fmt.Errorf("%w: piece %d has %d bytes instead of %d", engine.ErrCorrupt, i, len(piece), want)
+		}
+		if count == 1 {
+			return piece, nil
 		}
 		data = append(data, piece...)
 	}
