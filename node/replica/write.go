@@ -47,7 +47,9 @@ type assignCall struct {
 }
 
 func (a *assignCall) submitStep() error {
-	return a.store.SubmitStep(storage.Step{Sync: a.sync, Size: a.req.Size, FreesSpace: a.req.Removes, Run: a.run, Done: a.finish})
+	return a.store.SubmitStep(storage.Step{
+		Sync: a.sync, Size: a.req.Size, FreesSpace: a.req.Removes, Reads: &a.req.Slots[0], Run: a.run, Done: a.finish,
+	})
 }
 
 func (a *assignCall) run(tx *storage.Tx) error {
@@ -205,7 +207,7 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 			size, removes = size+len(more.Record), removes && rec.Removes()
 		}
 	}
-	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Run: s.runFunc, Done: s.finishFunc}, nil
+	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Reads: &s.parts[0].slot, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
 func (s *storeCall) run(tx *storage.Tx) error {

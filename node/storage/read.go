@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -87,8 +88,9 @@ func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference,
 	if at.Space == keys.SpaceRecord && isAbsent() {
 		return nil, keys.Reference{}, nil
 	}
-	commits := s.cache.BeginRead(key)
+	commits, begun := s.cache.BeginRead(key), time.Now()
 	payload, ref, err := s.loadPayload(at, key)
+	s.prefetch.observeLookup(time.Since(begun))
 	if err != nil || s.cache.AddIfCurrent(key, commits, payload, ref) {
 		return payload, ref, err
 	}

@@ -123,7 +123,7 @@ func (l *walSyncer) followRotation() error {
 // changed. Each sync would then write about half a megabyte instead of one page.
 func (l *walSyncer) prepareNewest() {
 	fileio.Preallocate(l.newest, l.fullSize)
-	fileio.SetReadAhead(l.dir, logSuffix, false)
+	fileio.SetReadAhead(l.dir, false, func(name string) bool { return strings.HasSuffix(name, logSuffix) })
 }
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.

@@ -57,10 +57,18 @@ func SkipHole(f *os.File, offset int64) (int64, error) {
 	return next, err
 }
 
+// Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.
+func Prefetch(f *os.File, offset, length int64) {
+	const step = 128 << 10 // the kernel shortens a request to the disk's read-ahead, which is usually at least this
+	for end := offset + length; offset < end; offset += step {
+		_ = unix.Fadvise(int(f.Fd()), offset, min(step, end-offset), unix.FADV_WILLNEED)
+	}
+}
+
 // SetReadAhead turns the kernel's read-ahead on or off for this process's memory maps of those files in dir
-// whose names end in suffix. It finds the maps in /proc, because badger does not expose them. Errors are
+// whose names match. It finds the maps in /proc, because badger does not expose them. Errors are
 // ignored, since they cost only speed. For the same reason it does not matter if a map is removed meanwhile.
-func SetReadAhead(dir, suffix string, on bool) {
+func SetReadAhead(dir string, on bool, match func(name string) bool) {
 	advice := uintptr(unix.MADV_RANDOM)
 	if on {
 		advice = unix.MADV_NORMAL
@@ -76,18 +84,18 @@ func SetReadAhead(dir, suffix string, on bool) {
 	}
 	defer maps.Close() //nolint:errcheck // only read from
 	for lines := bufio.NewScanner(maps); lines.Scan(); {
-		if start, end, ok := parseMap(lines.Text(), dir, suffix); ok {
+		_, name, inDir := strings.Cut(lines.Text(), " "+dir+"/") // a line ends with the path of the file
+		if !inDir || !match(name) {
+			continue
+		}
+		if start, end, ok := parseAddresses(lines.Text()); ok {
 			_, _, _ = unix.Syscall(unix.SYS_MADVISE, start, end-start, advice)
 		}
 	}
 }
 
-// parseMap returns the address range in a line of /proc/self/maps, if the line describes a file in dir whose
-// name ends in suffix. The line begins with "start-end " in hexadecimal, and ends with the file's path.
-func parseMap(line, dir, suffix string) (start, end uintptr, ok bool) {
-	if !strings.HasSuffix(line, suffix) || !strings.Contains(line, " "+dir+"/") {
-		return 0, 0, false
-	}
+// parseAddresses returns the address range with which a line of /proc/self/maps begins.
+func parseAddresses(line string) (start, end uintptr, ok bool) {
 	addresses, _, _ := strings.Cut(line, " ")
 	first, last, _ := strings.Cut(addresses, "-")
 	from, fromErr := strconv.ParseUint(first, 16, 64)

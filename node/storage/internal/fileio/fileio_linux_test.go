@@ -98,7 +98,7 @@ func TestSetReadAhead(t *testing.T) {
 		t.Cleanup(func() { _ = unix.Munmap(memory) })
 	}
 	for _, on := range []bool{false, true} {
-		SetReadAhead(link, ".log", on)
+		SetReadAhead(link, on, func(name string) bool { return strings.HasSuffix(name, ".log") })
 		smaps, err := os.ReadFile("/proc/self/smaps")
 		if err != nil {
 			t.Fatal(err)

@@ -36,5 +36,8 @@ func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 // SkipHole returns offset, which treats the holes of a file as zeros.
 func SkipHole(_ *os.File, offset int64) (int64, error) { return offset, nil }
 
+// Prefetch does nothing on this platform, where the kernel's own read-ahead stays on.
+func Prefetch(*os.File, int64, int64) {}
+
 // SetReadAhead does nothing on this platform.
-func SetReadAhead(string, string, bool) {}
+func SetReadAhead(string, bool, func(string) bool) {}

@@ -1,0 +1,129 @@
+package badgerengine
+
+import (
+	"bytes"
+	"maps"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/dgraph-io/badger/v4/table"
+	"github.com/dgraph-io/ristretto/v2/z"
+
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/fileio"
+)
+
+// readAhead controls the kernel's read-ahead in badger's memory maps of the tables. A lookup needs one block,
+// but with read-ahead each page fault reads hundreds of kilobytes, and evicts as much from the page cache. So
+// read-ahead is off, except in the tables that a compaction is reading. Long scans request their blocks
+// themselves; see [scanPrefetcher].
+type readAhead struct {
+	dir string
+
+	mu      sync.Mutex
+	settled map[uint64]bool // ids of the tables whose read-ahead has the right setting
+}
+
+// turnOffInNew turns read-ahead off in those of the database's tables that have not had it set yet.
+func (r *readAhead) turnOffInNew(all []tableInfo) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	settled, fresh := make(map[uint64]bool, len(all)), make(map[uint64]bool)
+	for _, t := range all {
+		if settled[t.id] = true; !r.settled[t.id] {
+			fresh[t.id] = true
+		}
+	}
+	r.settled = settled
+	r.setInTables(fresh, false)
+}
+
+// turnOnIn turns read-ahead on in the input tables of a compaction. The returned function must be called when
+// the compaction ends, so that turnOffInNew restores the setting of any table that still exists.
+func (r *readAhead) turnOnIn(inputs []tableInfo) (ended func()) {
+	ids := make(map[uint64]bool, len(inputs))
+	for _, t := range inputs {
+		ids[t.id] = true
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	maps.Copy(r.settled, ids)
+	r.setInTables(ids, true)
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		maps.DeleteFunc(r.settled, func(id uint64, _ bool) bool { return ids[id] })
+	}
+}
+
+func (r *readAhead) setInTables(ids map[uint64]bool, on bool) {
+	if len(ids) == 0 {
+		return
+	}
+	fileio.SetReadAhead(r.dir, on, func(name string) bool {
+		id, isTable := table.ParseFileID(name)
+		return isTable && ids[id]
+	})
+}
+
+const (
+	// diskWaitTime is the duration above which one step of a scan has probably waited for the disk. A step in
+	// memory takes about a microsecond.
+	diskWaitTime = 40 * time.Microsecond
+	// waitsBeforePrefetch is how many such steps make a scan prefetch. A single one may have been a preemption.
+	waitsBeforePrefetch = 2
+	// A scan's first prefetch covers minPrefetchBytes of each table, and each later one twice as much, up to
+	// maxPrefetchBytes. A scan that stops early then wastes at most about as much as it has read.
+	minPrefetchBytes, maxPrefetchBytes = 128 << 10, 2 << 20
+)
+
+// scanPrefetcher decides when an ascending scan should ask the kernel for the blocks ahead of it. Without
+// that, the scan would wait for the disk once per block. The zero value suits a new scan.
+type scanPrefetcher struct {
+	waits  int // number of slow steps since the last prefetch
+	window int // bytes per table of the last prefetch
+}
+
+// observeStep records how long one step of the scan took, and returns how many bytes of each table to
+// prefetch now. That is usually 0.
+func (p *scanPrefetcher) observeStep(took time.Duration) (window int) {
+	if took < diskWaitTime {
+		return 0
+	}
+	if p.waits++; p.waits < waitsBeforePrefetch {
+		return 0
+	}
+	p.waits, p.window = 0, min(max(2*p.window, minPrefetchBytes), maxPrefetchBytes)
+	return p.window
+}
+
+// prefetchRange starts reading the first blocks of a key range into the page cache, up to window bytes from
+// each table that holds the range's first key. It skips level 0, whose tables are recent and have few blocks in
+// any one range. Errors are ignored, because the scan itself will report them.
+func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
+	tables, _ := e.inspector.listTables()
+	for _, t := range tables {
+		if t.level > 0 && t.keys.overlaps(r.From, append(bytes.Clone(r.From), 0)) {
+			_ = prefetchTable(table.NewFilename(t.id, e.path), r, window)
+		}
+	}
+}
+
+func prefetchTable(path string, r engine.Range, window int) (err error) {
+	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
+	if err != nil {
+		return err
+	}
+	defer file.Close(-1) //nolint:errcheck // only read from
+	defer recoverFaults(&err)()
+	index, intact := intactIndex(file.Data)
+	if !intact {
+		return engine.ErrCorrupt
+	}
+	blocks := parseIndex(index)
+	if first, end := findBlocks(blocks, r); first < end {
+		fileio.Prefetch(file.Fd, int64(blocks[first].from), int64(min(window, blocks[end-1].to-blocks[first].from)))
+	}
+	return nil
+}

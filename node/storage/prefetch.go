@@ -1,0 +1,53 @@
+package storage
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// diskReadTime is the duration above which an engine lookup has probably waited for the disk. In memory it
+	// takes about 10 µs.
+	diskReadTime = 50 * time.Microsecond
+	// prefetchLookups is for how many fast lookups a slow one keeps prefetching turned on.
+	prefetchLookups = 8
+	// maxPrefetchCredit limits how long prefetching stays on after the slow lookups have ended, in lookups.
+	maxPrefetchCredit = 256
+)
+
+// prefetcher reads the old records of a batch of tasks concurrently, before the commit goroutine needs them
+// one after another. That pays only while lookups wait for the disk, so it measures them. It is safe for
+// concurrent use.
+type prefetcher struct {
+	credit atomic.Int32 // rises with slow lookups and falls with fast ones; a lost update does no harm
+}
+
+// observeLookup records how long the engine took to look up a record.
+func (p *prefetcher) observeLookup(took time.Duration) {
+	if credit := p.credit.Load(); took >= diskReadTime {
+		p.credit.Store(min(credit+prefetchLookups, maxPrefetchCredit))
+	} else if credit > 0 {
+		p.credit.Store(credit - 1)
+	}
+}
+
+// prefetchRecords loads the records that the tasks will read into the record cache, or at least into the page
+// cache, if recent lookups were slow. It ignores errors, because the task will run into them again.
+func (s *Store) prefetchRecords(tasks []task) {
+	if len(tasks) < 2 || s.prefetch.credit.Load() < maxPrefetchCredit/2 {
+		return
+	}
+	var next atomic.Int64
+	var readers sync.WaitGroup
+	for range min(s.opts.Prefetchers, len(tasks)) {
+		readers.Go(func() {
+			for i := next.Add(1) - 1; i < int64(len(tasks)); i = next.Add(1) - 1 {
+				if slot := tasks[i].reads; slot != nil {
+					_, _, _ = s.GetIfChanged(*slot, 0)
+				}
+			}
+		})
+	}
+	readers.Wait()
+}
