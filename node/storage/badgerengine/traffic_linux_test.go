@@ -1,0 +1,156 @@
+package badgerengine
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/starling-kv/starling/node/storage/engine"
+)
+
+// diskTraffic returns how many bytes the process has so far read from disks, and made dirty in the page cache.
+func diskTraffic(t *testing.T) (read, written int64) {
+	t.Helper()
+	var usage unix.Rusage
+	if err := unix.Getrusage(unix.RUSAGE_SELF, &usage); err != nil {
+		t.Fatal(err)
+	}
+	return usage.Inblock * 512, usage.Oublock * 512
+}
+
+// A small synced commit writes little more than one page, however much the log already holds, and also in the
+// logs that follow the first one.
+func TestSyncWritesLittle(t *testing.T) {
+	d := newDisk(t)
+	e := d.Open(t)
+	defer e.Close()
+	wal := d.lastEngine(t).wal
+	for log := range 2 {
+		for i := range 14 {
+			commitLargeValue(t, e, i, true)
+		}
+		d.waitForFlush(t)
+		const commits = 50
+		_, before := diskTraffic(t)
+		for i := range commits {
+			var b engine.Batch
+			b.Set(fmt.Appendf(nil, "small %d", i), make([]byte, 200))
+			if err := e.Commit(&b, true); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if _, after := diskTraffic(t); (after-before)/commits > int64(4*unix.Getpagesize()) {
+			t.Errorf("log %d: a commit of 200 bytes wrote %d bytes", log, (after-before)/commits)
+		}
+		for number := wal.number; number == wal.number; {
+			commitLargeValue(t, e, 0, false)
+		}
+	}
+}
+
+// newColdEngine returns an engine whose tables hold values of 1,000 bytes below level 0, and are not in the
+// page cache.
+func newColdEngine(t *testing.T, values int) *badgerEngine {
+	t.Helper()
+	d := newDisk(t)
+	e := d.Open(t)
+	for first := 0; first < values; first += 400 {
+		var b engine.Batch
+		for n := first; n < first+400; n++ {
+			b.Set(blobKey(n*7919%values), make([]byte, 1000))
+		}
+		commitOps(t, e, b.Ops()...)
+	}
+	if err := e.Close(); err != nil {
+		t.Fatal(err)
+	}
+	db, err := openBadger(smallOptions.badgerOptions(d.enginePath(""), nil).WithCompactL0OnClose(true))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(db.Close(), writeClosed(d.enginePath(""))); err != nil {
+		t.Fatal(err)
+	}
+	e = d.Open(t)
+	t.Cleanup(func() { _ = e.Close() })
+	if err := d.live.Patrol(time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	evictTables(t, d)
+	return d.lastEngine(t)
+}
+
+// evictTables drops the tables from the page cache, except for the pages that badger has mapped.
+func evictTables(t *testing.T, d *disk) {
+	t.Helper()
+	paths, err := filesWithSuffix(d.enginePath(""), tableSuffix)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, path := range paths {
+		f, err := os.Open(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED), f.Close()); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A lookup that misses the page cache reads only the pages of its block.
+func TestLookupReadsLittle(t *testing.T) {
+	const values, lookups = 24_000, 40
+	e := newColdEngine(t, values)
+	before, _ := diskTraffic(t)
+	for i := range lookups {
+		if _, err := e.Get(blobKey(i * values / lookups)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	after, _ := diskTraffic(t)
+	if after == before {
+		t.Skip("NOT TESTED: this file system does not read from a disk")
+	}
+	if each := (after - before) / lookups; each > int64(8*unix.Getpagesize()) {
+		t.Errorf("a lookup read %d bytes", each)
+	}
+}
+
+// Prefetching a key range reads that range from the disk, up to the window, and nothing else.
+func TestPrefetchReadsItsRange(t *testing.T) {
+	e := newColdEngine(t, 24_000)
+	for _, c := range []struct{ from, to, window, want int }{{100, 300, 1 << 20, 200_000}, {600, 20_000, 256 << 10, 256 << 10}} {
+		before, _ := diskTraffic(t)
+		e.prefetchRange(engine.Range{From: blobKey(c.from), To: blobKey(c.to)}, c.window)
+		after, _ := diskTraffic(t)
+		if after == before {
+			t.Skip("NOT TESTED: this file system does not read from a disk")
+		}
+		if read := int(after - before); read < c.want*3/4 || read > c.want*3/2 {
+			t.Errorf("%+v: read %d bytes", c, read)
+		}
+	}
+}
+
+func TestScanPrefetchesOnlyAfterWaits(t *testing.T) {
+	var p scanPrefetcher
+	var windows []int
+	for step := range 14_000 {
+		took := time.Microsecond
+		if step%1000 == 999 {
+			took = time.Millisecond
+		}
+		if window := p.observeStep(took); window > 0 {
+			windows = append(windows, window>>10)
+		}
+	}
+	if want := []int{128, 256, 512, 1024, 2048, 2048, 2048}; !slices.Equal(windows, want) {
+		t.Errorf("prefetched %v KiB, want %v", windows, want)
+	}
+}

@@ -1,0 +1,100 @@
+package storage_test
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/memory"
+	"github.com/starling-kv/starling/node/storage/recordcache"
+)
+
+// slowEngine takes a millisecond for each lookup, as if the data were not in memory.
+type slowEngine struct{ engine.Engine }
+
+func (e slowEngine) Get(key []byte) ([]byte, error) {
+	time.Sleep(time.Millisecond)
+	return e.Engine.Get(key)
+}
+
+// While lookups are slow, the old records of a batch are read concurrently, and each update still sees the
+// effect of the earlier ones.
+func TestOldRecordsAreReadConcurrently(t *testing.T) {
+	const records = 640
+	took := map[int]time.Duration{}
+	for _, prefetchers := range []int{0, 16} {
+		synctest.Test(t, func(t *testing.T) {
+			disk, mint := memory.New(), minter()
+			s := open(t, disk, options(1))
+			for i := range records {
+				mustSubmit(t, s, slot(fmt.Sprint(i)), false, put(mint, []byte("old"), replaceAll))
+			}
+			if err := s.Close(); err != nil {
+				t.Fatal(err)
+			}
+			s = openSlowStore(t, disk, prefetchers)
+			begun := time.Now()
+			var updates sync.WaitGroup
+			for i := range 2 * records {
+				updates.Add(1)
+				submitSibling(t, s, slot(fmt.Sprint(i/2)), put(mint, []byte("new"), replaceNone), updates.Done)
+			}
+			updates.Wait()
+			took[prefetchers] = time.Since(begun)
+			for i := range records {
+				if r := mustGet(t, s, slot(fmt.Sprint(i))); len(r.Live) != 3 {
+					t.Fatalf("record %d has %d siblings, want 3", i, len(r.Live))
+				}
+			}
+			if err := s.Close(); err != nil {
+				t.Fatal(err)
+			}
+		})
+	}
+	if took[0] < records*time.Millisecond || took[16] > took[0]/4 {
+		t.Errorf("the updates took %v without prefetching, and %v with it", took[0], took[16])
+	}
+}
+
+func openSlowStore(t *testing.T, disk *memory.Disk, prefetchers int) *storage.Store {
+	t.Helper()
+	cache, err := recordcache.New(16 << 20)
+	if err != nil {
+		t.Fatal(err)
+	}
+	o := options(2)
+	o.Cache, o.Prefetchers, o.BatchLen = cache, prefetchers, 64
+	s, err := storage.Open(slowEngine{disk.Open()}, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// submitSibling submits a step that announces its record, and calls done when the step has finished.
+func submitSibling(t *testing.T, s *storage.Store, at kv.Slot, fn apply, done func()) {
+	t.Helper()
+	run := func(tx *storage.Tx) error {
+		old, err := tx.Get(at)
+		if err != nil {
+			return err
+		}
+		change, err := fn(old, tx.Session())
+		tx.Put(at, change)
+		return err
+	}
+	err := s.SubmitStep(storage.Step{Reads: &at, Run: run, Done: func(err error) {
+		if err != nil {
+			t.Error(err)
+		}
+		done()
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
