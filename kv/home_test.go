@@ -93,3 +93,40 @@ func nextStep(r Record, number uint64) uint64 {
 	}
 	return r.Home.Step + 1
 }
+
+// Only the home changes a counter that it has written. A receipt that arrives later must not, and neither must an old
+// copy of the counter that holds another attempt at one of its increments.
+func TestLateAttemptLeavesHomesCounter(t *testing.T) {
+	var attempts [2]Record
+	var receipt Record
+	for i := range attempts {
+		by := Author{Stamp: 1, Mint: func() vclock.Actor { return vclock.Actor(i + 1) }}
+		counter, dot, err := Record{}.Add(Number{Whole: 1}, by)
+		if err != nil {
+			t.Fatal(err)
+		}
+		attempts[i], receipt = counter, receipt.Receive(Increment{Dot: dot, Amount: Number{Whole: 1}}, by)
+	}
+	both, second := attempts[0].Merge(attempts[1]), attempts[1].Honour(receipt)
+	for name, tt := range map[string]struct {
+		record Record
+		want   int64
+	}{
+		"a receipt after a write":      {both.By(1, 1, both, keepAnswer).Honour(receipt), 2},
+		"an old counter after a write": {second.By(1, 1, second, keepAnswer).Merge(attempts[0]), 1},
+	} {
+		if got, _ := tt.record.Added(0); got.Whole != tt.want {
+			t.Errorf("%s: the counter is %d, want %d", name, got.Whole, tt.want)
+		}
+	}
+}
+
+// Two copies of one version may each have merged another older record. Their merge must keep the version, or else
+// any older version would replace it.
+func TestCopiesOfOneVersionKeepIt(t *testing.T) {
+	last := putAtHome(Record{}, 3, "last")
+	a, b := last.Merge(putAtHome(Record{}, 1, "lost")), last.Merge(putAtHome(Record{}, 2, "lost, too"))
+	if merged := a.Merge(b); CompareVersions(merged, last) != 0 {
+		t.Errorf("the merge has the version %+v, want %+v", merged.Home, last.Home)
+	}
+}

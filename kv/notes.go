@@ -94,8 +94,22 @@ func (r Record) noteRemoved(previous []Version) Record {
 
 // addNotes returns r with n merged into r.Notes, its state for counters and expiry.
 func (r Record) addNotes(n *Notes) Record {
-	r.Notes = pruneNotes(mergeNotes(r.Notes, n), r.Set)
+	if n = mergeNotes(r.Notes, n); r.Home != nil {
+		n = n.withoutOpenRepeats()
+	}
+	r.Notes = pruneNotes(n, r.Set)
 	return r
+}
+
+// withoutOpenRepeats returns n without the duplicate increments that still count because no other attempt at
+// them was seen (see [Repeated.Twins]). They must keep counting once a home has written the record. Merging an
+// older copy then adds that copy's dots but not its increments, and would cancel the record's only attempt.
+func (n *Notes) withoutOpenRepeats() *Notes {
+	isOpen := func(i Repeated) bool { return len(i.Twins) > 0 }
+	if n == nil || !slices.ContainsFunc(n.Void, isOpen) {
+		return n
+	}
+	return &Notes{Base: n.Base, Void: filterOut(n.Void, isOpen), Cut: n.Cut}
 }
 
 // mergeCounters completes the merge of r and o. Given out, which already holds their merged siblings, it

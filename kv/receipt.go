@@ -74,9 +74,12 @@ func readIncrement(rd *wire.Reader) Increment {
 // Honour deduplicates a retried increment of r, given the receipt that lists its attempts. Among the listed
 // attempts that r has seen, only the one with the smallest dot counts. A replica that merges a receipt must
 // call Honour in the same atomic step, even if the increments have not arrived yet.
+//
+// Honour does not change a record that a home (the replica that orders writes in a linearizable bucket) has
+// written. Clients may have been given its value, and a lower one would give the same number out twice.
 func (r Record) Honour(receipt Record) Record {
 	all := receipt.Increments()
-	if len(all) < 2 {
+	if len(all) < 2 || r.Home != nil {
 		return r
 	}
 	var n Notes

@@ -137,7 +137,7 @@ func (r Record) Merge(o Record) Record {
 		o.Mine = r.Mine
 		return o.mergeOlder(r)
 	}
-	out := Record{Set: r.Set.Merge(o.Set), NMax: max(r.NMax, o.NMax), Mine: r.Mine}
+	out := Record{Set: r.Set.Merge(o.Set), NMax: max(r.NMax, o.NMax), Mine: r.Mine, Home: r.Home}
 	if !isPlain(&r) || !isPlain(&o) {
 		out = r.mergeCounters(o, out)
 	}
