@@ -62,6 +62,10 @@ func (b *stubCluster) Progress(_ context.Context, _ kv.NodeID, done func(uint64,
 	done(0, nil)
 }
 
+func (b *stubCluster) MayHaveReceipts(kv.Slot) bool { return false }
+
+func (b *stubCluster) HomesLearnedAt(string) time.Time { return time.Time{} }
+
 func (b *stubCluster) Stalled() time.Duration { return 0 }
 
 func (b *stubCluster) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }

@@ -114,6 +114,9 @@ func (n *node) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	return n.sumDigests(own, kind)
 }
 
+// MayHaveReceipts implements [message.Local].
+func (n *node) MayHaveReceipts(own kv.Slot) bool { return n.Sum(own, kv.ItemReceipt) != 0 }
+
 func (n *node) sumDigests(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 	for slot, r := range n.slots {
 		if k := slot.Key; k.Own() == own.Key && k.Kind == kind && slot.Target == 0 && !r.Absent() {

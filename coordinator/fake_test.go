@@ -47,6 +47,9 @@ type node struct {
 	world *world
 	id    kv.NodeID
 
+	lacksHomes   bool      // the node has not learned that the buckets are linearizable
+	homesLearned time.Time // when a home's request told the node that they are
+
 	mu         sync.Mutex
 	view       ring.View
 	session    uint64
@@ -157,7 +160,7 @@ func (w *world) addNode(id kv.NodeID, view ring.View) *node {
 	n.Coordinator = New(Config{
 		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.randUint64, Log: zap.NewNop(),
 		Bucket: func(string) (bucket.Entry, error) {
-			b := bucket.Entry{HasHomes: w.hasHomes}
+			b := bucket.Entry{HasHomes: w.hasHomes && !n.lacksHomes}
 			b.Last.At = w.switched
 			return b, nil
 		},
@@ -432,6 +435,8 @@ func (n *node) HomeEpoch(partition uint16) uint64 {
 	defer n.mu.Unlock()
 	return n.epochs[partition]
 }
+
+func (n *node) HomesLearnedAt(string) time.Time { return n.homesLearned }
 
 func (n *node) Stalled() time.Duration {
 	n.mu.Lock()

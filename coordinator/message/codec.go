@@ -375,7 +375,11 @@ func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
 func (r RunRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Procedure.Key)
 	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Procedure.Options)
-	return r.Retry.appendTo(append(wire.AppendBytes(dst, r.Procedure.Body), r.Procedure.ID[:]...))
+	dst = r.Retry.appendTo(append(wire.AppendBytes(dst, r.Procedure.Body), r.Procedure.ID[:]...))
+	if r.Retry != nil && r.Mode != RunUnspecified {
+		dst = append(dst, byte(r.Mode))
+	}
+	return dst
 }
 
 // DecodeRunRequest reads what [RunRequest.Append] writes. The body shares b's storage.
@@ -385,6 +389,8 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	r.Fence, r.Procedure.Key = readHeader(rd)
 	r.Clock, r.Procedure.Options = kv.HLC(rd.Uint64()), readOptions(rd)
 	r.Procedure.Body, r.Procedure.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
-	r.Retry = readRetryInfo(rd)
+	if r.Retry = readRetryInfo(rd); rd.Err() == nil && rd.Len() > 0 {
+		r.Mode = RunMode(rd.Byte())
+	}
 	return r, closeExtensible(rd, "run request")
 }

@@ -54,6 +54,8 @@ type Connectivity interface {
 // Local gives access to this node's own replica. A coordinator can assign dots (the versions of writes) only
 // there.
 type Local interface {
+	LocalHomes
+
 	// Assign runs req.Decide as one atomic read-modify-write of the records in req.Slots, provided that the
 	// node's cluster view matches req.Fence. It calls req.Done once: when the changes are committed as
 	// durably as requested, or with the reason why they are not. If Assign itself returns an error, Decide
@@ -74,13 +76,23 @@ type Local interface {
 	// Raise durably records that a partition has reached at least the given round of tombstone garbage
 	// collection.
 	Raise(ctx context.Context, partition uint16, to uint64) error
+	// Stalled returns by how much time the store's current commit or sync is overdue. It is 0 while the store
+	// is idle.
+	Stalled() time.Duration
+}
+
+// LocalHomes is the part of [Local] that only linearizable buckets need.
+type LocalHomes interface {
 	// HomeEpoch returns the latest epoch (leader term number) that this node knows for a partition.
 	// RaiseHomeEpoch durably raises it, so that the node refuses requests from earlier leaders.
 	HomeEpoch(partition uint16) uint64
 	RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error
-	// Stalled returns by how much time the store's current commit or sync is overdue. It is 0 while the store
-	// is idle.
-	Stalled() time.Duration
+	// MayHaveReceipts reports whether this node may store receipts (records that deduplicate retries) under
+	// the key. It does not read the disk.
+	MayHaveReceipts(own kv.Slot) bool
+	// HomesLearnedAt returns when a home's request told this process that the bucket is linearizable. It
+	// returns the zero time if the process knew before, from the bucket's properties.
+	HomesLearnedAt(bucket string) time.Time
 }
 
 // AssignRequest holds the arguments of [Local.Assign].

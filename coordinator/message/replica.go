@@ -198,4 +198,16 @@ type RunRequest struct {
 	Clock     kv.HLC // the sender's hybrid logical time
 	Procedure Procedure
 	Retry     *RetryInfo // the sender's earlier attempts; nil if its release predates linearizable buckets
+	Mode      RunMode    // sent only together with Retry; release 0.3 ignores it
 }
+
+// RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. It is the same in all
+// attempts. While a bucket gets homes, it keeps one attempt from running under a lease and another at the home.
+type RunMode uint8
+
+// The values of RunMode are sent between nodes.
+const (
+	RunUnspecified RunMode = 0 // the request comes from a node of release 0.3
+	RunUnderLease  RunMode = 1 // the sender knew of no homes, so any attempt may run under a lease
+	RunAtHome      RunMode = 2 // the sender knew of the homes, so no attempt may run under a lease
+)

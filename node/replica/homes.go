@@ -88,6 +88,7 @@ func (r *Replica) isFenced(bucket string) bool {
 // linearizable bucket must see all earlier writes.
 func (r *Replica) fenceBucket(bucket string) error {
 	if !r.homeBuckets.HasHomes(bucket) {
+		r.homesLearned.Store(bucket, r.clock.Time())
 		if err := r.homeBuckets.EnableHomes(bucket); err != nil {
 			return err
 		}
@@ -97,6 +98,13 @@ func (r *Replica) fenceBucket(bucket string) error {
 	}
 	r.fencedBuckets.Store(bucket, true)
 	return nil
+}
+
+// HomesLearnedAt implements [message.Local].
+func (r *Replica) HomesLearnedAt(bucket string) time.Time {
+	stored, _ := r.homesLearned.Load(bucket)
+	at, _ := stored.(time.Time)
+	return at
 }
 
 // drainQueue returns once reads see every write that the store has accepted so far.

@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // fakeHomeBuckets is a HomeBuckets in which either all buckets are linearizable or none is.
@@ -80,6 +81,9 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	}
 	if err := homeRequests(rec)["read"](r, 7); err != nil || table.noted != 1 {
 		t.Fatalf("a read for a home: %v, noted %d times", err, table.noted)
+	}
+	if r.HomesLearnedAt(key.Bucket).IsZero() || !r.HomesLearnedAt("other").IsZero() {
+		t.Error("the replica must remember when it learned of the homes, for this bucket only")
 	}
 	write := func(slotState) (kv.Record, []kv.Blob, error) { return rec, nil, nil }
 	for name, err := range map[string]error{"store": r.put(message.StoreRequest{}, rec), "assign": r.assign(write)} {
@@ -177,5 +181,22 @@ func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 		if err := request(r, 6); rejectedEpoch(err) != 7 {
 			t.Errorf("a %s for home 6 after merging a record of home 7: %v", name, err)
 		}
+	}
+}
+
+// A home skips its catch-up for a key only if the key has no receipts, so a stored receipt must never be overlooked.
+func TestMayHaveReceipts(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
+	own := slotOf(r.view, key, 0)
+	if r.MayHaveReceipts(own) {
+		t.Error("an empty store may have receipts")
+	}
+	by := kv.Author{N: 3, Stamp: 1, Mint: func() vclock.Actor { return 1 }}
+	receipt := kv.Record{}.Receive(kv.Increment{Dot: vclock.Dot{Actor: 2, Counter: 1}, Amount: kv.Number{Whole: 1}}, by)
+	if err := r.put(message.StoreRequest{Key: key.Receipt(kv.WriteID{1})}, receipt); err != nil {
+		t.Fatal(err)
+	}
+	if !r.MayHaveReceipts(own) {
+		t.Error("the stored receipt was overlooked")
 	}
 }

@@ -51,6 +51,7 @@ type Replica struct {
 	abortedWrites atomic.Uint64
 
 	fencedBuckets sync.Map // buckets known to accept only linearizable writes; see [Replica.isFenced]
+	homesLearned  sync.Map // a time.Time by bucket; see [Replica.HomesLearnedAt]
 
 	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
 }

@@ -67,7 +67,7 @@ func (r *testReplica) open(o storage.Options) {
 	r.tb.Cleanup(func() { _ = store.Close() })
 	r.Replica, err = New(Config{
 		Self: self, Store: store, View: r.currentView, PendingView: func() ring.View { return r.view },
-		Sync: true, Tracker: r.fake, Log: zap.NewNop(),
+		Sync: true, Tracker: r.fake, Clock: kv.NewClock(time.Now), Log: zap.NewNop(),
 		ScheduleCheck: func(partition uint16, leaf uint8) { r.suspects = append(r.suspects, [2]int{int(partition), int(leaf)}) },
 	})
 	if err != nil {

@@ -81,7 +81,7 @@ func (w *asyncWrite) tryLock() (ok bool) {
 		w.homes.unlock(w.locks)
 		return false
 	}
-	w.epoch, w.caughtUp = w.term.epoch, w.homes.isCaughtUp(w.term, w.key)
+	w.epoch, w.caughtUp = w.term.epoch, w.isCaughtUp(w.key)
 	return true
 }
 

@@ -50,14 +50,15 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		return nil, err
 	}
 	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, delay: fanout.OwnerDelay, homed: b.HasHomes}
+	mode := message.RunUnderLease
 	if b.HasHomes {
-		c.delay = fanout.HomeDelay
+		c.delay, mode = fanout.HomeDelay, message.RunAtHome
 	}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
 		p := p
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
-		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry}, done)
+		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode}, done)
 	}
 	// A large atomic change may take longer than the timeout. While the key's leader works on one, keep
 	// resending the request under the same id. Resend it once more afterwards, because the change may have
@@ -149,6 +150,9 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if b.HasHomes {
 		return sq.queueProcedure(ctx, pl, req, b)
 	}
+	if req.Mode == message.RunAtHome {
+		return nil, errNotHomedYet
+	}
 	err = sq.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *lease.Lease) error {
 		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
 		for range maxRuns {
@@ -177,6 +181,7 @@ type queuedProcedure struct {
 
 	since   kv.WriteID // the sender's requests with ids before this one have ended, and will not be retried
 	isRetry bool
+	mode    message.RunMode
 	next    chan struct{} // closed when this request has its reply, or must run the next batch itself
 	done    bool
 	reply   []byte
@@ -262,7 +267,7 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 // queueProcedure runs a script or command on this node, the key's home (leader), after those that arrived
 // before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
-	q := &queuedProcedure{Procedure: req.Procedure, next: make(chan struct{})}
+	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, next: make(chan struct{})}
 	if req.Retry != nil {
 		q.since, q.isRetry = req.Retry.EndedBefore, req.Retry.MayHaveRun
 	}
@@ -321,7 +326,7 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 // runProcedures runs the first of the queued scripts or commands, and as many of the others as fit into the
 // same atomic change.
 func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure, b bucket.Entry) error {
-	fresh, err := hr.selectNew(ctx, all, &b)
+	fresh, err := hr.selectNew(ctx, all)
 	if err != nil {
 		return err
 	}
@@ -355,17 +360,15 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 
 // selectNew returns the procedures (scripts or commands) that have not run before. The others are retries,
 // and get their stored replies or errors.
-func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure, b *bucket.Entry) ([]*queuedProcedure, error) {
+func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([]*queuedProcedure, error) {
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
 	if err != nil {
 		return nil, message.NotStarted(err)
 	}
 	var fresh []*queuedProcedure
 	for _, q := range all {
-		if q.done = hr.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, b) {
-			// The first attempt may have run before the bucket was made linearizable, and left a receipt (a
-			// deduplication record). If no leader has written the key yet, any replica may hold that receipt.
-			q.err = hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, own.Home == nil && !own.Absent())
+		if q.done = hr.findStoredReply(q, own); !q.done {
+			q.err = hr.checkNoRunUnderLease(ctx, q)
 			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
 				return nil, q.err
 			}

@@ -68,8 +68,9 @@ type homeRequest struct {
 	// request has read nothing yet.
 	seenLog *kv.Record
 
-	deposed bool // a replica has refused a write because it knows a newer leader
-	large   bool // the request is a large atomic change: see [homeRequest.markLarge]
+	deposed  bool // a replica has refused a write because it knows a newer leader
+	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
+	readsAll bool // reads that normally need a quorum need every replica: see [homeRequest.mergeReceipts]
 
 	ownBytes int // size of the key's main record; scales the timeouts of calls that copy the key
 	// parent is set if this value accesses one key on behalf of a multi-key script. It is the script's own
@@ -124,10 +125,10 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return message.NotStarted(err)
 	}
 	hr.noteResume()
-	if !hr.homes.isGroupCaughtUp(hr.term, hr.key) {
+	if !hr.isGroupCaughtUp() {
 		return errTakeOver
 	}
-	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)
+	hr.caughtUp = hr.isCaughtUp(hr.key)
 	if hr.exclusive { // with only a shared lock, the check that the local copy is up to date is left to the write
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
@@ -251,7 +252,11 @@ func (hr *homeRequest) readQuorum(ctx context.Context, query *message.ItemQuery)
 }
 
 func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
-	return read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
+	q := read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
+	if hr.readsAll {
+		q.Need = quorum.All
+	}
+	return q
 }
 
 // confirmEpoch returns nil if the request's reads of this node's store were up to date. That requires that a

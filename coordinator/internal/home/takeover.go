@@ -98,7 +98,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 // has already done so. A takeover must call it before it applies a logged write to that key. The write stamps
 // the key with this leader's epoch, after which the key would be assumed to be up to date.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
-	if key == hr.key || hr.homes.isCaughtUp(hr.term, key) {
+	if key == hr.key || hr.isCaughtUp(key) {
 		return nil
 	}
 	other := *hr

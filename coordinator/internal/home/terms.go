@@ -62,8 +62,9 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 // bucketInTerm holds what a partition's leader learns about a bucket when it first serves that bucket in its
 // term.
 type bucketInTerm struct {
-	equal leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
-	since time.Time
+	equal     leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
+	since     time.Time
+	switchEnd time.Time // see [homeRequest.switchEnd]
 }
 
 func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
@@ -162,17 +163,18 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.caughtUp[key.Hash()] = epoch
 }
 
-// isGroupCaughtUp reports whether this node has brought the commit log record of key's group up to date from
-// a quorum. A key outside any group keeps its log in its own record, which [homeState.isCaughtUp] checks.
-func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
-	log := key.Log()
-	return log == key || h.isCaughtUp(t, log)
+// isGroupCaughtUp reports whether this node has brought the commit log record of the key's group up to date from
+// a quorum. A key outside any group keeps its log in its own record, which [homeRequest.isCaughtUp] checks.
+func (hr *homeRequest) isGroupCaughtUp() bool {
+	log := hr.key.Log()
+	return log == hr.key || hr.isCaughtUp(log)
 }
 
-// isCaughtUp reports whether this node remembers that it has merged a key from a quorum during the term t, or
+// isCaughtUp reports whether this node remembers that it has merged a key from a quorum during the request's term, or
 // knows that it need not.
-func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
-	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) {
+func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
+	t, h := hr.term, &hr.homes
+	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key, b.switchEnd) {
 		return true
 	}
 	hash := key.Hash()

@@ -85,7 +85,7 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 		return t, nil
 	}
 	hr := *t.home
-	hr.key, hr.caughtUp, hr.parent = key, hr.homes.isCaughtUp(hr.term, key), t.home
+	hr.key, hr.caughtUp, hr.parent = key, hr.isCaughtUp(key), t.home
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 	if err != nil {
 		return nil, err

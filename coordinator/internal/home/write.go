@@ -68,9 +68,9 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
 
-// errNotHomedYet refuses a write that is meant for a key's home (leader replica), on a node that has not
-// learned yet that the bucket is linearizable. If two such nodes each coordinated the write, an increment
-// would be applied twice.
+// errNotHomedYet refuses a write or procedure that is meant for a key's home (leader replica), on a node that
+// has not learned yet that the bucket is linearizable. If such a node executed it, another attempt could
+// be applied as well.
 var errNotHomedYet = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "a replica has not learned yet that the bucket has homes: try again",
@@ -321,55 +321,6 @@ func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) w
 		in.ReplyID, in.WriteID = in.WriteID, kv.WriteID{}
 	}
 	return in
-}
-
-// switchTime bounds how long a node may go on coordinating leaderless writes after a bucket was made
-// linearizable.
-const switchTime = time.Minute
-
-// checkReceipts returns an error if the mutation's increment was already applied before the bucket was made
-// linearizable. A replica then holds a receipt (a deduplication record) for it.
-//
-// If the mutation began before or soon after the last change of the bucket's properties, every replica must
-// reply, because a silent one may have the receipt. A mutation that began later waits only for a quorum.
-// Waiting for all would usually fail, since a stopped replica is the usual reason for a retry.
-func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
-	b, err := hr.BucketOf(hr.key)
-	if err != nil {
-		return err
-	}
-	err = hr.checkNoReceipts(ctx, in.ReceiptItems(), isNearSwitch(in.ReplyID, &b))
-	in.ReceiptsChecked = err == nil
-	return err
-}
-
-// isNearSwitch reports whether a request may have begun before all nodes knew that the bucket is
-// linearizable.
-func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
-	return id.Issued().Before(b.Last.At.Time().Add(switchTime))
-}
-
-// checkNoReceipts reads the given receipts (records that mark a request as applied) from a quorum, and
-// returns [write.ErrAttemptedWithoutHome] if one exists. With askAll it reads every replica, and also returns
-// that error if a replica does not reply.
-func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
-	q := hr.quorumRequest(&message.ItemQuery{Items: receipts})
-	if q.AwaitAll = true; askAll {
-		q.Need = quorum.All
-	}
-	found, err := hr.Collect(ctx, hr.pl, q.BestEffort())
-	if err != nil {
-		return message.NotStarted(err)
-	}
-	for i := range found.Items {
-		if !found.RecordAt(i + 1).Merged.Absent() {
-			return write.ErrAttemptedWithoutHome
-		}
-	}
-	if found.Tally.Progress() != quorum.Reached && askAll {
-		return write.ErrAttemptedWithoutHome
-	}
-	return nil
 }
 
 // checkStepSize refuses an atomic change, before its records are read, if it is certainly too large or a

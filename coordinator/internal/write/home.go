@@ -150,6 +150,18 @@ func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Re
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
+// checkMutation runs the checks that concern homes before a mutation. repeated reports that an earlier attempt
+// has already applied the mutation.
+func (rep *Replication) checkMutation(at message.SlotState, base []kv.Record) (repeated bool, err error) {
+	switch {
+	case rep.Request.isStep():
+		return rep.checkAtHome(at, base)
+	case rep.Request.Home == nil:
+		return false, rep.Request.checkAttemptAtHome(base)
+	}
+	return false, nil
+}
+
 // checkAtHome runs the checks that a key's home (leader replica) makes before a mutation. repeated reports
 // that an earlier attempt has already applied the mutation.
 func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (repeated bool, err error) {
@@ -284,6 +296,23 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 		return nil
 	}
 	return ErrReceipts
+}
+
+var errAttemptedAtHome = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.Unknown, RetryAfter: time.Second,
+	Message: "another attempt has reached the key's home, but this node has not learned yet that the bucket has homes: " +
+		"repeat the request under the same write id, or read the key",
+}
+
+// checkAttemptAtHome refuses a mutation without a home if the records show that a home has applied another
+// attempt at it. A home stores no receipt, only its reply.
+func (in *Request) checkAttemptAtHome(records []kv.Record) error {
+	for i := range records {
+		if _, answered := records[i].Answered(in.WriteID); answered {
+			return errAttemptedAtHome
+		}
+	}
+	return nil
 }
 
 // ReceiptItems returns the hidden items that would record the mutation's increments as applied, if they had

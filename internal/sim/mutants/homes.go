@@ -127,9 +127,9 @@ func groupLogBugs() []plantedBug {
 		{
 			name: "a home ignores a procedure that ran under a lease", breaks: "a script runs once while homes are turned on",
 			pkg: coordinator, test: "TestProcedureRetriedAcrossTurningHomesOn",
-			file: "coordinator/internal/home/procedure.go",
-			old:  "q.isRetry && isNearSwitch(q.ID, b) {",
-			new:  "false {",
+			file: "coordinator/internal/home/switch.go",
+			old:  "(!q.isRetry || !hr.isNearSwitch(q.ID)) {",
+			new:  "true {",
 		},
 		{
 			name: "a large step counts as a disk that hangs", breaks: "no accepted command blocks its group",
@@ -162,6 +162,84 @@ func groupLogBugs() []plantedBug {
 	}
 }
 
+// switchBugs lists bugs to plant in the rules for an existing bucket that gets homes.
+func switchBugs() []plantedBug {
+	const coordinator = "./coordinator"
+	return []plantedBug{
+		{
+			name: "a first home reads the receipts of a quorum", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
+			file: "coordinator/internal/home/switch.go",
+			old:  "hr.readsAll = hr.isSwitching()",
+			new:  "hr.readsAll = false",
+		},
+		{
+			name: "equal leaves hide a receipt", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
+			file: "coordinator/internal/home/terms.go",
+			old:  " && !hr.needsAllReceipts(key, b.switchEnd) {",
+			new:  " {",
+		},
+		{
+			name: "a home relies on old bucket properties", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestHomeWithOldPropertiesReadsAllReceipts",
+			file: "coordinator/internal/home/switch.go",
+			old:  "learned.After(begun) {",
+			new:  "learned.After(begun) && false {",
+		},
+		{
+			name: "a first home reads one page of receipts", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestBusyCounterWithManyReceipts",
+			file: "coordinator/internal/home/catchup.go",
+			old:  "\\x00\", truncated",
+			new:  "\\x00\", false",
+		},
+		{
+			name: "a replica without homes ignores a home's reply", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestRetryAtReplicaWithoutHomes",
+			file: "coordinator/internal/write/home.go",
+			old:  "Answered(in.WriteID); answered {",
+			new:  "Answered(in.WriteID); answered && false {",
+		},
+		{
+			name: "a counter waits for a lost replica permanently", breaks: "one replica that is down blocks no key for long",
+			pkg: coordinator, test: "TestFirstHomeStopsWaitingForReceipts",
+			file: "coordinator/internal/home/switch.go",
+			old:  "{ return hr.Clock.Time().Before(hr.switchEnd()) }",
+			new:  "{ return true }",
+		},
+		{
+			name: "a late receipt lowers a home's counter", breaks: "no number is given twice",
+			pkg: "./kv", test: "TestLateAttemptLeavesHomesCounter",
+			file: "kv/receipt.go",
+			old:  " || r.Home != nil {",
+			new:  " {",
+			and:  []edit{{"kv/notes.go", "n); r.Home != nil {", "n); false {"}},
+		},
+		{
+			name: "a home asks a quorum about a run under a lease", breaks: "a script runs once while homes are turned on",
+			pkg: coordinator, test: "TestProcedureUnderLeaseIsNotRepeatedAtHome",
+			file: "coordinator/internal/home/switch.go",
+			old:  "q.mode != message.RunAtHome)",
+			new:  "false)",
+		},
+		{
+			name: "a procedure for a home runs under a lease", breaks: "a script runs once while homes are turned on",
+			pkg: coordinator, test: "TestDelayedProcedureRunsOnce",
+			file: "coordinator/internal/home/procedure.go",
+			old:  "if req.Mode == message.RunAtHome {",
+			new:  "if false {",
+		},
+		{
+			name: "a merge of equal versions drops the version", breaks: "the higher version wins as a whole",
+			pkg: "./kv", test: "TestCopiesOfOneVersionKeepIt",
+			file: "kv/record.go",
+			old:  ", Home: r.Home}",
+			new:  "}",
+		},
+	}
+}
+
 // homeBugs lists bugs to plant in linearizable buckets. Each leaves out one rule by which a key's home
 // replica orders its writes.
 func homeBugs() []plantedBug {
@@ -190,7 +268,7 @@ func homeBugs() []plantedBug {
 		{
 			name: "a home skips its catch-up", breaks: "a new home first merges from a quorum", scene: "homed",
 			file: "coordinator/internal/home/sequencer.go",
-			old:  "	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)\n",
+			old:  "	hr.caughtUp = hr.isCaughtUp(hr.key)\n",
 			new:  "	hr.caughtUp = true\n",
 		},
 		{

@@ -51,7 +51,9 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // bugs returns all planted bugs. They are mistakes that other systems have made, or rules of the design left
 // out.
 func bugs() []plantedBug {
-	return slices.Concat(requestBugs(), homeBugs(), groupLogBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(), watchBugs(), estimateBugs())
+	return slices.Concat(
+		requestBugs(), homeBugs(), groupLogBugs(), switchBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(), watchBugs(), estimateBugs(),
+	)
 }
 
 // requestBugs lists bugs in how reads and writes are served.

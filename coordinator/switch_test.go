@@ -1,0 +1,359 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// turnHomesOn makes all buckets linearizable, as of now.
+func (w *world) turnHomesOn() {
+	synctest.Wait()
+	w.hasHomes, w.switched = true, w.nodes[0].Clock.Now()
+}
+
+// incrementTwice has the first and the last replica each apply the same increments, without seeing the other's attempts.
+// Repairs then bring the counter to all replicas, and the first replica's receipts to the second. Only the last
+// replica has the receipts of its own attempts.
+func incrementTwice(t *testing.T, owners []*node, counter Item, ids ...kv.WriteID) {
+	t.Helper()
+	stores := make([]map[kv.Slot]kv.Record, 0, 2)
+	slot, merged := owners[0].slot(counter.Of(cart), 0), kv.Record{}
+	for _, n := range []*node{owners[0], owners[2]} {
+		for _, id := range ids {
+			if _, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: id}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		synctest.Wait()
+		stores, merged = append(stores, maps.Clone(n.slots)), merged.Merge(n.slots[slot])
+		for _, other := range owners {
+			clear(other.slots)
+		}
+	}
+	for i, n := range owners {
+		maps.Copy(n.slots, stores[i/2])
+		n.slots[slot] = merged
+	}
+}
+
+func expectNext(t *testing.T, n *node, counter Item, want int64) {
+	t.Helper()
+	if got := mustMutate(t, n, add(counter, 1)).Ops[0].Number.Whole; got != want {
+		t.Errorf("%v: the next increment returned %d, want %d", counter, got, want)
+	}
+}
+
+// An increment that two replicas applied before the bucket had homes counts once, even if the home's quorum has only
+// one of the two receipts. That holds whether or not the quorum's Merkle leaves are equal.
+func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
+	for _, counter := range []Item{{}, field("visits")} {
+		for _, equalLeaves := range []bool{false, true} {
+			runWorld(t, 3, func(w *world) {
+				owners := w.owners(cart)
+				incrementTwice(t, owners, counter, w.writeID())
+				if !equalLeaves {
+					clear(owners[1].slots)
+				}
+				owners[2].setFault(nodeFault{slow: 20 * time.Millisecond, suspected: true})
+				w.turnHomesOn()
+				expectNext(t, owners[0], counter, 2)
+			})
+		}
+	}
+}
+
+// A counter with receipts waits for a replica that is down, without a change of home. Other keys do not wait.
+func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
+	for _, fault := range []nodeFault{{refused: true, suspected: true}, {silent: true}, {recovering: true}} {
+		runWorld(t, 3, func(w *world) {
+			owners := w.owners(cart)
+			incrementTwice(t, owners, Item{}, w.writeID())
+			other := Mutation{Key: kv.Key{Bucket: cart.Bucket, Name: "other"}, Ops: []Op{set(field("f"), "v")}}
+			if _, err := owners[0].Mutate(context.Background(), other); err != nil {
+				t.Fatal(err)
+			}
+			w.turnHomesOn()
+			owners[2].setFault(fault)
+			done, err := owners[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add(Item{}, 1)}})
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, owners[2].name()) {
+				t.Fatalf("%+v: got %v, %v; want an error that names the replica", fault, done.Ops, err)
+			}
+			if terms := owners[1].Counters.Homes.Load(); terms != 0 {
+				t.Errorf("%+v: the second replica began %d terms", fault, terms)
+			}
+			if _, err := owners[0].Mutate(context.Background(), other); err != nil {
+				t.Errorf("%+v: a key without receipts: %v", fault, err)
+			}
+			owners[2].setFault(nodeFault{})
+			expectNext(t, owners[0], Item{}, 2)
+		})
+	}
+}
+
+// A node may learn of the homes from another home's request, before it has received the time of the change.
+func TestHomeWithOldPropertiesReadsAllReceipts(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(cart)
+		incrementTwice(t, owners, Item{}, w.writeID())
+		owners[2].setFault(nodeFault{slow: 20 * time.Millisecond, suspected: true})
+		w.hasHomes, owners[0].homesLearned = true, w.now()
+		expectNext(t, owners[0], Item{}, 2)
+	})
+}
+
+// A replica that stays down blocks a counter for a minute at most. The home then uses the receipts of a quorum.
+func TestFirstHomeStopsWaitingForReceipts(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(cart)
+		incrementTwice(t, owners, Item{}, w.writeID())
+		owners[1].setFault(nodeFault{refused: true, suspected: true})
+		w.turnHomesOn()
+		w.sleep(time.Minute)
+		expectNext(t, owners[0], Item{}, 2)
+	})
+}
+
+// The home reads every page of receipts, while clients keep incrementing the counter. Some increments
+// on each page are repeated, and the replicas' pages end at different names.
+func TestBusyCounterWithManyReceipts(t *testing.T) {
+	const before, clients, each = 2*MaxOps + 100, 8, 5
+	runWorld(t, 3, func(w *world) {
+		owners, counter := w.owners(cart), field("visits")
+		var repeated, single []kv.WriteID
+		for i := range before {
+			if w.sleep(time.Millisecond); i%50 == 0 {
+				repeated = append(repeated, w.writeID())
+			} else {
+				single = append(single, w.writeID())
+			}
+		}
+		incrementTwice(t, owners, counter, repeated...)
+		owners[2].setFault(nodeFault{refused: true, suspected: true})
+		for _, id := range single {
+			if _, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: id}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		w.turnHomesOn()
+		owners[2].setFault(nodeFault{slow: 50 * time.Millisecond}) // the catch-up then outlasts the first requests
+		var all sync.WaitGroup
+		for i := range clients {
+			all.Go(func() {
+				for left, begun := each, time.Now(); left > 0; {
+					_, err := owners[i%3].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add(counter, 1)}})
+					if e, ok := errors.AsType[*kv.Error](err); err == nil {
+						left--
+					} else if !ok || e.Outcome != kv.NotApplied || time.Since(begun) > time.Minute {
+						t.Error(err)
+						return
+					}
+				}
+			})
+		}
+		all.Wait()
+		expectNext(t, owners[0], counter, before+clients*each+1)
+	})
+}
+
+// An increment that the home has applied is not applied again by a replica that has not learned of the homes.
+func TestRetryAtReplicaWithoutHomes(t *testing.T) {
+	for _, counter := range []Item{{}, field("visits")} {
+		runWorld(t, 3, func(w *world) {
+			owners := w.owners(cart)
+			owners[2].lacksHomes = true
+			owners[2].setFault(nodeFault{refused: true})
+			w.turnHomesOn()
+			increment := Mutation{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
+			if _, err := owners[0].Mutate(context.Background(), increment); err != nil {
+				t.Fatal(err)
+			}
+			w.sleep(time.Second)
+			owners[2].setFault(nodeFault{})
+			_, err := owners[2].Mutate(context.Background(), increment)
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+				t.Errorf("%v: the retry returned %v", counter, err)
+			}
+			synctest.Wait()
+			repaired := owners[0].record(counter.Of(cart)).Merge(owners[2].record(counter.Of(cart)))
+			if n, _, _ := repaired.Number(0); n.Whole != 1 {
+				t.Errorf("%v: the counter is %d after a repair", counter, n.Whole)
+			}
+		})
+	}
+}
+
+// addFieldPerRun makes each run of a procedure write another field, as a script that appends to a queue does. It
+// returns the number of runs that have stored their field.
+func addFieldPerRun(w *world) (stored func() int) {
+	runs := 0
+	w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
+		runs++
+		tx.Replies = [][]byte{[]byte("done")}
+		if _, err := tx.Open(ctx); err != nil {
+			return nil, err
+		}
+		return tx.Replies[0], tx.Mutate(ctx, []Op{set(field(strconv.Itoa(runs)), "v")}, ReadSet{Stamps: []kv.HLC{0}})
+	}
+	return func() int {
+		fields := make(map[string]bool)
+		for _, n := range w.nodes {
+			for slot := range n.slots {
+				if slot.Key.Kind == kv.ItemHash {
+					fields[slot.Key.Item] = true
+				}
+			}
+		}
+		return len(fields)
+	}
+}
+
+// A procedure has run under a lease at one replica, which alone has its receipt. Another attempt must not run at the
+// home, even if the home has written the key since, or if that attempt is the first and was only delayed.
+func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
+	for _, tt := range []struct {
+		name    string
+		mode    message.RunMode
+		isRetry bool
+		fault   nodeFault
+	}{
+		{"a retry", message.RunUnderLease, true, nodeFault{slow: 20 * time.Millisecond}},
+		{"a retry while the replica is down", message.RunUnderLease, true, nodeFault{refused: true}},
+		{"a late first attempt", message.RunUnderLease, false, nodeFault{slow: 20 * time.Millisecond}},
+		{"a retry from release 0.3", message.RunUnspecified, true, nodeFault{refused: true}},
+	} {
+		runWorld(t, 3, func(w *world) {
+			owners, stored := w.owners(cart), addFieldPerRun(w)
+			pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
+			if err != nil {
+				t.Fatal(err)
+			}
+			req := message.RunRequest{
+				Fence: message.FenceOf(pl), Retry: &message.RetryInfo{MayHaveRun: tt.isRetry, NoRedirect: true}, Mode: tt.mode,
+				Procedure: Procedure{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()},
+			}
+			if _, err := owners[2].ServeRun(context.Background(), req); err != nil {
+				t.Fatal(err)
+			}
+			w.turnHomesOn()
+			clear(owners[0].slots)
+			clear(owners[1].slots)
+			owners[2].setFault(tt.fault)
+			mustMutate(t, owners[0], set(Item{}, "v"))
+			_, err = owners[0].ServeRun(context.Background(), req)
+			synctest.Wait()
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || stored() != 1 {
+				t.Errorf("%s: got %v, and the procedure ran %d times", tt.name, err, stored())
+			}
+		})
+	}
+}
+
+// The first attempt at a procedure is delayed on its way to the home, and its sender turns to replicas that have not
+// learned of the homes. The procedure runs once, whether or not the sender has learned of them.
+func TestDelayedProcedureRunsOnce(t *testing.T) {
+	for _, senderLacksHomes := range []bool{false, true} {
+		runWorld(t, 3, func(w *world) {
+			owners, stored := w.owners(cart), addFieldPerRun(w)
+			owners[1].lacksHomes, owners[2].lacksHomes = true, senderLacksHomes
+			w.turnHomesOn()
+			owners[0].setFault(nodeFault{slow: 1200 * time.Millisecond})
+			_, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
+			w.sleep(5 * time.Second)
+			if err != nil || stored() != 1 {
+				t.Errorf("the sender lacks homes: %v; got %v, and the procedure ran %d times", senderLacksHomes, err, stored())
+			}
+		})
+	}
+}
+
+// A sender that knows of the homes retries a procedure at the next replica, even right after the bucket was changed.
+func TestProcedureFailsOverAfterTurningHomesOn(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners, stored := w.owners(cart), addFieldPerRun(w)
+		mustMutate(t, owners[0], set(Item{}, "v"))
+		w.turnHomesOn()
+		owners[0].setFault(nodeFault{silent: true})
+		_, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
+		if w.sleep(5 * time.Second); err != nil || stored() != 1 {
+			t.Errorf("got %v, and the procedure ran %d times", err, stored())
+		}
+	})
+}
+
+// A script that ran before its bucket was made linearizable is not run again when it is retried afterwards.
+func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		runs := 0
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
+			runs++
+			tx.Replies = [][]byte{[]byte("done")}
+			if _, err := tx.Open(ctx); err != nil {
+				return nil, err
+			}
+			return tx.Replies[0], tx.Mutate(ctx, []Op{set(Item{}, "v")}, ReadSet{Stamps: []kv.HLC{0}})
+		}
+		home, procedure := w.owners(cart)[0], Procedure{Key: cart, ID: w.writeID()}
+		if _, err := home.Coordinator.Run(context.Background(), procedure); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		w.hasHomes, w.switched = true, home.Clock.Now()
+		_, err := home.Coordinator.Run(context.Background(), procedure)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
+			t.Errorf("the retry returned %v, and the procedure ran %d times", err, runs)
+		}
+	})
+}
+
+// A replica that has not learned yet that the bucket is linearizable refuses a write that is meant for the
+// key's home (leader replica).
+func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		replica := w.owners(cart)[0]
+		pl, err := quorum.NewPlan(replica.View(), cart, 3)
+		if err != nil {
+			t.Fatal(err)
+		}
+		put, _, err := replica.Admit(Mutation{Key: cart, Ops: []Op{add(Item{}, 1)}, WriteID: w.writeID()}.ToPut())
+		if err != nil {
+			t.Fatal(err)
+		}
+		req := message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Retry: &message.RetryInfo{}}
+		_, err = replica.ServeForward(context.Background(), req)
+		if message.ConsequenceOf(err) != message.Harmless || !replica.record(cart).Absent() {
+			t.Errorf("got %v, and the replica holds %v", err, replica.record(cart))
+		}
+	})
+}
+
+// An increment that was applied before its bucket was made linearizable is not applied again when it is
+// retried afterwards.
+func TestRetryAcrossTurningHomesOn(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		increment := Mutation{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
+		if _, err := w.nodes[0].Mutate(context.Background(), increment); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		w.hasHomes = true
+		_, err := w.nodes[1].Mutate(context.Background(), increment)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+			t.Errorf("the retry: %v", err)
+		}
+		increment.WriteID = w.writeID()
+		if done, err := w.nodes[2].Mutate(context.Background(), increment); err != nil || done.Ops[0].Number.Whole != 2 {
+			t.Errorf("the next increment: %v, %v", done.Ops, err)
+		}
+	})
+}
