@@ -2,8 +2,8 @@ package antientropy
 
 import (
 	"encoding/binary"
-	"fmt"
 	"math"
+	"slices"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -57,7 +57,7 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 		}
 		r.Roots = append(r.Roots, root)
 	}
-	return r, closeMessage(rd, "compare request")
+	return r, rd.Finish("compare request")
 }
 
 // appendPartitionGap appends one varint that holds the flag and the difference partition - *next. It then
@@ -74,9 +74,7 @@ func appendPartitionGap(dst []byte, next *uint64, partition uint16, flag bool) [
 func readPartitionGap(rd *wire.Reader, next *uint64) (partition uint16, flag bool) {
 	step := rd.Uvarint()
 	p := *next + step>>1
-	if p > math.MaxUint16 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(p > math.MaxUint16)
 	*next = p + 1
 	return uint16(p), step&1 == 1
 }
@@ -112,17 +110,12 @@ func DecodeCompareReply(b []byte) (CompareReply, error) {
 	next := uint64(0)
 	for range cap(r.Behind) {
 		p, flag := readPartitionGap(rd, &next)
-		if flag {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(flag)
 		r.Behind = append(r.Behind, p)
 	}
-	r.Differ = make([]PartitionDiff, 0, rd.Count(1, maxPartitions))
 	next = 0
-	for range cap(r.Differ) {
-		r.Differ = append(r.Differ, readPartitionDiff(rd, &next, r.Window))
-	}
-	return r, closeMessage(rd, "compare reply")
+	r.Differ = wire.ReadList(rd, 1, maxPartitions, func() PartitionDiff { return readPartitionDiff(rd, &next, r.Window) })
+	return r, rd.Finish("compare reply")
 }
 
 func readPartitionDiff(rd *wire.Reader, next *uint64, w Window) PartitionDiff {
@@ -162,7 +155,7 @@ func DecodeChildrenRequest(b []byte) (ChildrenRequest, error) {
 		}
 		r.Trees = append(r.Trees, t)
 	}
-	return r, closeMessage(rd, "children request")
+	return r, rd.Finish("children request")
 }
 
 // Append appends the encoding of r to dst.
@@ -181,11 +174,8 @@ func DecodeChildrenReply(b []byte) (ChildrenReply, error) {
 	var r ChildrenReply
 	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Window = readWindow(rd)
-	r.Children = make([]merkle.Summary, 0, rd.Count(2, maxSummaries))
-	for range cap(r.Children) {
-		r.Children = append(r.Children, readSummary(rd, r.Window))
-	}
-	return r, closeMessage(rd, "children reply")
+	r.Children = wire.ReadList(rd, 2, maxSummaries, func() merkle.Summary { return readSummary(rd, r.Window) })
+	return r, rd.Finish("children reply")
 }
 
 // Append appends the encoding of r to dst.
@@ -194,10 +184,7 @@ func (r KeysRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.Parts)))
 	for _, l := range r.Parts {
 		dst = appendPart(dst, l.Part)
-		dst = binary.AppendUvarint(dst, uint64(len(l.Digests)))
-		for _, d := range l.Digests {
-			dst = binary.BigEndian.AppendUint64(dst, d)
-		}
+		dst = wire.AppendUint64s(dst, l.Digests)
 	}
 	return dst
 }
@@ -206,20 +193,12 @@ func (r KeysRequest) Append(dst []byte) []byte {
 func DecodeKeysRequest(b []byte) (KeysRequest, error) {
 	rd := wire.NewReader(b)
 	r := KeysRequest{Fence: readFence(rd), ProbeOnly: rd.Bool()}
-	r.Parts = make([]Listing, 0, rd.Count(6, maxParts))
-	for range cap(r.Parts) {
-		l := Listing{Part: readPart(rd)}
-		l.Digests = make([]uint64, 0, rd.Count(8, maxDigests))
-		for range cap(l.Digests) {
-			d := rd.Uint64()
-			if n := len(l.Digests); n > 0 && d < l.Digests[n-1] {
-				rd.Fail(wire.ErrBadValue)
-			}
-			l.Digests = append(l.Digests, d)
-		}
-		r.Parts = append(r.Parts, l)
-	}
-	return r, closeMessage(rd, "keys request")
+	r.Parts = wire.ReadList(rd, 6, maxParts, func() Listing {
+		l := Listing{Part: readPart(rd), Digests: wire.ReadUint64s[uint64](rd, maxDigests)}
+		rd.RejectIf(!slices.IsSorted(l.Digests))
+		return l
+	})
+	return r, rd.Finish("keys request")
 }
 
 // Append appends the encoding of r to dst.
@@ -232,10 +211,7 @@ func (r KeysReply) Append(dst []byte) []byte {
 			dst = binary.AppendUvarint(dst, uint64(i))
 		}
 		dst = wire.AppendBool(dst, c.Truncated)
-		dst = binary.AppendUvarint(dst, uint64(len(c.Extra)))
-		for _, e := range c.Extra {
-			dst = appendEntry(dst, e)
-		}
+		dst = wire.AppendList(dst, c.Extra, appendEntry)
 	}
 	return dst
 }
@@ -245,11 +221,8 @@ func DecodeKeysReply(b []byte) (KeysReply, error) {
 	rd := wire.NewReader(b)
 	var r KeysReply
 	r.Refusal, r.Starts = readReplyHeader(rd)
-	r.Parts = make([]PartDiff, 0, rd.Count(3, maxParts))
-	for range cap(r.Parts) {
-		r.Parts = append(r.Parts, readPartDiff(rd))
-	}
-	return r, closeMessage(rd, "keys reply")
+	r.Parts = wire.ReadList(rd, 3, maxParts, func() PartDiff { return readPartDiff(rd) })
+	return r, rd.Finish("keys reply")
 }
 
 func readPartDiff(rd *wire.Reader) PartDiff {
@@ -262,10 +235,7 @@ func readPartDiff(rd *wire.Reader) PartDiff {
 		c.Unknown = append(c.Unknown, uint32(place))
 	}
 	c.Truncated = rd.Bool()
-	c.Extra = make([]Entry, 0, rd.Count(entryOverhead, maxExtraBytes))
-	for range cap(c.Extra) {
-		c.Extra = append(c.Extra, readEntry(rd))
-	}
+	c.Extra = wire.ReadList(rd, entryOverhead, maxExtraBytes, func() Entry { return readEntry(rd) })
 	return c
 }
 
@@ -282,19 +252,13 @@ func (r SlicesRequest) Append(dst []byte) []byte {
 func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
 	rd := wire.NewReader(b)
 	r := SlicesRequest{Fence: readFence(rd), Part: readPart(rd)}
-	if r.Part.Bits > maxSummedBits || r.Part.Index != 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
-	return r, closeMessage(rd, "slices request")
+	rd.RejectIf(r.Part.Bits > maxSummedBits || r.Part.Index != 0)
+	return r, rd.Finish("slices request")
 }
 
 // Append appends the encoding of r to dst.
 func (r SlicesReply) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(appendReplyHeader(dst, r.Refusal, r.Starts), uint64(len(r.Sums)))
-	for _, s := range r.Sums {
-		dst = binary.BigEndian.AppendUint64(dst, s)
-	}
-	return dst
+	return wire.AppendUint64s(appendReplyHeader(dst, r.Refusal, r.Starts), r.Sums)
 }
 
 // DecodeSlicesReply decodes the output of [SlicesReply.Append].
@@ -302,11 +266,8 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	rd := wire.NewReader(b)
 	var r SlicesReply
 	r.Refusal, r.Starts = readReplyHeader(rd)
-	r.Sums = make([]uint64, 0, rd.Count(8, 1<<maxSummedBits))
-	for range cap(r.Sums) {
-		r.Sums = append(r.Sums, rd.Uint64())
-	}
-	return r, closeMessage(rd, "slices reply")
+	r.Sums = wire.ReadUint64s[uint64](rd, 1<<maxSummedBits)
+	return r, rd.Finish("slices reply")
 }
 
 // fallbackOverhead is the minimum encoded size of a [FallbackRecord], not counting its key. It covers the ID
@@ -330,20 +291,18 @@ func (r FallbackRequest) Append(dst []byte) []byte {
 // DecodeFallbackRequest decodes the output of [FallbackRequest.Append].
 func DecodeFallbackRequest(b []byte) (FallbackRequest, error) {
 	rd := wire.NewReader(b)
-	readMessageVersion(rd)
+	rd.Version(messageVersion)
 	r := FallbackRequest{Partitions: make([]uint16, 0, rd.Count(1, 1<<16))}
 	next := uint64(0)
 	for range cap(r.Partitions) {
 		p, flag := readPartitionGap(rd, &next)
-		if flag {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(flag)
 		r.Partitions = append(r.Partitions, p)
 	}
 	if rd.Bool() {
 		r.After = readSlot(rd)
 	}
-	return r, closeMessage(rd, "fallback request")
+	return r, rd.Finish("fallback request")
 }
 
 // Append appends the encoding of r to dst.
@@ -359,13 +318,12 @@ func (r FallbackReply) Append(dst []byte) []byte {
 // DecodeFallbackReply decodes the output of [FallbackReply.Append].
 func DecodeFallbackReply(b []byte) (FallbackReply, error) {
 	rd := wire.NewReader(b)
-	readMessageVersion(rd)
+	rd.Version(messageVersion)
 	r := FallbackReply{More: rd.Bool(), Damaged: rd.Bool()}
-	r.Records = make([]FallbackRecord, 0, rd.Count(fallbackOverhead, 2*fallbackPageBytes))
-	for i := 0; i < cap(r.Records) && rd.Err() == nil; i++ {
-		r.Records = append(r.Records, FallbackRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})
-	}
-	return r, closeMessage(rd, "fallback reply")
+	r.Records = wire.ReadList(rd, fallbackOverhead, 2*fallbackPageBytes, func() FallbackRecord {
+		return FallbackRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()}
+	})
+	return r, rd.Finish("fallback reply")
 }
 
 func appendEntry(dst []byte, e Entry) []byte {
@@ -391,7 +349,7 @@ func appendFence(dst []byte, f Fence) []byte {
 }
 
 func readFence(rd *wire.Reader) Fence {
-	readMessageVersion(rd)
+	rd.Version(messageVersion)
 	return Fence{View: rd.Uint64(), HashVersion: rd.Byte()}
 }
 
@@ -400,18 +358,10 @@ func appendReplyHeader(dst []byte, r Refusal, starts uint64) []byte {
 }
 
 func readReplyHeader(rd *wire.Reader) (Refusal, uint64) {
-	readMessageVersion(rd)
+	rd.Version(messageVersion)
 	r := Refusal(rd.Byte())
-	if r > lastRefusal {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(r > lastRefusal)
 	return r, rd.Uvarint()
-}
-
-func readMessageVersion(rd *wire.Reader) {
-	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-		rd.Fail(fmt.Errorf("unknown message version %d", v))
-	}
 }
 
 func appendPart(dst []byte, p Part) []byte {
@@ -422,9 +372,7 @@ func appendPart(dst []byte, p Part) []byte {
 func readPart(rd *wire.Reader) Part {
 	p := Part{Partition: rd.Uint16(), Leaf: rd.Byte(), Bits: rd.Byte()}
 	index := rd.Uvarint()
-	if p.Bits > maxBits || index >= 1<<p.Bits {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(p.Bits > maxBits || index >= 1<<p.Bits)
 	p.Index = uint32(index)
 	return p
 }
@@ -462,9 +410,7 @@ func readSummary(rd *wire.Reader, w Window) merkle.Summary {
 		} else {
 			s[i] = merkle.Node(rd.Uint16()) << w.bitOffset()
 		}
-		if s[i] == 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(s[i] == 0)
 	}
 	return s
 }
@@ -485,13 +431,6 @@ func maskToIndexes(mask uint16) []uint8 {
 		}
 	}
 	return places
-}
-
-func closeMessage(rd *wire.Reader, what string) error {
-	if err := rd.Close(); err != nil {
-		return fmt.Errorf("decode %s: %w", what, err)
-	}
-	return nil
 }
 
 func appendSlot(dst []byte, s kv.Slot) []byte {

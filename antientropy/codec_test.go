@@ -67,7 +67,7 @@ var samples = map[string]message{
 		Fence: Fence{View: 1, HashVersion: 1},
 		Parts: []Listing{
 			{Part: Part{Partition: 1, Leaf: 200}, Digests: []uint64{5, 1 << 63}},
-			{Part: Part{Partition: 1, Leaf: 201, Bits: 10, Index: 1000}, Digests: []uint64{}},
+			{Part: Part{Partition: 1, Leaf: 201, Bits: 10, Index: 1000}},
 		},
 	},
 	"slices-request": SlicesRequest{Fence: Fence{View: 1, HashVersion: 1}, Part: Part{Partition: 1, Leaf: 201, Bits: 10}},
@@ -85,7 +85,7 @@ var samples = map[string]message{
 			{Unknown: []uint32{0, 500}, Extra: []Entry{
 				{Key: kv.Key{Bucket: "b", Name: "a\x00key"}, Digest: 9, Clock: vclock.Clock{{Actor: 7, Counter: 300}}},
 			}},
-			{Unknown: []uint32{}, Extra: []Entry{}, Truncated: true},
+			{Unknown: []uint32{}, Truncated: true},
 		},
 	},
 }
@@ -165,7 +165,7 @@ func TestLargestMessagesPass(t *testing.T) {
 		part.Index = rapid.Uint32Range(0, 1<<bits-1).Draw(t, "index")
 		digests := rapid.SliceOf(rapid.Uint64()).Draw(t, "digests")
 		slices.Sort(digests)
-		req := KeysRequest{Parts: []Listing{{Part: part, Digests: append([]uint64{}, digests...)}}}
+		req := KeysRequest{Parts: []Listing{{Part: part, Digests: append([]uint64(nil), digests...)}}}
 		back, err := DecodeKeysRequest(req.Append(nil))
 		if err != nil || !reflect.DeepEqual(back, req) {
 			t.Fatalf("%+v came back as %+v: %v", req, back, err)

@@ -164,9 +164,7 @@ func ReadKey(rd *wire.Reader) Key {
 	if at := len(k.Bucket) - 2; at >= 0 && k.Bucket[at] == itemMark {
 		k.Bucket, k.Kind = k.Bucket[:at], ItemKind(k.Bucket[at+1])
 		k.Item = rd.String(maxReceiptBytes)
-		if k.Kind == 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(k.Kind == 0)
 	}
 	if rd.Err() == nil {
 		if err := k.Validate(); err != nil {

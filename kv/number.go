@@ -137,13 +137,10 @@ func AppendNumber(dst []byte, n Number) []byte {
 
 // ReadNumber decodes the output of [AppendNumber] and rejects any other input.
 func ReadNumber(rd *wire.Reader) Number {
-	u := rd.Uvarint()
-	n := Number{Whole: int64(u>>1) ^ -int64(u&1)}
+	n := Number{Whole: rd.Varint()}
 	if rd.Bool() {
 		n.Fraction = math.Float64frombits(rd.Uint64())
-		if n.Fraction == 0 || math.IsNaN(n.Fraction) || math.IsInf(n.Fraction, 0) {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(n.Fraction == 0 || math.IsNaN(n.Fraction) || math.IsInf(n.Fraction, 0))
 	}
 	return n
 }

@@ -110,9 +110,7 @@ func DecodeTree(b []byte) (Tree, error) {
 			continue
 		}
 		t[i] = Leaf{Sum: r.Uint64(), Count: readUint32(r)}
-		if t[i] == (Leaf{}) {
-			r.Fail(wire.ErrBadValue)
-		}
+		r.RejectIf(t[i] == (Leaf{}))
 	}
 	if err := r.Close(); err != nil {
 		return Tree{}, fmt.Errorf("decode tree: %w", err)

@@ -41,10 +41,7 @@ func (l *Layout) Append(dst []byte) []byte {
 	dst = append(dst, l.cluster[:]...)
 	dst = binary.AppendUvarint(dst, l.version)
 	dst = appendHashes(dst, l.ancestors)
-	dst = binary.AppendUvarint(dst, uint64(len(l.members)))
-	for _, m := range l.members {
-		dst = appendMember(dst, m)
-	}
+	dst = wire.AppendList(dst, l.members, appendMember)
 	dst = append(dst, byte(64-l.shift))
 	for _, m := range l.slots {
 		dst = binary.BigEndian.AppendUint16(dst, m)
@@ -91,7 +88,7 @@ func decodeLayout(r *wire.Reader) (l Layout, err error) {
 	if v := r.Byte(); v != layoutEncoding && r.Err() == nil {
 		return l, fmt.Errorf("%w (version %d)", ErrEncoding, v)
 	}
-	l.cluster = ClusterID(read16(r))
+	l.cluster = ClusterID(r.Array16())
 	l.version = r.Uvarint()
 	l.ancestors = readHashes(r, MaxAncestors)
 	l.members = readMembers(r)
@@ -168,24 +165,12 @@ func readMembers(r *wire.Reader) []Member {
 
 func readWeight(r *wire.Reader) uint32 {
 	w := r.Uvarint()
-	if w > math.MaxUint32 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(w > math.MaxUint32)
 	return uint32(w)
 }
 
 func readHashes(r *wire.Reader, limit int) []Hash {
-	hashes := make([]Hash, r.Count(len(Hash{}), limit))
-	for i := range hashes {
-		hashes[i] = Hash(read16(r))
-	}
-	return hashes
-}
-
-func read16(r *wire.Reader) (b [16]byte) {
-	binary.BigEndian.PutUint64(b[:8], r.Uint64())
-	binary.BigEndian.PutUint64(b[8:], r.Uint64())
-	return b
+	return wire.ReadList(r, len(Hash{}), limit, func() Hash { return r.Array16() })
 }
 
 func compareHash(a, b Hash) int { return bytes.Compare(a[:], b[:]) }

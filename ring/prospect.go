@@ -171,10 +171,7 @@ func (p Prospect) Append(dst []byte) []byte {
 	}
 	dst = wire.AppendBytes(dst, proposed)
 	dst = binary.AppendUvarint(dst, p.Pauses)
-	dst = binary.AppendUvarint(dst, uint64(len(p.Gone)))
-	for _, id := range p.Gone {
-		dst = binary.BigEndian.AppendUint64(dst, uint64(id))
-	}
+	dst = wire.AppendUint64s(dst, p.Gone)
 	if len(p.Few) > 0 {
 		dst = appendRemovals(dst, p.Few)
 	}
@@ -200,10 +197,7 @@ func decodeProspect(r *wire.Reader) (p Prospect, err error) {
 		}
 	}
 	p.Pauses = r.Uvarint()
-	p.Gone = make([]kv.NodeID, r.Count(8, MaxGone))
-	for i := range p.Gone {
-		p.Gone[i] = kv.NodeID(r.Uint64())
-	}
+	p.Gone = wire.ReadUint64s[kv.NodeID](r, MaxGone)
 	p.Few = readRemovals(r)
 	if err := r.Close(); err != nil {
 		return p, err

@@ -173,10 +173,7 @@ func appendRemovals(dst []byte, few []Removal) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(few)))
 	for _, r := range few {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(r.ID))
-		dst = binary.AppendUvarint(dst, uint64(len(r.By)))
-		for _, id := range r.By {
-			dst = binary.BigEndian.AppendUint64(dst, uint64(id))
-		}
+		dst = wire.AppendUint64s(dst, r.By)
 	}
 	return dst
 }
@@ -186,17 +183,10 @@ func readRemovals(r *wire.Reader) []Removal {
 	if r.Err() != nil || r.Len() == 0 {
 		return nil
 	}
-	few := make([]Removal, r.Count(8, MaxGone))
-	if len(few) == 0 {
-		r.Fail(wire.ErrBadValue)
-	}
-	for i := range few {
-		few[i].ID = kv.NodeID(r.Uint64())
-		few[i].By = make([]kv.NodeID, r.Count(8, MaxRemovers))
-		for j := range few[i].By {
-			few[i].By[j] = kv.NodeID(r.Uint64())
-		}
-	}
+	few := wire.ReadList(r, 8, MaxGone, func() Removal {
+		return Removal{ID: kv.NodeID(r.Uint64()), By: wire.ReadUint64s[kv.NodeID](r, MaxRemovers)}
+	})
+	r.RejectIf(len(few) == 0)
 	return few
 }
 

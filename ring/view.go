@@ -203,7 +203,7 @@ func decodeView(r *wire.Reader) (View, error) {
 	if v := r.Byte(); v != viewEncoding && r.Err() == nil {
 		return View{}, fmt.Errorf("%w (version %d)", ErrEncoding, v)
 	}
-	cluster := ClusterID(read16(r))
+	cluster := ClusterID(r.Array16())
 	known := make([]*Layout, r.Count(1, MaxActive))
 	for i := range known {
 		l, err := DecodeLayout(r.Bytes(maxLayoutLen))

@@ -134,11 +134,7 @@ func (c Clock) find(a Actor) (int, bool) {
 // AppendClock appends the canonical encoding of c: the number of entries as a varint, then for each entry the
 // actor (8 bytes) and the counter (varint).
 func AppendClock(dst []byte, c Clock) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(c)))
-	for _, d := range c {
-		dst = AppendDot(dst, d)
-	}
-	return dst
+	return wire.AppendList(dst, c, AppendDot)
 }
 
 // ReadClock decodes the output of [AppendClock]. It rejects any other input, such as unsorted entries,
@@ -151,9 +147,7 @@ func ReadClock(r *wire.Reader) Clock {
 	c := make(Clock, n)
 	for i := range c {
 		c[i] = ReadDot(r)
-		if i > 0 && c[i].Actor <= c[i-1].Actor {
-			r.Fail(wire.ErrBadValue)
-		}
+		r.RejectIf(i > 0 && c[i].Actor <= c[i-1].Actor)
 	}
 	return c
 }
@@ -167,8 +161,6 @@ func AppendDot(dst []byte, d Dot) []byte {
 // ReadDot decodes the output of [AppendDot]. It rejects a zero actor or counter.
 func ReadDot(r *wire.Reader) Dot {
 	d := Dot{Actor: Actor(r.Uint64()), Counter: r.Uvarint()}
-	if d.Actor == 0 || d.Counter == 0 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(d.Actor == 0 || d.Counter == 0)
 	return d
 }

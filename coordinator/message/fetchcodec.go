@@ -20,7 +20,7 @@ func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	r.Fence, r.Key = readHeader(rd)
 	r.Fallback, r.Reap = rd.Bool(), rd.Uvarint()
 	r.ItemQuery = readItemQuery(rd)
-	return r, closeMessage(rd, "fetch request")
+	return r, rd.Finish("fetch request")
 }
 
 // ConditionalFetch is a [FetchRequest] whose encoding includes KnownDigest.
@@ -109,9 +109,7 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 	rd := wire.NewReader(b)
 	first := rd.Byte()
 	r := FetchReply{InSync: first&1 != 0, Reap: rd.Uvarint()}
-	if first > replySame+replyItems+1 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(first > replySame+replyItems+1)
 	r.Same = first&replySame != 0
 	switch hasItems := first&replyItems != 0; {
 	case rd.Err() != nil:
@@ -124,7 +122,7 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 		r.Record, err = kv.DecodeRecord(rd.Rest())
 		return r, err
 	}
-	return r, closeMessage(rd, "fetch reply")
+	return r, rd.Finish("fetch reply")
 }
 
 // Append appends the encoding of r.
@@ -188,5 +186,5 @@ func readEach[M any](b []byte, decode func([]byte) (M, error)) ([]M, error) {
 			return nil, err
 		}
 	}
-	return all, closeMessage(rd, "message batch")
+	return all, rd.Finish("message batch")
 }

@@ -22,16 +22,13 @@ func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 		return dst
 	}
 	dst = binary.BigEndian.AppendUint64(dst, uint64(u.Clock))
-	dst = binary.AppendUvarint(dst, uint64(len(u.Items)))
-	for _, i := range u.Items {
-		dst = AppendItem(dst, i)
-	}
+	dst = wire.AppendList(dst, u.Items, AppendItem)
 	dst = binary.AppendUvarint(dst, uint64(len(u.Ranges)))
 	for _, r := range u.Ranges {
 		dst = wire.AppendString(wire.AppendString(append(dst, byte(r.Kind)), r.From), r.To)
 		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.RandomStart)), r.Digest)
 	}
-	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.CountIfEmpty), u.Scores)
+	dst = appendScores(wire.AppendBool(appendKinds(dst, u.Counts), u.CountIfEmpty), u.Scores)
 	if u.Leaves != 0 { // never sent to a node whose release lacks this field
 		dst = append(dst, tagLeaves, u.Leaves)
 	} else if u.Recent { // never sent to a node whose release lacks this field
@@ -61,16 +58,14 @@ func readItemQuery(rd *wire.Reader) *ItemQuery {
 		return nil
 	}
 	u := &ItemQuery{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(minItemBytes, MaxItems) {
-		u.Items = append(u.Items, ReadItem(rd))
-	}
+	u.Items = wire.ReadList(rd, minItemBytes, MaxItems, func() Item { return ReadItem(rd) })
 	for range rd.Count(13, MaxRanges) {
 		u.Ranges = append(u.Ranges, Range{
 			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, MaxItems),
 			RandomStart: readUvarint32(rd), Digest: rd.Uint64(),
 		})
 	}
-	u.Counts, u.CountIfEmpty, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
+	u.Counts, u.CountIfEmpty, u.Scores = readKinds(rd, MaxRanges), rd.Bool(), readScores(rd)
 	if rd.Err() == nil && rd.Len() > 0 {
 		tag := rd.Byte()
 		if tag == tagLeaves {
@@ -98,10 +93,7 @@ func ReadItem(rd *wire.Reader) Item {
 
 func appendItemResult(dst []byte, h *ItemResult) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(h.Clock))
-	dst = binary.AppendUvarint(dst, uint64(len(h.Items)))
-	for _, r := range h.Items {
-		dst = appendSizedRecord(dst, r)
-	}
+	dst = wire.AppendList(dst, h.Items, appendSizedRecord)
 	dst = binary.AppendUvarint(dst, uint64(len(h.Pages)))
 	for _, p := range h.Pages {
 		dst = binary.AppendUvarint(wire.AppendBool(wire.AppendBool(dst, p.More), p.DigestMatch), uint64(len(p.Names)))
@@ -109,7 +101,8 @@ func appendItemResult(dst []byte, h *ItemResult) []byte {
 			dst = appendSizedRecord(wire.AppendString(dst, name), p.Records[i])
 		}
 	}
-	dst = appendPlaces(appendItemCounts(dst, h.Counts), h.Places, h.MorePlaces)
+	dst = wire.AppendList(dst, h.Counts, appendItemCount)
+	dst = wire.AppendList(wire.AppendBool(dst, h.MorePlaces), h.Places, appendPlace)
 	dst = binary.AppendUvarint(wire.AppendBool(dst, h.HasScoreCount), h.ScoreCount)
 	for _, n := range h.Leaves {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(n))
@@ -126,9 +119,7 @@ func appendSizedRecord(dst []byte, r kv.Record) []byte {
 
 func readItemResult(rd *wire.Reader) *ItemResult {
 	h := &ItemResult{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(1, MaxItems) {
-		h.Items = append(h.Items, readSizedRecord(rd))
-	}
+	h.Items = wire.ReadList(rd, 1, MaxItems, func() kv.Record { return readSizedRecord(rd) })
 	for range rd.Count(3, MaxRanges) {
 		p := Page{More: rd.Bool(), DigestMatch: rd.Bool()}
 		for range rd.Count(2, MaxItems) {
@@ -137,8 +128,8 @@ func readItemResult(rd *wire.Reader) *ItemResult {
 		}
 		h.Pages = append(h.Pages, p)
 	}
-	h.Counts = readItemCounts(rd)
-	h.Places, h.MorePlaces = readPlaces(rd)
+	h.Counts = wire.ReadList(rd, 13, MaxRanges, func() ItemCount { return ItemCount{Known: rd.Bool(), Items: kv.ReadItems(rd)} })
+	h.MorePlaces, h.Places = rd.Bool(), wire.ReadList(rd, 9, MaxItems, func() kv.Place { return readPlace(rd) })
 	h.HasScoreCount, h.ScoreCount = rd.Bool(), rd.Uvarint()
 	if rd.Err() == nil && rd.Len() > 0 {
 		h.Leaves = make([]merkle.Node, merkle.Leaves)
@@ -170,11 +161,7 @@ func appendStoreExtra(dst []byte, t *StoreExtra) []byte {
 	for _, s := range t.Records {
 		dst = wire.AppendBytes(kv.AppendKey(dst, s.Key), s.Record)
 	}
-	dst = binary.AppendUvarint(dst, uint64(len(t.ExclusiveDots)))
-	for _, d := range t.ExclusiveDots {
-		dst = vclock.AppendDot(dst, d)
-	}
-	return dst
+	return wire.AppendList(dst, t.ExclusiveDots, vclock.AppendDot)
 }
 
 func readStoreExtra(rd *wire.Reader) *StoreExtra {
@@ -185,9 +172,7 @@ func readStoreExtra(rd *wire.Reader) *StoreExtra {
 	for range rd.Count(5, MaxItems) {
 		t.Records = append(t.Records, EncodedRecord{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
 	}
-	for range rd.Count(9, MaxOps) {
-		t.ExclusiveDots = append(t.ExclusiveDots, vclock.ReadDot(rd))
-	}
+	t.ExclusiveDots = wire.ReadList(rd, 9, MaxOps, func() vclock.Dot { return vclock.ReadDot(rd) })
 	return t
 }
 
@@ -217,7 +202,7 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Precondition
 	clock = kv.HLC(rd.Uint64())
 	for range rd.Count(9, MaxOps) {
 		op := Op{Verb: Verb(rd.Byte()), Item: ReadItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
-		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), readVarint(rd)
+		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), rd.Varint()
 		op.Amount = kv.ReadNumber(rd)
 		if op.Item.HasLongName() {
 			op.NameTail = rd.String(maxValueBytes)
@@ -227,15 +212,8 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Precondition
 	if len(ops) > 0 {
 		return clock, ops, Precondition(rd.Byte())
 	}
-	if clock != 0 || rd.Len() == 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(clock != 0 || rd.Len() == 0)
 	return clock, nil, 0
-}
-
-func readVarint(rd *wire.Reader) int64 {
-	u := rd.Uvarint()
-	return int64(u>>1) ^ -int64(u&1)
 }
 
 // AppendOpResults appends the encoding of d's Ops, Expiry and Kinds. It appends nothing if d has no
@@ -248,11 +226,7 @@ func AppendOpResults(dst []byte, d PutResult) []byte {
 	for _, op := range d.Ops {
 		dst = kv.AppendNumber(wire.AppendBool(dst, op.Was), op.Number)
 	}
-	dst = append(binary.AppendVarint(dst, d.Expiry), byte(len(d.Kinds)))
-	for _, k := range d.Kinds {
-		dst = append(dst, byte(k))
-	}
-	return dst
+	return appendKinds(binary.AppendVarint(dst, d.Expiry), d.Kinds)
 }
 
 // ReadOpResults decodes the output of [AppendOpResults] into d.
@@ -260,16 +234,10 @@ func ReadOpResults(rd *wire.Reader, d *PutResult) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return
 	}
-	for range rd.Count(3, MaxOps) {
-		d.Ops = append(d.Ops, OpDone{Was: rd.Bool(), Number: kv.ReadNumber(rd)})
-	}
-	if len(d.Ops) == 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
-	d.Expiry = readVarint(rd)
-	for range rd.Count(1, len(ItemKinds)+1) {
-		d.Kinds = append(d.Kinds, kv.ItemKind(rd.Byte()))
-	}
+	d.Ops = wire.ReadList(rd, 3, MaxOps, func() OpDone { return OpDone{Was: rd.Bool(), Number: kv.ReadNumber(rd)} })
+	rd.RejectIf(len(d.Ops) == 0)
+	d.Expiry = rd.Varint()
+	d.Kinds = readKinds(rd, len(ItemKinds)+1)
 }
 
 // readUvarint32 reads a varint that must fit in 32 bits. [wire.Reader.Count] cannot: its
@@ -304,35 +272,16 @@ func DecodeOps(b []byte) (ops []Op, err error) {
 	return ops, nil
 }
 
-func appendCounts(dst []byte, kinds []kv.ItemKind) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(kinds)))
-	for _, k := range kinds {
-		dst = append(dst, byte(k))
-	}
-	return dst
+func appendKinds(dst []byte, kinds []kv.ItemKind) []byte {
+	return wire.AppendList(dst, kinds, func(dst []byte, k kv.ItemKind) []byte { return append(dst, byte(k)) })
 }
 
-func readCounts(rd *wire.Reader) (kinds []kv.ItemKind) {
-	for range rd.Count(1, MaxRanges) {
-		kinds = append(kinds, kv.ItemKind(rd.Byte()))
-	}
-	return kinds
+func readKinds(rd *wire.Reader, limit int) []kv.ItemKind {
+	return wire.ReadList(rd, 1, limit, func() kv.ItemKind { return kv.ItemKind(rd.Byte()) })
 }
 
-func appendItemCounts(dst []byte, numbers []ItemCount) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(numbers)))
-	for _, n := range numbers {
-		dst = kv.AppendItems(wire.AppendBool(dst, n.Known), n.Items)
-	}
-	return dst
-}
-
-func readItemCounts(rd *wire.Reader) (numbers []ItemCount) {
-	for range rd.Count(13, MaxRanges) {
-		known := rd.Bool()
-		numbers = append(numbers, ItemCount{Items: kv.ReadItems(rd), Known: known})
-	}
-	return numbers
+func appendItemCount(dst []byte, n ItemCount) []byte {
+	return kv.AppendItems(wire.AppendBool(dst, n.Known), n.Items)
 }
 
 func appendScores(dst []byte, q *kv.Scores) []byte {
@@ -361,30 +310,12 @@ func readScores(rd *wire.Reader) *kv.Scores {
 	return q
 }
 
-func appendPlaces(dst []byte, list []kv.Place, more bool) []byte {
-	dst = binary.AppendUvarint(wire.AppendBool(dst, more), uint64(len(list)))
-	for _, p := range list {
-		dst = appendPlace(dst, p)
-	}
-	return dst
-}
-
-func readPlaces(rd *wire.Reader) (list []kv.Place, more bool) {
-	more = rd.Bool()
-	for range rd.Count(9, MaxItems) {
-		list = append(list, readPlace(rd))
-	}
-	return list, more
-}
-
 func appendPlace(dst []byte, p kv.Place) []byte {
 	return wire.AppendString(binary.BigEndian.AppendUint64(dst, math.Float64bits(p.Score)), p.Name)
 }
 
 func readPlace(rd *wire.Reader) kv.Place {
 	p := kv.Place{Score: math.Float64frombits(rd.Uint64()), Name: rd.String(maxItemName)}
-	if math.IsNaN(p.Score) {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(math.IsNaN(p.Score))
 	return p
 }

@@ -142,8 +142,6 @@ func ReadCount(rd *wire.Reader) Count {
 	if c.kind == countLocalQuorum {
 		c.zone = rd.String(ring.MaxNameLen)
 	}
-	if c.kind > countLocalQuorum || (c.kind == countNumber) != (c.number != 0) || c.number > kv.MaxN {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(c.kind > countLocalQuorum || (c.kind == countNumber) != (c.number != 0) || c.number > kv.MaxN)
 	return c
 }

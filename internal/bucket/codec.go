@@ -72,14 +72,10 @@ func Decode(b []byte) (Table, error) {
 	for range rd.Count(minEntryLen, maxEntries) {
 		name := rd.String(kv.MaxBucketBytes)
 		e, err := readEntry(rd.Bytes(maxEntryBytes))
-		if err != nil || name <= last {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(err != nil || name <= last)
 		entries[name], last = e, name
 	}
-	if v != (Table{entries: entries}).version() {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(v != (Table{entries: entries}).version())
 	if err := rd.Close(); err != nil {
 		return Table{}, fmt.Errorf("decode bucket table: %w", err)
 	}
@@ -93,10 +89,7 @@ func (e Entry) append(dst []byte) []byte {
 	for _, u := range e.Uses {
 		dst = binary.BigEndian.AppendUint64(append(dst, u.N), uint64(u.Last))
 	}
-	dst = binary.AppendUvarint(dst, uint64(len(e.Migrated)))
-	for _, id := range e.Migrated {
-		dst = binary.BigEndian.AppendUint64(dst, uint64(id))
-	}
+	dst = wire.AppendUint64s(dst, e.Migrated)
 	return e.appendChange(dst)
 }
 
@@ -119,22 +112,16 @@ func readEntry(b []byte) (Entry, error) {
 	e := Entry{
 		Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64()),
 	}
-	for range rd.Count(9, kv.MaxN) {
-		e.Uses = append(e.Uses, Use{rd.Byte(), kv.HLC(rd.Uint64())})
-	}
+	e.Uses = wire.ReadList(rd, 9, kv.MaxN, func() Use { return Use{rd.Byte(), kv.HLC(rd.Uint64())} })
 	e = e.normalizeUses()
-	for range rd.Count(8, maxEntryBytes/8) {
-		e.Migrated = append(e.Migrated, kv.NodeID(rd.Uint64()))
-	}
+	e.Migrated = wire.ReadUint64s[kv.NodeID](rd, maxEntryBytes/8)
 	e.Last, e.Deleted = readStamp(rd), rd.Bool()
 	e.N, e.R, e.W = int(rd.Byte()), rd.String(maxCountBytes), rd.String(maxCountBytes)
 	e.TTL, e.MaxValue, e.MaxSiblings = time.Duration(rd.Uvarint()), int(rd.Uvarint()), int(rd.Uvarint())
 	if rd.Err() == nil && rd.Len() > 0 {
 		e.HasHomes = rd.Bool()
 	}
-	if e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0)
 	e.unknownFields = string(rd.Rest())
 	return e, rd.Err()
 }

@@ -162,25 +162,16 @@ func DecodeRequest(b []byte) (Request, error) {
 	rd := wire.NewReader(b)
 	version := readVersion(rd)
 	r := Request{View: rd.Uint64(), Starts: rd.Uint64(), Partition: rd.Uint16(), Number: rd.Uvarint()}
-	n := rd.Count(minItemLen, MaxItems)
-	r.Items = make([]Item, 0, n)
-	for i := 0; i < n && rd.Err() == nil; i++ {
-		r.Items = append(r.Items, readItem(rd, version))
-	}
-	if n == 0 || r.Number == 0 || r.version() != version {
-		rd.Fail(wire.ErrBadValue)
-	}
-	return r, closeMessage(rd, "reap request")
+	r.Items = wire.ReadList(rd, minItemLen, MaxItems, func() Item { return readItem(rd, version) })
+	rd.RejectIf(len(r.Items) == 0 || r.Number == 0 || r.version() != version)
+	return r, rd.Finish("reap request")
 }
 
 // Append appends the encoding of r.
 func (r Reply) Append(dst []byte) []byte {
 	dst = append(dst, r.version(), byte(r.Refusal))
 	dst = binary.AppendUvarint(dst, r.Number)
-	dst = binary.AppendUvarint(dst, uint64(len(r.Done)))
-	for _, done := range r.Done {
-		dst = wire.AppendBool(dst, done)
-	}
+	dst = wire.AppendList(dst, r.Done, wire.AppendBool)
 	if len(r.ActiveActors) > 0 {
 		dst = appendActors(dst, r.ActiveActors)
 	}
@@ -202,39 +193,26 @@ func DecodeReply(b []byte) (Reply, error) {
 	rd := wire.NewReader(b)
 	version := readVersion(rd)
 	r := Reply{Refusal: Refusal(rd.Byte()), Number: rd.Uvarint()}
-	n := rd.Count(1, MaxItems)
-	if r.Refusal > RefusedStarts || (r.Refusal == 0) != (n > 0) {
-		rd.Fail(wire.ErrBadValue)
-	}
-	for range n {
-		r.Done = append(r.Done, rd.Bool())
-	}
+	r.Done = wire.ReadList(rd, 1, MaxItems, rd.Bool)
+	rd.RejectIf(r.Refusal > RefusedStarts || (r.Refusal == 0) != (len(r.Done) > 0))
 	if version == itemsVersion {
 		r.ActiveActors = readActors(rd)
 	}
-	if r.version() != version {
-		rd.Fail(wire.ErrBadValue)
-	}
-	return r, closeMessage(rd, "reap reply")
+	rd.RejectIf(r.version() != version)
+	return r, rd.Finish("reap reply")
 }
 
 func (it Item) append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(kv.AppendKey(dst, it.Key), it.Digest)
 	dst = appendTime(appendTime(dst, it.Due), it.Forget)
 	dst = wire.AppendBool(dst, it.Fold)
-	dst = binary.AppendUvarint(dst, uint64(len(it.Drop)))
-	for _, d := range it.Drop {
-		dst = vclock.AppendDot(dst, d)
-	}
-	return dst
+	return wire.AppendList(dst, it.Drop, vclock.AppendDot)
 }
 
 func readItem(rd *wire.Reader, version byte) Item {
 	it := Item{Key: kv.ReadKey(rd), Digest: rd.Uint64()}
 	it.Due, it.Forget, it.Fold = readTime(rd), readTime(rd), rd.Bool()
-	for range rd.Count(9, maxDrop) {
-		it.Drop = append(it.Drop, vclock.ReadDot(rd))
-	}
+	it.Drop = wire.ReadList(rd, 9, maxDrop, func() vclock.Dot { return vclock.ReadDot(rd) })
 	if version == itemsVersion {
 		it.OwnDigest, it.IsCounter, it.Cut, it.Totals = rd.Uint64(), rd.Bool(), kv.HLC(rd.Uvarint()), readActors(rd)
 	}
@@ -248,19 +226,10 @@ func (it Item) appendExtension(dst []byte) []byte {
 }
 
 func appendActors(dst []byte, actors []vclock.Actor) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(actors)))
-	for _, a := range actors {
-		dst = binary.BigEndian.AppendUint64(dst, uint64(a))
-	}
-	return dst
+	return wire.AppendUint64s(dst, actors)
 }
 
-func readActors(rd *wire.Reader) (actors []vclock.Actor) {
-	for range rd.Count(8, maxDrop) {
-		actors = append(actors, vclock.Actor(rd.Uint64()))
-	}
-	return actors
-}
+func readActors(rd *wire.Reader) []vclock.Actor { return wire.ReadUint64s[vclock.Actor](rd, maxDrop) }
 
 // appendTime appends t in Unix milliseconds, or 0 for the zero time.
 func appendTime(dst []byte, t time.Time) []byte {
@@ -291,11 +260,4 @@ func readVersion(rd *wire.Reader) byte {
 		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 	return v
-}
-
-func closeMessage(rd *wire.Reader, what string) error {
-	if err := rd.Close(); err != nil {
-		return fmt.Errorf("decode %s: %w", what, err)
-	}
-	return nil
 }

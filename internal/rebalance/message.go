@@ -132,16 +132,14 @@ func DecodeSyncMessage(b []byte) (SyncMessage, error) {
 	r := wire.NewReader(b)
 	version := r.Byte()
 	w := SyncMessage{ViewDigest: r.Uint64(), ProspectDigest: r.Uint64()}
-	w.Active, w.Proposed = readHashes(r), readHash(r)
+	w.Active, w.Proposed = readHashes(r), r.Array16()
 	w.View, w.Prospect = r.Bytes(maxPartLen), r.Bytes(maxPartLen)
 	flags := r.Byte()
 	w.WantsState, w.Ready, w.Missing = flags&1 != 0, flags&2 != 0, readHashes(r)
 	if flags&4 != 0 {
-		w.Proposal = ProposalUpdate{Hash: readHash(r), Adopted: flags&8 != 0, Pauses: r.Uvarint()}
+		w.Proposal = ProposalUpdate{Hash: r.Array16(), Adopted: flags&8 != 0, Pauses: r.Uvarint()}
 	}
-	if version < encodingVersion {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(version < encodingVersion)
 	if err := r.Err(); err != nil {
 		return SyncMessage{}, fmt.Errorf("decode layout sync message: %w", err)
 	}
@@ -157,18 +155,7 @@ func appendHashes(dst []byte, hashes []ring.Hash) []byte {
 }
 
 func readHashes(r *wire.Reader) []ring.Hash {
-	hashes := make([]ring.Hash, r.Count(len(ring.Hash{}), ring.MaxActive+1))
-	for i := range hashes {
-		hashes[i] = readHash(r)
-	}
-	return hashes
-}
-
-func readHash(r *wire.Reader) (h ring.Hash) {
-	for i := range h {
-		h[i] = r.Byte()
-	}
-	return h
+	return wire.ReadList(r, len(ring.Hash{}), ring.MaxActive+1, func() ring.Hash { return r.Array16() })
 }
 
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
@@ -194,9 +181,7 @@ func DecodeStatus(b []byte) (Status, error) {
 		*n = r.Uvarint()
 	}
 	progress := r.Bytes(maxPartLen)
-	if version < encodingVersion {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(version < encodingVersion)
 	err := r.Err()
 	if err == nil {
 		s.Progress, err = decodeProgress(progress)

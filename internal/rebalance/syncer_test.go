@@ -11,7 +11,7 @@ import (
 
 func TestSyncMessageRoundTrip(t *testing.T) {
 	for _, w := range []SyncMessage{
-		{ViewDigest: 1, ProspectDigest: 2, Active: []ring.Hash{{3}}, Missing: []ring.Hash{}},
+		{ViewDigest: 1, ProspectDigest: 2, Active: []ring.Hash{{3}}},
 		{
 			ViewDigest: 1, Active: []ring.Hash{{3}, {4}}, Proposed: ring.Hash{5}, View: []byte("view"), Prospect: []byte("prospect"),
 			Proposal: ProposalUpdate{Hash: ring.Hash{6}, Adopted: true, Pauses: 300}, WantsState: true, Missing: []ring.Hash{{7}}, Ready: true,

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -122,8 +121,6 @@ func encodeGeneration(gen Generation) []byte {
 func decodeGeneration(b []byte) (Generation, error) {
 	r := newReader(b)
 	gen := Generation(r.Uint64())
-	if gen == 0 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(gen == 0)
 	return gen, r.Close()
 }

@@ -50,9 +50,7 @@ func (a Announcement) Append(dst []byte) []byte {
 func DecodeAnnouncement(b []byte) (Announcement, error) {
 	r := newReader(b)
 	a := Announcement{From: readID(r), History: readHistory(r)}
-	if r.Err() == nil && a.History.Tip() == (Position{}) {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(r.Err() == nil && a.History.Tip() == (Position{}))
 	if err := r.Close(); err != nil {
 		return Announcement{}, fmt.Errorf("decode announcement: %w", err)
 	}
@@ -92,11 +90,7 @@ func newReader(b []byte) *wire.Reader {
 // appendHistory appends h.Base, the length of h.Recent as a varint, and each position in h.Recent.
 func appendHistory(dst []byte, h History) []byte {
 	dst = appendPosition(dst, h.Base)
-	dst = binary.AppendUvarint(dst, uint64(len(h.Recent)))
-	for _, p := range h.Recent {
-		dst = appendPosition(dst, p)
-	}
-	return dst
+	return wire.AppendList(dst, h.Recent, appendPosition)
 }
 
 func readHistory(r *wire.Reader) History {
@@ -104,15 +98,11 @@ func readHistory(r *wire.Reader) History {
 	var last Start
 	for range r.Count(positionBytes, maxRecent) {
 		p := readPosition(r)
-		if p.Start.compare(last) <= 0 {
-			r.Fail(wire.ErrBadValue)
-		}
+		r.RejectIf(p.Start.compare(last) <= 0)
 		last = p.Start
 		h.Recent = append(h.Recent, p)
 	}
-	if h.Tip().compare(h.Base) < 0 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(h.Tip().compare(h.Base) < 0)
 	return h
 }
 
@@ -123,9 +113,7 @@ func appendPosition(dst []byte, p Position) []byte {
 
 func readPosition(r *wire.Reader) Position {
 	p := Position{Start: readStart(r), Checkpoint: readCount(r)}
-	if p.Start == (Start{}) && p.Checkpoint != 0 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(p.Start == (Start{}) && p.Checkpoint != 0)
 	return p
 }
 
@@ -139,26 +127,20 @@ func appendStart(dst []byte, s Start) []byte {
 
 func readStart(r *wire.Reader) Start {
 	s := Start{Number: readCount(r), Nonce: r.Uint64()}
-	if s.Number == 0 && s.Nonce != 0 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(s.Number == 0 && s.Nonce != 0)
 	return s
 }
 
 // readCount reads a varint counter. It rejects values above MaxInt64, so that incrementing cannot overflow.
 func readCount(r *wire.Reader) uint64 {
 	v := r.Uvarint()
-	if v > math.MaxInt64 {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(v > math.MaxInt64)
 	return v
 }
 
 // readID reads a node ID, and rejects the reserved IDs.
 func readID(r *wire.Reader) kv.NodeID {
 	id := kv.NodeID(r.Uint64())
-	if id == 0 || id == kv.Quarantine {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(id == 0 || id == kv.Quarantine)
 	return id
 }

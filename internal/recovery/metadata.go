@@ -63,9 +63,7 @@ func encodeDataLoss(f dataLoss) []byte {
 func decodeDataLoss(b []byte) (dataLoss, error) {
 	r := newReader(b)
 	f := dataLoss{epoch: readCount(r), cause: Cause(r.Byte()), since: time.UnixMilli(int64(r.Uint64())), pending: r.Bool()}
-	if f.epoch == 0 || f.cause != CauseRollback && f.cause != CauseUnsynced {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(f.epoch == 0 || f.cause != CauseRollback && f.cause != CauseUnsynced)
 	return f, r.Close()
 }
 
@@ -94,9 +92,7 @@ func decodeCatchup(b []byte) (catchup, error) {
 		}
 		c.merged = append(c.merged, s)
 	}
-	if c.epoch == 0 || c.complete && c.merged != nil {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(c.epoch == 0 || c.complete && c.merged != nil)
 	return c, r.Close()
 }
 

@@ -2,7 +2,6 @@ package watch
 
 import (
 	"encoding/binary"
-	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -67,7 +66,7 @@ func DecodeChangesRequest(b []byte) (ChangesRequest, error) {
 	rd := wire.NewReader(b)
 	r := ChangesRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Wait = time.Duration(rd.Count(0, int(maxWait.Milliseconds()))) * time.Millisecond
-	return r, closeMessage(rd, "changes request")
+	return r, rd.Finish("changes request")
 }
 
 // Append appends the encoding of r.
@@ -80,18 +79,14 @@ func (r ChangesReply) Append(dst []byte) []byte {
 func DecodeChangesReply(b []byte) (ChangesReply, error) {
 	rd := wire.NewReader(b)
 	r := ChangesReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Complete: rd.Bool(), Changes: readChangeList(rd)}
-	return r, closeMessage(rd, "changes reply")
+	return r, rd.Finish("changes reply")
 }
 
 // Append appends the encoding of r.
 func (r ScanRequest) Append(dst []byte) []byte {
 	dst = wire.AppendString(wire.AppendString(dst, r.Bucket), r.Prefix)
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Since)), uint64(r.Next))
-	dst = binary.AppendUvarint(wire.AppendBool(dst, r.WantHistory), uint64(len(r.Keys)))
-	for _, k := range r.Keys {
-		dst = kv.AppendKey(dst, k)
-	}
-	return dst
+	return wire.AppendList(wire.AppendBool(dst, r.WantHistory), r.Keys, kv.AppendKey)
 }
 
 // DecodeScanRequest decodes the output of [ScanRequest.Append].
@@ -99,10 +94,8 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScanRequest{Bucket: rd.String(kv.MaxBucketBytes), Prefix: rd.String(kv.MaxKeyBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Next, r.WantHistory = Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), rd.Bool()
-	for range rd.Count(minChangeLen-10, maxChanges) {
-		r.Keys = append(r.Keys, kv.ReadKey(rd))
-	}
-	return r, closeMessage(rd, "scan request")
+	r.Keys = wire.ReadList(rd, minChangeLen-10, maxChanges, func() kv.Key { return kv.ReadKey(rd) })
+	return r, rd.Finish("scan request")
 }
 
 // Append appends the encoding of r.
@@ -126,7 +119,7 @@ func DecodeScanReply(b []byte) (ScanReply, error) {
 		r.History.Reaped[p] = kv.Moment(rd.Uvarint())
 	}
 	r.Changes = readChangeList(rd)
-	return r, closeMessage(rd, "scan reply")
+	return r, rd.Finish("scan reply")
 }
 
 func appendChangeList(dst []byte, news []kv.News) []byte {
@@ -140,19 +133,7 @@ func appendChangeList(dst []byte, news []kv.News) []byte {
 }
 
 func readChangeList(rd *wire.Reader) []kv.News {
-	n := rd.Count(minChangeLen, maxChanges)
-	news := make([]kv.News, 0, n)
-	for i := 0; i < n && rd.Err() == nil; i++ {
-		news = append(news, kv.News{
-			Key: kv.ReadKey(rd), At: kv.Moment(rd.Uvarint()), Digest: rd.Uint64(), NMax: rd.Byte(), Clock: vclock.ReadClock(rd),
-		})
-	}
-	return news
-}
-
-func closeMessage(rd *wire.Reader, what string) error {
-	if err := rd.Close(); err != nil {
-		return fmt.Errorf("decode %s: %w", what, err)
-	}
-	return nil
+	return wire.ReadList(rd, minChangeLen, maxChanges, func() kv.News {
+		return kv.News{Key: kv.ReadKey(rd), At: kv.Moment(rd.Uvarint()), Digest: rd.Uint64(), NMax: rd.Byte(), Clock: vclock.ReadClock(rd)}
+	})
 }

@@ -10,6 +10,7 @@ package wire
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 )
 
 // A [Reader] fails with one of these errors. Decoders wrap them with the name of the message that they
@@ -44,6 +45,13 @@ func (r *Reader) Fail(err error) {
 	r.rest = nil
 }
 
+// RejectIf fails with [ErrBadValue] if invalid is true. Decoders check the fields that they have read with it.
+func (r *Reader) RejectIf(invalid bool) {
+	if invalid {
+		r.Fail(ErrBadValue)
+	}
+}
+
 // Len returns the number of unread bytes.
 func (r *Reader) Len() int { return len(r.rest) }
 
@@ -60,6 +68,27 @@ func (r *Reader) Close() error {
 		r.err = ErrTrailing
 	}
 	return r.err
+}
+
+// Finish is like [Reader.Close], but its error names the message that was being decoded.
+func (r *Reader) Finish(message string) error {
+	if err := r.Close(); err != nil {
+		return fmt.Errorf("decode %s: %w", message, err)
+	}
+	return nil
+}
+
+// FinishExtensible is like [Reader.Finish], but ignores unread bytes, which a later release may have added.
+func (r *Reader) FinishExtensible(message string) error {
+	r.Rest()
+	return r.Finish(message)
+}
+
+// Version reads the version byte of a message, and fails if it is not want.
+func (r *Reader) Version(want byte) {
+	if v := r.Byte(); r.err == nil && v != want {
+		r.Fail(fmt.Errorf("unknown message version %d", v))
+	}
 }
 
 // Byte reads one byte.
@@ -96,6 +125,18 @@ func (r *Reader) Uint64() uint64 {
 		return 0
 	}
 	return binary.BigEndian.Uint64(b)
+}
+
+// Array16 reads 16 bytes, such as an ID or a hash.
+func (r *Reader) Array16() (a [16]byte) {
+	copy(a[:], r.readN(len(a)))
+	return a
+}
+
+// Varint reads a signed varint, as [binary.AppendVarint] writes it.
+func (r *Reader) Varint() int64 {
+	u := r.Uvarint()
+	return int64(u>>1) ^ -int64(u&1)
 }
 
 // Uvarint reads a minimal unsigned varint of at most ten bytes.
@@ -140,9 +181,7 @@ func (r *Reader) String(limit int) string { return string(r.Bytes(limit)) }
 // Bool reads one byte that must be 0 or 1.
 func (r *Reader) Bool() bool {
 	b := r.Byte()
-	if b > 1 {
-		r.Fail(ErrBadValue)
-	}
+	r.RejectIf(b > 1)
 	return b == 1
 }
 
@@ -154,6 +193,40 @@ func (r *Reader) readN(n int) []byte {
 	b := r.rest[:n:n]
 	r.rest = r.rest[n:]
 	return b
+}
+
+// ReadList reads a list that [AppendList] wrote, and returns nil if it is empty. minSize and limit are those
+// of [Reader.Count]. readItem must read one item from r, and is not called again after an error. It takes no
+// argument because passing r to a function value would move every reader to the heap.
+func ReadList[T any](r *Reader, minSize, limit int, readItem func() T) []T {
+	n := r.Count(minSize, limit)
+	if n == 0 {
+		return nil
+	}
+	list := make([]T, 0, n)
+	for len(list) < n && r.err == nil {
+		list = append(list, readItem())
+	}
+	return list
+}
+
+// ReadUint64s reads a list of at most limit integers that [AppendUint64s] wrote, and returns nil if it is empty.
+func ReadUint64s[T ~uint64](r *Reader, limit int) []T {
+	return ReadList(r, 8, limit, func() T { return T(r.Uint64()) })
+}
+
+// AppendList appends the length of list as a varint, and then each item.
+func AppendList[T any](dst []byte, list []T, appendItem func([]byte, T) []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(list)))
+	for _, item := range list {
+		dst = appendItem(dst, item)
+	}
+	return dst
+}
+
+// AppendUint64s appends a list of big-endian 64-bit integers.
+func AppendUint64s[T ~uint64](dst []byte, list []T) []byte {
+	return AppendList(dst, list, func(dst []byte, v T) []byte { return binary.BigEndian.AppendUint64(dst, uint64(v)) })
 }
 
 // AppendBytes appends a varint length and b.

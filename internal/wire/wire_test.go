@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -158,5 +159,43 @@ func TestAppendReadRoundTrip(t *testing.T) {
 	}
 	if err := r.Close(); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestLists(t *testing.T) {
+	b := AppendUint64s(AppendList(nil, []string{"a", ""}, AppendString), []uint64{7})
+	if want := "\x02\x01a\x00\x01\x00\x00\x00\x00\x00\x00\x00\x07"; string(b) != want {
+		t.Fatalf("the lists are encoded as %q, want %q", b, want)
+	}
+	r := NewReader(append(b, 0))
+	texts := ReadList(r, 1, 2, func() string { return r.String(1) })
+	numbers, empty := ReadUint64s[uint64](r, 1), ReadUint64s[uint64](r, 1)
+	if !slices.Equal(texts, []string{"a", ""}) || !slices.Equal(numbers, []uint64{7}) || empty != nil || r.Close() != nil {
+		t.Errorf("decoded %q, %v and %#v: %v", texts, numbers, empty, r.Err())
+	}
+
+	r = NewReader([]byte{3, 2, 0, 0})
+	if list := ReadList(r, 1, 3, r.Bool); len(list) != 1 || !errors.Is(r.Err(), ErrBadValue) {
+		t.Errorf("after a bad first item: %v, %v", list, r.Err())
+	}
+}
+
+func TestReadListAllocatesOnlyTheList(t *testing.T) {
+	b := AppendUint64s(nil, make([]uint64, 100))
+	if n := testing.AllocsPerRun(10, func() { ReadUint64s[uint64](NewReader(b), 100) }); n > 1 {
+		t.Errorf("%v allocations, want 1", n)
+	}
+}
+
+func TestFinish(t *testing.T) {
+	if err := NewReader([]byte{1}).Finish("ping"); !errors.Is(err, ErrTrailing) || !strings.HasPrefix(err.Error(), "decode ping: ") {
+		t.Errorf("a message with trailing bytes: %v", err)
+	}
+	r := NewReader([]byte{1})
+	if err := r.FinishExtensible("ping"); err != nil {
+		t.Errorf("an extensible message with trailing bytes: %v", err)
+	}
+	if r.Array16(); !errors.Is(r.FinishExtensible("ping"), ErrShort) {
+		t.Errorf("a truncated extensible message: %v", r.Err())
 	}
 }

@@ -209,10 +209,7 @@ func (s gossipState) encode() []byte {
 	dst = appendBinding(dst, s.sender)
 	dst = append(dst, s.cluster[:]...)
 	dst = binary.BigEndian.AppendUint64(dst, s.digest)
-	dst = binary.AppendUvarint(dst, uint64(len(s.live)))
-	for _, b := range s.live {
-		dst = appendBinding(dst, b)
-	}
+	dst = wire.AppendList(dst, s.live, appendBinding)
 	return append(dst, s.view...)
 }
 
@@ -233,10 +230,7 @@ func decodeState(b []byte) (gossipState, error) {
 	}
 	s := gossipState{sender: readBinding(r), cluster: readClusterID(r), digest: r.Uint64()}
 	const minBindingLen = 1 + 8 + 8 // size of an encoded binding with an empty name
-	n := r.Count(minBindingLen, maxPeers+1)
-	for i := 0; i < n && r.Err() == nil; i++ {
-		s.live = append(s.live, readBinding(r))
-	}
+	s.live = wire.ReadList(r, minBindingLen, maxPeers+1, func() binding { return readBinding(r) })
 	s.view = r.Rest()
 	if err := r.Err(); err != nil {
 		return gossipState{}, fmt.Errorf("gossip state: %w", err)

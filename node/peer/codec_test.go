@@ -39,7 +39,7 @@ var samples = map[string]encodable{
 		Keys: []kv.Key{key, {Bucket: "b", Name: "a\x00key"}},
 	},
 	"pull-leaves": PullRequest{
-		Fence: message.Fence{Digest: 1, Full: []byte{}}, Keys: []kv.Key{}, Partition: 0x0102, Leaves: []byte{0, 7, 255}, After: key,
+		Fence: message.Fence{Digest: 1, Full: []byte{}}, Partition: 0x0102, Leaves: []byte{0, 7, 255}, After: key,
 	},
 	"pull-reply": PullReply{
 		Parcels: []kv.Parcel{{Key: key, Reap: 300, Record: []byte("record")}, {Key: key, Record: []byte{}}},
@@ -109,7 +109,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 		leaves := rapid.SliceOfNDistinct(rapid.Byte(), 1, 9, rapid.ID[byte]).Draw(t, "leaves")
 		slices.Sort(leaves)
 		r := PullRequest{
-			Fence: anyFence(t), Reap: anyNumbers(t), Keys: []kv.Key{}, Partition: rapid.Uint16().Draw(t, "partition"), Leaves: leaves,
+			Fence: anyFence(t), Reap: anyNumbers(t), Partition: rapid.Uint16().Draw(t, "partition"), Leaves: leaves,
 		}
 		if rapid.Bool().Draw(t, "after") {
 			r.After = anyKeys(t, 1)[0]
@@ -118,8 +118,8 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 	},
 	"pull-reply": func(t *rapid.T) encodable {
 		r := PullReply{
-			Parcels: []kv.Parcel{}, Taken: rapid.IntRange(0, maxKeys).Draw(t, "taken"),
-			More: rapid.Bool().Draw(t, "more"), Damaged: rapid.Bool().Draw(t, "damaged"),
+			Taken: rapid.IntRange(0, maxKeys).Draw(t, "taken"),
+			More:  rapid.Bool().Draw(t, "more"), Damaged: rapid.Bool().Draw(t, "damaged"),
 		}
 		for _, k := range anyKeys(t, 0) {
 			record := rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "record")
@@ -134,8 +134,9 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 	},
 	"nudge-reply": func(t *rapid.T) encodable {
 		return RepairReply{
-			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Capacity: rapid.IntRange(0, maxKeys).Draw(t, "capacity"),
-			Pause: time.Duration(rapid.IntRange(0, 10_000).Draw(t, "pause")) * time.Millisecond,
+			Held:     append([]bool(nil), rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held")...),
+			Capacity: rapid.IntRange(0, maxKeys).Draw(t, "capacity"),
+			Pause:    time.Duration(rapid.IntRange(0, 10_000).Draw(t, "pause")) * time.Millisecond,
 		}
 	},
 }

@@ -56,7 +56,7 @@ func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, e
 func decodeProgress(b []byte) (uint64, error) {
 	rd := wire.NewReader(b)
 	n := rd.Uvarint()
-	return n, closeMessage(rd, "progress reply")
+	return n, rd.Finish("progress reply")
 }
 
 // decodeCallback returns a transport callback that unwraps and decodes a reply, and passes the result to

@@ -37,7 +37,7 @@ func (r ScriptRequest) Append(dst []byte) []byte {
 func decodeScriptRequest(b []byte) (ScriptRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScriptRequest{Verb: ScriptVerb(rd.Byte()), Text: rd.String(lua.MaxSource)}
-	return r, closeMessage(rd, "script request")
+	return r, rd.Finish("script request")
 }
 
 // Script sends a request to a node's script cache. For [ScriptFind] it returns the source. For [ScriptKnown]
@@ -113,7 +113,7 @@ const maxPublication = 16 << 20 // size limit in bytes, for the channel and for 
 func decodePublication(b []byte) (Publication, error) {
 	rd := wire.NewReader(b)
 	p := Publication{Bucket: rd.String(kv.MaxBucketBytes), Channel: rd.Bytes(maxPublication), Message: rd.Bytes(maxPublication)}
-	return p, closeMessage(rd, "pub/sub message")
+	return p, rd.Finish("pub/sub message")
 }
 
 // Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
@@ -124,7 +124,7 @@ func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (rece
 		return 0, err
 	}
 	rd := wire.NewReader(b)
-	return int(rd.Uvarint()), closeMessage(rd, "publish reply")
+	return int(rd.Uvarint()), rd.Finish("publish reply")
 }
 
 func (s *Server) handlePublish(req *transport.Request) {
@@ -169,7 +169,7 @@ func decodeBatches(body []byte) (all Batches, err error) {
 		}
 		all = append(all, b)
 	}
-	return all, closeMessage(rd, "pub/sub batches")
+	return all, rd.Finish("pub/sub batches")
 }
 
 // PublishBatches asks a node to deliver batches of pub/sub messages to its clients. A node of release 0.3
@@ -241,22 +241,15 @@ type Heartbeat struct {
 
 // Append appends the encoding of v.
 func (v Heartbeat) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(v.Number)), uint64(len(v.Gone)))
-	for _, ticket := range v.Gone {
-		dst = binary.AppendUvarint(dst, ticket)
-	}
-	return dst
+	return wire.AppendList(binary.AppendUvarint(dst, uint64(v.Number)), v.Gone, binary.AppendUvarint)
 }
 
 const maxGone = 1 << 20 // largest number of clients that one heartbeat may report as having stopped waiting
 
 func decodeHeartbeat(b []byte) (Heartbeat, error) {
 	rd := wire.NewReader(b)
-	v := Heartbeat{Number: kv.HLC(rd.Uvarint())}
-	for range rd.Count(1, maxGone) {
-		v.Gone = append(v.Gone, rd.Uvarint())
-	}
-	return v, closeMessage(rd, "heartbeat")
+	v := Heartbeat{Number: kv.HLC(rd.Uvarint()), Gone: wire.ReadList(rd, 1, maxGone, rd.Uvarint)}
+	return v, rd.Finish("heartbeat")
 }
 
 // WakeClient asks another node to make one of its blocked Redis clients retry its command. done is called
@@ -271,7 +264,7 @@ func (c *Client) WakeClient(ctx context.Context, to kv.NodeID, ticket uint64, do
 func (s *Server) handleWakeClient(req *transport.Request) {
 	rd := wire.NewReader(req.Body)
 	ticket := rd.Uvarint()
-	if err := closeMessage(rd, "wake request"); err != nil || s.Waits == nil {
+	if err := rd.Finish("wake request"); err != nil || s.Waits == nil {
 		s.replyBytes(req, nil, err)
 		return
 	}
@@ -286,7 +279,7 @@ func (c *Client) SendHeartbeat(ctx context.Context, to kv.NodeID, v Heartbeat) (
 		return false, err
 	}
 	rd := wire.NewReader(b)
-	return rd.Bool(), closeMessage(rd, "heartbeat reply")
+	return rd.Bool(), rd.Finish("heartbeat reply")
 }
 
 func (s *Server) handleHeartbeat(req *transport.Request) {

@@ -46,7 +46,7 @@ func (e *staleDigestError) Error() string {
 func decodeStaleDigest(b []byte) error {
 	rd := wire.NewReader(b)
 	named := &staleDigestError{rd.Uint64()}
-	return cmp.Or(closeMessage(rd, "stale view reply"), error(named))
+	return cmp.Or(rd.Finish("stale view reply"), error(named))
 }
 
 // viewExchange records the views (sets of ring layouts) that a client has received from its peers and sent to

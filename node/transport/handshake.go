@@ -71,10 +71,7 @@ func readMessage(r io.Reader, want messageKind) ([]byte, error) {
 func appendHandshakeRefusal(dst []byte, e *HandshakeError) []byte {
 	body := []byte{byte(e.Reason)}
 	if e.Reason == ReasonRemoved {
-		body = binary.AppendUvarint(body, uint64(len(e.By)))
-		for _, id := range e.By {
-			body = binary.BigEndian.AppendUint64(body, uint64(id))
-		}
+		body = wire.AppendUint64s(body, e.By)
 	}
 	return appendMessage(dst, messageRefuse, append(body, e.Text[:min(len(e.Text), maxRefusalText)]...))
 }
@@ -86,10 +83,7 @@ func readRefusal(body []byte) error {
 	e := &HandshakeError{Reason: Reason(body[0]), Remote: true}
 	r := wire.NewReader(body[1:])
 	if e.Reason == ReasonRemoved {
-		e.By = make([]kv.NodeID, r.Count(8, maxRefusal))
-		for i := range e.By {
-			e.By[i] = kv.NodeID(r.Uint64())
-		}
+		e.By = wire.ReadUint64s[kv.NodeID](r, maxRefusal)
 		if r.Err() != nil || len(e.By) == 0 { // reject an empty list, which callers would mistake for a removal by a majority
 			return &HandshakeError{Reason: ReasonMalformed, Text: "the removal names no members", Remote: true}
 		}

@@ -103,9 +103,7 @@ func decodeHello(b []byte) (wireHello, error) {
 		return h, errMagic
 	}
 	h.oldest, h.newest = r.Uint16(), r.Uint16()
-	if r.Err() == nil && h.newest < h.oldest {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(r.Err() == nil && h.newest < h.oldest)
 	readFixed(r, h.Cluster[:])
 	h.Node = kv.NodeID(r.Uint64())
 	h.Name = r.String(maxName)
@@ -130,9 +128,7 @@ func decodeHello(b []byte) (wireHello, error) {
 // readFixed reads a byte string into dst, and fails r unless its length is exactly len(dst).
 func readFixed(r *wire.Reader, dst []byte) {
 	b := r.Bytes(len(dst))
-	if r.Err() == nil && len(b) != len(dst) {
-		r.Fail(wire.ErrBadValue)
-	}
+	r.RejectIf(r.Err() == nil && len(b) != len(dst))
 	copy(dst, b)
 }
 

@@ -253,9 +253,7 @@ func Decode(b []byte) (Table, error) {
 			binary.BigEndian.PutUint64(hash[at:], rd.Uint64())
 		}
 		token, err := readToken(rd.Bytes(maxEntryBytes))
-		if err != nil || i > 0 && bytes.Compare(hash[:], last[:]) <= 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(err != nil || i > 0 && bytes.Compare(hash[:], last[:]) <= 0)
 		tokens[hash], last = token, hash
 	}
 	if err := rd.Close(); err != nil {
@@ -267,10 +265,7 @@ func Decode(b []byte) (Table, error) {
 func (t Token) appendEncoding(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendString(dst, t.Name), t.Revoked)
 	dst = binary.AppendUvarint(appendTime(appendTime(append(dst, byte(t.Role)), t.Created), t.Until), uint64(t.Rate))
-	dst = binary.AppendUvarint(dst, uint64(len(t.Buckets)))
-	for _, pattern := range t.Buckets {
-		dst = wire.AppendString(dst, pattern)
-	}
+	dst = wire.AppendList(dst, t.Buckets, wire.AppendString)
 	return append(dst, t.unknownFields...)
 }
 
@@ -278,9 +273,7 @@ func readToken(b []byte) (Token, error) {
 	rd := wire.NewReader(b)
 	t := Token{Name: rd.String(nameLength), Revoked: rd.Bool()}
 	t.Role, t.Created, t.Until, t.Rate = Role(rd.Byte()), readTime(rd), readTime(rd), uint32(min(rd.Uvarint(), MaxRate))
-	for range rd.Count(1, MaxPatterns) {
-		t.Buckets = append(t.Buckets, rd.String(kv.MaxBucketBytes+1))
-	}
+	t.Buckets = wire.ReadList(rd, 1, MaxPatterns, func() string { return rd.String(kv.MaxBucketBytes + 1) })
 	t.unknownFields = string(rd.Rest())
 	return t, rd.Err()
 }

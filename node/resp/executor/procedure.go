@@ -22,11 +22,7 @@ func (p Procedure) Encode() []byte {
 	for _, a := range p.Args {
 		size += len(a) + binary.MaxVarintLen32
 	}
-	b := binary.AppendUvarint(wire.AppendBool(make([]byte, 0, size), p.RESP3), uint64(len(p.Args)))
-	for _, a := range p.Args {
-		b = wire.AppendBytes(b, a)
-	}
-	return b
+	return wire.AppendList(wire.AppendBool(make([]byte, 0, size), p.RESP3), p.Args, wire.AppendBytes)
 }
 
 // These are the names of internal commands that nodes send to each other. They are not in the command table,
@@ -53,12 +49,8 @@ func DecodeProcedure(b []byte) (Procedure, error) {
 
 func readProcedure(rd *wire.Reader) (p Procedure) {
 	p.RESP3 = rd.Bool()
-	for range rd.Count(1, maxProcedureArgs) {
-		p.Args = append(p.Args, rd.Bytes(MaxProcedureBytes))
-	}
-	if len(p.Args) == 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	p.Args = wire.ReadList(rd, 1, maxProcedureArgs, func() []byte { return rd.Bytes(MaxProcedureBytes) })
+	rd.RejectIf(len(p.Args) == 0)
 	return p
 }
 
