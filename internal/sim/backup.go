@@ -123,16 +123,13 @@ func (w *world) restoreSaved() {
 
 // restoreRecord restores one record of a backup at the machine m, and returns what the node did with it.
 func (w *world) restoreRecord(m *machine, late admin.BackupRecord) admin.RestoreOutcome {
-	finished := false
 	var fates []admin.RestoreOutcome
 	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
-	w.requests.Go(func() {
+	w.runAndWait(name, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		fates = m.process.Backups().Restore(ctx, []admin.BackupRecord{late}, false)
-		w.sched.Post(name, func(uint64) { finished = true })
 	})
-	w.sched.Run(func() bool { return finished })
 	w.sched.Tracef("%s: %v", name, fates[0])
 	return fates[0]
 }

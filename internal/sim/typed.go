@@ -116,8 +116,7 @@ func (w *world) checkTypedKey(k int) {
 	for _, m := range w.members() {
 		var got coordinator.QueryResult
 		var err error
-		done := false
-		w.requests.Go(func() {
+		w.runAndWait(fmt.Sprintf("final look at k%d", k), func() {
 			l := queryAll(w.key(k))
 			l.R = coordinator.All
 			if w.isListKey(k) {
@@ -126,9 +125,7 @@ func (w *world) checkTypedKey(k int) {
 			if got, err = m.process.Coordinator().Query(context.Background(), l); err == nil && w.isListKey(k) {
 				got, err = listHeadAsNumber(got)
 			}
-			w.sched.Post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
 		})
-		w.sched.Run(func() bool { return done })
 		if err != nil {
 			w.violatef("availability", "k%d: a query through %s failed on a healed cluster: %v", k, m.name, err)
 			continue

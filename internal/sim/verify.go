@@ -397,17 +397,25 @@ func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	}
 }
 
+// runAndWait runs a request on another goroutine, and runs the cluster until it has returned. name is the
+// event of its return in the trace.
+func (w *world) runAndWait(name string, request func()) {
+	done := false
+	w.requests.Go(func() {
+		request()
+		w.sched.Post(name, func(uint64) { done = true })
+	})
+	w.sched.Run(func() bool { return done })
+}
+
 // readKey reads key k through the machine m, and returns the writes whose values the read returned.
 func (w *world) readKey(k int, m *machine, n, r int) (shown check.IDSet, err error) {
 	var got coordinator.GetResult
-	done := false
-	w.requests.Go(func() {
+	w.runAndWait(fmt.Sprintf("final read of k%d", k), func() {
 		got, err = m.process.Coordinator().Get(context.Background(), coordinator.Get{
 			Key: w.key(k), Options: coordinator.Options{N: n, R: quorum.Exactly(r)},
 		})
-		w.sched.Post(fmt.Sprintf("final read of k%d", k), func(uint64) { done = true })
 	})
-	w.sched.Run(func() bool { return done })
 	for _, v := range got.Values {
 		if id, err := plan.IDOfValue(v.Data); err == nil {
 			shown = shown.With(id)

@@ -14,12 +14,7 @@ type watchAdapter struct{ *Core }
 
 // Members returns the ids of all members and joining nodes.
 func (w watchAdapter) Members() []kv.NodeID {
-	members := w.pendingLayouts.PendingView().Members()
-	ids := make([]kv.NodeID, len(members))
-	for i, m := range members {
-		ids[i] = m.ID
-	}
-	return ids
+	return memberIDs(w.pendingLayouts.PendingView())
 }
 
 // Partitions returns the number of partitions in the cluster.

@@ -78,16 +78,14 @@ func (m metadata) encode() []byte {
 // decodeMetadata decodes the output of [metadata.encode], and rejects any other input.
 func decodeMetadata(b []byte) (metadata, error) {
 	r := wire.NewReader(b)
-	if v := r.Byte(); v != metadataEncoding && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
-	}
+	readVersion(r, metadataEncoding)
 	flags := r.Byte()
 	m := metadata{
 		bootstraps:  flags&flagBootstraps != 0,
 		leaving:     flags&flagLeaving != 0,
 		id:          kv.NodeID(r.Uint64()),
 		start:       r.Uint64(),
-		cluster:     readClusterID(r),
+		cluster:     r.Array16(),
 		digest:      r.Uint64(),
 		weight:      r.Uint32(),
 		peerAddress: r.String(memberlist.MetaMaxSize),
@@ -106,10 +104,11 @@ func decodeMetadata(b []byte) (metadata, error) {
 	return m, nil
 }
 
-func readClusterID(r *wire.Reader) (id ring.ClusterID) {
-	binary.BigEndian.PutUint64(id[:8], r.Uint64())
-	binary.BigEndian.PutUint64(id[8:], r.Uint64())
-	return id
+// readVersion reads the version byte of an encoding, and fails with errVersion if it is not want.
+func readVersion(r *wire.Reader, want byte) {
+	if v := r.Byte(); v != want && r.Err() == nil {
+		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
+	}
 }
 
 // validate returns an error if a field of m is not allowed for a member of a ring layout, or is not safe to
@@ -225,10 +224,8 @@ func decodeState(b []byte) (gossipState, error) {
 	if len(b) > maxStateLen {
 		r.Fail(wire.ErrTooLarge)
 	}
-	if v := r.Byte(); v != stateEncoding && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
-	}
-	s := gossipState{sender: readBinding(r), cluster: readClusterID(r), digest: r.Uint64()}
+	readVersion(r, stateEncoding)
+	s := gossipState{sender: readBinding(r), cluster: r.Array16(), digest: r.Uint64()}
 	const minBindingLen = 1 + 8 + 8 // size of an encoded binding with an empty name
 	s.live = wire.ReadList(r, minBindingLen, maxPeers+1, func() binding { return readBinding(r) })
 	s.view = r.Rest()

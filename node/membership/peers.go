@@ -219,9 +219,7 @@ func appendPeers(dst []byte, peers []Peer) []byte {
 // decodePeers decodes the output of appendPeers. The peers are marked [Dead] until gossip sees them again.
 func decodePeers(b []byte) ([]Peer, error) {
 	r := wire.NewReader(b)
-	if v := r.Byte(); v != peersEncoding && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
-	}
+	readVersion(r, peersEncoding)
 	n := r.Count(3, maxPeers)
 	var peers []Peer
 	for i := 0; i < n && r.Err() == nil; i++ {

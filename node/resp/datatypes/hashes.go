@@ -167,7 +167,13 @@ func handleHScan(c *command.Call) error {
 }
 
 func handleHRandField(c *command.Call) error {
-	withValues := c.IsOption(3, "WITHVALUES")
+	return writeRandomItems(c, kv.ItemHash, "WITHVALUES", func(field *coordinator.Entry) { c.WriteBulk(field.Data) })
+}
+
+// writeRandomItems implements HRANDFIELD and ZRANDMEMBER. If the command has the given option, writeValue
+// writes each item's value after its name.
+func writeRandomItems(c *command.Call, kind kv.ItemKind, option string, writeValue func(*coordinator.Entry)) error {
+	withValues := c.IsOption(3, option)
 	if len(c.Args) > 4 || len(c.Args) == 4 && !withValues {
 		return proto.ErrSyntax
 	}
@@ -175,7 +181,7 @@ func handleHRandField(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	fields, err := sampleItems(c, kv.ItemHash, n, !withValues)
+	fields, err := sampleItems(c, kind, n, !withValues)
 	switch {
 	case err != nil:
 		return err
@@ -186,7 +192,7 @@ func handleHRandField(c *command.Call) error {
 	case withValues:
 		c.WritePairs(len(fields), func(i int) {
 			c.WriteText(fields[i].Name)
-			c.WriteBulk(fields[i].Data)
+			writeValue(fields[i])
 		})
 	default:
 		c.WriteArray(len(fields))

@@ -339,32 +339,7 @@ func handleZScan(c *command.Call) error {
 }
 
 func handleZRandMember(c *command.Call) error {
-	withScores := c.IsOption(3, "WITHSCORES")
-	if len(c.Args) > 4 || len(c.Args) == 4 && !withScores {
-		return proto.ErrSyntax
-	}
-	n, single, err := c.ParseCount()
-	if err != nil {
-		return err
-	}
-	members, err := sampleItems(c, kv.ItemZSet, n, !withScores)
-	switch {
-	case err != nil:
-		return err
-	case single && len(members) == 0:
-		c.WriteNull()
-	case single:
-		c.WriteText(members[0].Name)
-	case withScores:
-		c.WritePairs(len(members), func(i int) {
-			c.WriteText(members[i].Name)
-			c.WriteDouble(scoreOf(*members[i]))
-		})
-	default:
-		c.WriteArray(len(members))
-		writeSampleNames(c, members)
-	}
-	return nil
+	return writeRandomItems(c, kv.ItemZSet, "WITHSCORES", func(member *coordinator.Entry) { c.WriteDouble(scoreOf(*member)) })
 }
 
 // maxStoredScore is the highest score that is stored. It represents infinity, which JSON cannot express.
