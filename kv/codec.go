@@ -41,10 +41,7 @@ func AppendRecord(dst []byte, r Record) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.IDs)))
 	for _, id := range r.IDs {
 		dst = append(dst, id.ID[:]...)
-		dst = binary.AppendUvarint(dst, uint64(len(id.Dots)))
-		for _, d := range id.Dots {
-			dst = vclock.AppendDot(dst, d)
-		}
+		dst = wire.AppendList(dst, id.Dots, vclock.AppendDot)
 	}
 	dst = wire.AppendBool(dst, !r.IDFloor.IsZero())
 	if !r.IDFloor.IsZero() {
@@ -132,18 +129,14 @@ func MineOf(local []byte) Mine {
 
 func readMine(rd *wire.Reader) (m Mine) {
 	has := rd.Byte()
-	if int(has) >= len(mineSizes) {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(int(has) >= len(mineSizes))
 	if has&mineHasActor != 0 {
 		m.Actor, m.Session = vclock.Actor(rd.Uint64()), rd.Uint64()
 	}
 	if has&mineHasAt != 0 {
 		m.At = Moment(rd.Uint64())
 	}
-	if (m.Actor == 0) != (has&mineHasActor == 0) || (m.At == 0) != (has&mineHasAt == 0) {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf((m.Actor == 0) != (has&mineHasActor == 0) || (m.At == 0) != (has&mineHasAt == 0))
 	return m
 }
 
@@ -187,18 +180,14 @@ func readRecord(rd *wire.Reader) Record {
 	if rd.Bool() {
 		r.IDFloor = readWriteID(rd)
 	}
-	if len(r.IDs) > 0 && r.IDs[0].ID.Compare(r.IDFloor) <= 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(len(r.IDs) > 0 && r.IDs[0].ID.Compare(r.IDFloor) <= 0)
 	if version != recordVersion {
 		r.Notes = readNotes(rd, r)
 	}
 	if version == recordVersionHome {
 		r.Home = readHome(rd)
 	}
-	if versionOf(&r) != version {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(versionOf(&r) != version)
 	return r
 }
 
@@ -211,9 +200,7 @@ func readLive(rd *wire.Reader, clock vclock.Clock) []Version {
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		v := Version{Dot: vclock.ReadDot(rd)}
 		v.Value = readSibling(rd)
-		if !clock.Covers(v.Dot) || i > 0 && live[i-1].Dot.Compare(v.Dot) >= 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(!clock.Covers(v.Dot) || i > 0 && live[i-1].Dot.Compare(v.Dot) >= 0)
 		live = append(live, v)
 	}
 	return live
@@ -230,26 +217,18 @@ func readIDs(rd *wire.Reader, clock vclock.Clock) []IssuedID {
 		id, first := readWriteID(rd), len(dots)
 		for range rd.Count(9, maxAttempts) {
 			d := vclock.ReadDot(rd)
-			if !clock.Covers(d) || len(dots) > first && dots[len(dots)-1].Compare(d) >= 0 {
-				rd.Fail(wire.ErrBadValue)
-			}
+			rd.RejectIf(!clock.Covers(d) || len(dots) > first && dots[len(dots)-1].Compare(d) >= 0)
 			dots = append(dots, d)
 		}
-		if len(dots) == first || i > 0 && ids[i-1].ID.Compare(id) >= 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(len(dots) == first || i > 0 && ids[i-1].ID.Compare(id) >= 0)
 		ids = append(ids, IssuedID{ID: id, Dots: slices.Clip(dots[first:])})
 	}
 	return ids
 }
 
 func readWriteID(rd *wire.Reader) WriteID {
-	var id WriteID
-	binary.BigEndian.PutUint64(id[:8], rd.Uint64())
-	binary.BigEndian.PutUint64(id[8:], rd.Uint64())
-	if id.IsZero() {
-		rd.Fail(wire.ErrBadValue)
-	}
+	id := WriteID(rd.Array16())
+	rd.RejectIf(id.IsZero())
 	return id
 }
 
@@ -316,9 +295,7 @@ func readSibling(rd *wire.Reader) Sibling {
 		s.Inline = rd.Bytes(InlineLimit)
 		s.Length = uint64(len(s.Inline))
 	}
-	if s.Kind < KindValue || s.Kind > KindNameTail || flags != siblingFlags(s) {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(s.Kind < KindValue || s.Kind > KindNameTail || flags != siblingFlags(s))
 	return s
 }
 
@@ -330,9 +307,7 @@ func readMeta(rd *wire.Reader) []Meta {
 	meta := make([]Meta, 0, min(n, 16))
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		m := Meta{Name: rd.String(maxFieldBytes), Value: rd.String(maxFieldBytes)}
-		if i > 0 && CompareMeta(meta[i-1], m) >= 0 {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(i > 0 && CompareMeta(meta[i-1], m) >= 0)
 		meta = append(meta, m)
 	}
 	return meta
@@ -375,10 +350,7 @@ func appendNotes(dst []byte, n *Notes) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(n.Void)))
 	for _, i := range n.Void {
 		dst = AppendNumber(vclock.AppendDot(dst, i.Dot), i.Amount)
-		dst = binary.AppendUvarint(dst, uint64(len(i.Twins)))
-		for _, d := range i.Twins {
-			dst = vclock.AppendDot(dst, d)
-		}
+		dst = wire.AppendList(dst, i.Twins, vclock.AppendDot)
 	}
 	return binary.AppendUvarint(dst, uint64(n.Cut))
 }
@@ -394,9 +366,7 @@ func (n *Notes) sizeHint() int {
 // that is already decoded.
 func readNotes(rd *wire.Reader, r Record) *Notes {
 	for i := range r.Live {
-		if !hasValidPayload(&r.Live[i]) {
-			rd.Fail(wire.ErrBadValue)
-		}
+		rd.RejectIf(!hasValidPayload(&r.Live[i]))
 	}
 	var n Notes
 	for range rd.Count(12, vclock.MaxActors) {
@@ -411,9 +381,7 @@ func readNotes(rd *wire.Reader, r Record) *Notes {
 	if rd.Err() != nil || len(n.Base) == 0 && len(n.Void) == 0 && n.Cut == 0 {
 		return nil
 	}
-	if pruneNotes(&n, r.Set) != &n {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(pruneNotes(&n, r.Set) != &n)
 	return &n
 }
 

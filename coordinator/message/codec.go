@@ -2,7 +2,6 @@ package message
 
 import (
 	"encoding/binary"
-	"fmt"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -50,11 +49,9 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	r.Durability = readDurability(rd)
 	r.Reap = rd.Uvarint()
 	r.Record = rd.Bytes(maxValueBytes)
-	for range rd.Count(10, maxBlobs) {
-		r.Blobs = append(r.Blobs, kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)})
-	}
+	r.Blobs = wire.ReadList(rd, 10, maxBlobs, func() kv.Blob { return kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)} })
 	r.Extra = readStoreExtra(rd)
-	return r, closeMessage(rd, "store request")
+	return r, rd.Finish("store request")
 }
 
 // Append appends the encoding of r.
@@ -74,7 +71,7 @@ func DecodeValueRequest(b []byte) (ValueRequest, error) {
 	r.Fallback = rd.Bool()
 	r.Dot = vclock.ReadDot(rd)
 	r.Length, r.Checksum = rd.Uvarint(), rd.Uint64()
-	return r, closeMessage(rd, "value request")
+	return r, rd.Finish("value request")
 }
 
 // Append appends the encoding of r.
@@ -112,7 +109,7 @@ func readRetryInfo(rd *wire.Reader) *RetryInfo {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
-	return &RetryInfo{MayHaveRun: rd.Bool(), NoRedirect: rd.Bool(), EndedBefore: readWriteID(rd)}
+	return &RetryInfo{MayHaveRun: rd.Bool(), NoRedirect: rd.Bool(), EndedBefore: rd.Array16()}
 }
 
 // noOps is the encoding of an empty list of operations: a zero clock and a zero count. It is written only if
@@ -127,13 +124,11 @@ func appendMeta(dst []byte, meta []kv.Meta) []byte {
 	return dst
 }
 
-func readMeta(rd *wire.Reader) (meta []kv.Meta) {
-	for range rd.Count(2, maxListItems) {
-		meta = append(meta, kv.Meta{Name: rd.String(maxTextBytes), Value: rd.String(maxTextBytes)})
-	}
-	if !isSortedMeta(meta) {
-		rd.Fail(wire.ErrBadValue)
-	}
+func readMeta(rd *wire.Reader) []kv.Meta {
+	meta := wire.ReadList(rd, 2, maxListItems, func() kv.Meta {
+		return kv.Meta{Name: rd.String(maxTextBytes), Value: rd.String(maxTextBytes)}
+	})
+	rd.RejectIf(!isSortedMeta(meta))
 	return meta
 }
 
@@ -148,7 +143,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	r.Fresh = rd.Bool()
 	p.Options = readOptions(rd)
 	p.Tombstone, p.Overwrite = rd.Bool(), rd.Bool()
-	p.WriteID = readWriteID(rd)
+	p.WriteID = rd.Array16()
 	p.Condition = readCondition(rd)
 	p.Token = readToken(rd)
 	p.ContentType = rd.String(maxTextBytes)
@@ -160,10 +155,8 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 		r.Factors = bucket.Factors(rd.Uint16())
 		r.Retry = readRetryInfo(rd)
 	}
-	if p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL {
-		rd.Fail(wire.ErrBadValue)
-	}
-	return r, closeMessage(rd, "forwarded write")
+	rd.RejectIf(p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL)
+	return r, rd.Finish("forwarded write")
 }
 
 // Append appends the encoding of d.
@@ -180,19 +173,17 @@ func (d PutResult) Append(dst []byte) []byte {
 func DecodePutResult(b []byte) (PutResult, error) {
 	rd := wire.NewReader(b)
 	d := PutResult{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
-	d.WriteID = readWriteID(rd)
+	d.WriteID = rd.Array16()
 	d.Acked, d.Hinted = readStrings(rd), readStrings(rd)
 	ReadOpResults(rd, &d)
-	return d, closeMessage(rd, "reply to a forwarded write")
+	return d, rd.Finish("reply to a forwarded write")
 }
 
 // readAnyDot is like [vclock.ReadDot] but accepts the zero dot. The result of a mutation carries the zero
 // dot, because a mutation writes any number of records, each with its own dot.
 func readAnyDot(rd *wire.Reader) vclock.Dot {
 	d := vclock.Dot{Actor: vclock.Actor(rd.Uint64()), Counter: rd.Uvarint()}
-	if (d.Actor == 0) != (d.Counter == 0) {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf((d.Actor == 0) != (d.Counter == 0))
 	return d
 }
 
@@ -217,25 +208,19 @@ func readOptions(rd *wire.Reader) Options {
 	o := Options{N: readN(rd), R: quorum.ReadCount(rd), W: quorum.ReadCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
 	o.Durability = readDurability(rd)
 	o.Hedge = Hedge(rd.Byte())
-	if o.Hedge > HedgeAll || o.Timeout < 0 {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(o.Hedge > HedgeAll || o.Timeout < 0)
 	return o
 }
 
 func readN(rd *wire.Reader) int {
 	n := int(rd.Byte())
-	if n < 1 || n > kv.MaxN {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(n < 1 || n > kv.MaxN)
 	return n
 }
 
 func readDurability(rd *wire.Reader) Durability {
 	d := Durability(rd.Byte())
-	if d > DurabilityAsync {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(d > DurabilityAsync)
 	return d
 }
 
@@ -262,9 +247,7 @@ func appendCondition(dst []byte, c Condition) []byte {
 
 func readCondition(rd *wire.Reader) Condition {
 	f := rd.Byte()
-	if f > conditionFlags {
-		rd.Fail(wire.ErrBadValue)
-	}
+	rd.RejectIf(f > conditionFlags)
 	c := Condition{IfMatchAny: f&conditionIfMatchAny != 0, IfAbsent: f&conditionIfAbsent != 0}
 	if f&conditionIfMatch != 0 {
 		c.IfMatch = readTags(rd)
@@ -276,20 +259,15 @@ func readCondition(rd *wire.Reader) Condition {
 }
 
 func appendTags(dst []byte, tags []uint64) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(tags)))
-	for _, t := range tags {
-		dst = binary.BigEndian.AppendUint64(dst, t)
-	}
-	return dst
+	return wire.AppendUint64s(dst, tags)
 }
 
+// readTags reads a list of ETags. The result is never nil, because a nil list means that there is no condition.
 func readTags(rd *wire.Reader) []uint64 {
-	n := rd.Count(8, maxListItems)
-	tags := make([]uint64, 0, n)
-	for range n {
-		tags = append(tags, rd.Uint64())
+	if tags := wire.ReadUint64s[uint64](rd, maxListItems); tags != nil {
+		return tags
 	}
-	return tags
+	return []uint64{}
 }
 
 func appendToken(dst []byte, t vclock.Token) []byte {
@@ -300,44 +278,12 @@ func readToken(rd *wire.Reader) vclock.Token {
 	return vclock.Token{Seen: vclock.ReadClock(rd), Floor: vclock.ReadClock(rd), Reap: rd.Uvarint()}
 }
 
-func readWriteID(rd *wire.Reader) kv.WriteID {
-	var id kv.WriteID
-	binary.BigEndian.PutUint64(id[:8], rd.Uint64())
-	binary.BigEndian.PutUint64(id[8:], rd.Uint64())
-	return id
-}
-
 func appendStrings(dst []byte, list []string) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(list)))
-	for _, s := range list {
-		dst = wire.AppendString(dst, s)
-	}
-	return dst
+	return wire.AppendList(dst, list, wire.AppendString)
 }
 
 func readStrings(rd *wire.Reader) []string {
-	var list []string //nolint:prealloc // an empty list must be nil
-	for range rd.Count(1, maxListItems) {
-		list = append(list, rd.String(maxTextBytes))
-	}
-	return list
-}
-
-// closeExtensible is like closeMessage but allows trailing bytes, which a later release may have added.
-func closeExtensible(rd *wire.Reader, what string) error {
-	if err := rd.Err(); err != nil {
-		return fmt.Errorf("decode %s: %w", what, err)
-	}
-	return nil
-}
-
-// closeMessage finishes decoding a message. It returns an error if a field was invalid or if bytes are left
-// over.
-func closeMessage(rd *wire.Reader, what string) error {
-	if err := rd.Close(); err != nil {
-		return fmt.Errorf("decode %s: %w", what, err)
-	}
-	return nil
+	return wire.ReadList(rd, 1, maxListItems, func() string { return rd.String(maxTextBytes) })
 }
 
 // AppendFence appends the message version and f, which identifies the sender's cluster view. Every request
@@ -349,9 +295,7 @@ func AppendFence(dst []byte, f Fence) []byte {
 
 // ReadFence reads what [AppendFence] writes.
 func ReadFence(rd *wire.Reader) Fence {
-	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-		rd.Fail(fmt.Errorf("unknown message version %d", v))
-	}
+	rd.Version(messageVersion)
 	return Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
 }
 
@@ -368,7 +312,7 @@ func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
 	var r LeaseRequest
 	r.Fence, r.Key = readHeader(rd)
 	r.ID, r.Holder, r.Release = rd.Uint64(), rd.Uint64(), rd.Bool()
-	return r, closeExtensible(rd, "lease request")
+	return r, rd.FinishExtensible("lease request")
 }
 
 // Append appends the encoding of r.
@@ -388,9 +332,9 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	var r RunRequest
 	r.Fence, r.Procedure.Key = readHeader(rd)
 	r.Clock, r.Procedure.Options = kv.HLC(rd.Uint64()), readOptions(rd)
-	r.Procedure.Body, r.Procedure.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
+	r.Procedure.Body, r.Procedure.ID = rd.Bytes(maxValueBytes), rd.Array16()
 	if r.Retry = readRetryInfo(rd); rd.Err() == nil && rd.Len() > 0 {
 		r.Mode = RunMode(rd.Byte())
 	}
-	return r, closeExtensible(rd, "run request")
+	return r, rd.FinishExtensible("run request")
 }
