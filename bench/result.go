@@ -118,8 +118,13 @@ func recordLatency(h *hdr.Histogram, d time.Duration) {
 	_ = h.RecordValue(us) // cannot fail for a value in range
 }
 
-// recorder collects the results of one connection. The worker adds to it, and the timeline goroutine reads
-// it.
+// recordersPerThread is enough recorders that workers rarely wait for one another. A recorder's histograms take
+// 150 KB. With one recorder for each of thousands of connections, touching and merging them would use CPU time
+// that the servers on the same machine need.
+const recordersPerThread = 4
+
+// recorder collects the results of some of the connections. Their workers add to it, and the timeline
+// goroutine reads it.
 type recorder struct {
 	mu       sync.Mutex
 	from     time.Time // requests scheduled before this time are warm-up
