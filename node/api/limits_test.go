@@ -1,14 +1,19 @@
 package api
 
 import (
+	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
+	"net/http"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -249,4 +254,79 @@ func TestSilentConnectionsAreEvicted(t *testing.T) {
 	if a := client.readResponse("GET"); a.status != 200 {
 		t.Errorf("an established client: %d %s", a.status, a.body)
 	}
+}
+
+// connectToFullServer returns a server that has reached its concurrency limit, and a client of it. They are
+// connected in memory, so they work in virtual time. An admitted request blocks until its timeout.
+func connectToFullServer(t *testing.T) (*Server, *rawClient) {
+	t.Helper()
+	s := newServer(t, newBlocking(), withLimits(httpd.Limits{Requests: 1}))
+	if err := s.Enter(); err != nil {
+		t.Fatal(err)
+	}
+	near, far := net.Pipe()
+	s.server.ServeConn(far, httpd.DataPort, false)
+	t.Cleanup(func() {
+		if err := errors.Join(near.Close(), s.Close(context.WithoutCancel(t.Context()))); err != nil {
+			t.Error(err)
+		}
+	})
+	return s, &rawClient{Conn: near, t: t, in: bufio.NewReader(near)}
+}
+
+// timeGet reads a key with the given query, checks the status, and returns how long the response took.
+func (w *rawClient) timeGet(query string, status int) time.Duration {
+	w.t.Helper()
+	began := time.Now()
+	w.send(formatRequest("GET", "/kv/b/k"+query))
+	if a := w.readResponse("GET"); a.status != status {
+		w.t.Fatalf("got %d %s, want %d", a.status, a.body, status)
+	}
+	return time.Since(began)
+}
+
+// The time that a request waits at the concurrency limit is subtracted from its timeout, even if that is the
+// default timeout.
+func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
+	for query, timeout := range map[string]time.Duration{"": time.Minute, "?timeout=500ms": 500 * time.Millisecond} {
+		synctest.Test(t, func(t *testing.T) {
+			s, w := connectToFullServer(t)
+			time.AfterFunc(300*time.Millisecond, s.Leave)
+			if took := w.timeGet(query, http.StatusGatewayTimeout); took != timeout {
+				t.Errorf("the request timed out after %v, want %v", took, timeout)
+			}
+		})
+	}
+}
+
+// Refusals take CPU time from the admitted requests. A client that retries immediately must therefore wait
+// longer for each refusal than a client that obeys Retry-After.
+func TestImpatientClientIsRefusedLessOften(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, w := connectToFullServer(t)
+		expectPrompt := func(pause time.Duration, query string) {
+			t.Helper()
+			time.Sleep(pause)
+			if took := w.timeGet(query, http.StatusServiceUnavailable); took != time.Second {
+				t.Errorf("GET%s after a pause of %v was refused after %v, want a second", query, pause, took)
+			}
+		}
+		for range 3 {
+			expectPrompt(time.Second, "")
+		}
+		const retries = 200
+		var waits []time.Duration
+		began := time.Now()
+		for range retries {
+			waits = append(waits, w.timeGet("", http.StatusServiceUnavailable))
+		}
+		if mean := time.Since(began) / retries; mean < 1600*time.Millisecond || slices.Max(waits) > 3*time.Second {
+			t.Errorf("immediate retries waited %v on average and %v at most, want about 2 s and at most 3 s", mean, slices.Max(waits))
+		}
+		if spread := slices.Max(waits) - slices.Min(waits); spread < time.Second {
+			t.Errorf("the waits differ by only %v, so refused clients would return together", spread)
+		}
+		expectPrompt(0, "?timeout=2s") // the client needs the other half of its timeout to try another node
+		expectPrompt(time.Minute, "")
+	})
 }

@@ -121,7 +121,7 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 		err = httpd.AccessError(err)
 	}
 	if err == nil {
-		err = s.admitCall(&c)
+		c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
 	}
 	if err != nil {
 		return batchResult{err: err, read: r.Get != ""}

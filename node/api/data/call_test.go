@@ -3,15 +3,10 @@ package data
 import (
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus"
-	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 func TestKeyParams(t *testing.T) {
@@ -112,35 +107,6 @@ func FuzzQuery(f *testing.F) {
 		}
 		if p.Timeout != 0 && (p.Timeout < time.Millisecond || p.Timeout > time.Minute) {
 			t.Errorf("%q: timeout %v", query, p.Timeout)
-		}
-	})
-}
-
-// The time that a request waits at the concurrency limit is subtracted from its timeout, even if that is the
-// default timeout.
-func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		server, err := httpd.New(httpd.Config{
-			Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: httpd.Limits{Requests: 1}, Timeout: time.Minute,
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-		s := &Service{Server: server}
-		for chosen, left := range map[time.Duration]time.Duration{
-			0:                      time.Minute - 300*time.Millisecond,
-			500 * time.Millisecond: 200 * time.Millisecond,
-		} {
-			if err := s.admitCall(new(call)); err != nil {
-				t.Fatal(err)
-			}
-			time.AfterFunc(300*time.Millisecond, server.Leave)
-			var c call
-			c.params.Timeout = chosen
-			if err := s.admitCall(&c); err != nil || c.params.Timeout != left {
-				t.Errorf("timeout %v: %v remain, want %v: %v", chosen, c.params.Timeout, left, err)
-			}
-			server.Leave()
 		}
 	})
 }

@@ -31,7 +31,7 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
@@ -195,7 +195,7 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 		return httpd.BadRequest(err.Error())
 	}
 	c := call{params: keyParams{Options: l.Options}}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

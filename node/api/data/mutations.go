@@ -46,7 +46,7 @@ func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, exa
 	if len(ops) == 0 {
 		return coordinator.MutationResult{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
 	}
-	if err := s.admitCall(c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return coordinator.MutationResult{}, err
 	}
 	defer s.Server.Leave()
@@ -244,7 +244,7 @@ func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 // clearKey removes all of the key's collection items (members or fields) of the given kinds. Kind 0 stands
 // for the value of the key itself. The request's timeout covers the whole removal.
 func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
-	if err := s.admitCall(c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return 0, err
 	}
 	defer s.Server.Leave()
@@ -276,7 +276,7 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 	if body.TTL == nil {
 		return httpd.BadRequest("missing field \"ttl\": send JSON such as " + expireExample + ` or {"ttl": "never"}`)
 	}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

@@ -26,7 +26,7 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
@@ -50,7 +50,7 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 	// overloaded node refuses the write without reading the body. Then release the slot, so that a slow
 	// upload does not block other requests.
 	if !x.IsBodyBuffered() {
-		if err := s.admitCall(c); err != nil {
+		if err := c.awaitAdmission(x); err != nil {
 			return nil, err
 		}
 		s.Server.Leave()
@@ -86,7 +86,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 				" of that response, name the value with If-Match, or add overwrite=true to delete all values",
 		}
 	}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

@@ -133,7 +133,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 		}
 		l.Ranges = []coordinator.Range{r}
 	}
-	if err := s.admitCall(c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return coordinator.QueryResult{}, err
 	}
 	defer s.Server.Leave()
@@ -350,7 +350,7 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 			return httpd.BadRequest("parameter after: " + err.Error())
 		}
 	}
-	if err := s.admitCall(c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
@@ -391,7 +391,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	for _, kind := range []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream} {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: kind, Limit: 1})
 	}
-	if err := s.admitCall(&c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
@@ -421,7 +421,7 @@ func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error
 	if selection := c.params.itemSelection(); len(selection.names) > 0 || selection.after != nil || selection.limit != 0 || selection.byScore {
 		return httpd.BadRequest("count=true counts all items: remove the parameters that select items")
 	}
-	if err := s.admitCall(c); err != nil {
+	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

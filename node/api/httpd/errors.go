@@ -67,8 +67,11 @@ func NotReady(message string) error {
 // Overloaded returns an error with status 503 for a request that exceeds a limit. It appends the advice to
 // try again later.
 func Overloaded(message string) error {
-	return &kv.Error{Code: kv.CodeOverloaded, Message: message + ": try again later", RetryAfter: time.Second}
+	return &kv.Error{Code: kv.CodeOverloaded, Message: message + ": try again later", RetryAfter: retryAfter}
 }
+
+// retryAfter is how long an overloaded node asks clients to wait before they try again.
+const retryAfter = time.Second
 
 var errTooSlow = &Error{
 	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request arrived too slowly: send it again without pauses",

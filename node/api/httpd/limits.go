@@ -26,7 +26,7 @@ type Limits struct {
 	ValueBytes int
 	// Requests is the largest number of concurrent requests on keys. While the machine is overloaded the
 	// limit is lowered, but not below 32. Further requests wait for up to a second, and are then refused with
-	// 503. Default 1024.
+	// 503. On a connection that ignores Retry-After, they wait for up to three seconds. Default 1024.
 	Requests int
 	// HeldBytes limits the memory for bodies that are being received or sent, and for request headers. The
 	// first 8 KiB of each body and the first 4 KiB of each request's headers are not counted. A request that
