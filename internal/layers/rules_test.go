@@ -15,6 +15,7 @@ type layer struct {
 var layers = []layer{
 	{path: "internal/wire", rank: 0, pure: true},
 	{path: "internal/workerpool", rank: 0},
+	{path: "internal/bufpool", rank: 0},
 	{path: "internal/deadline", rank: 0},
 	{path: "internal/jsontext", rank: 0, pure: true},
 	{path: "internal/devcluster", rank: 0},

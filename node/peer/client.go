@@ -76,9 +76,6 @@ const (
 	methodPublishBatches transport.Method = 60
 )
 
-// maxPooled is the capacity of the largest buffer that is returned to a pool for reuse.
-const maxPooled = 64 << 10
-
 // The first byte of a reply says what follows it.
 const (
 	replyOK    = 0
@@ -108,7 +105,6 @@ type Client struct {
 	merger       Merger
 	views        Views
 	transport    transport.Transport
-	buffers      sync.Pool // request buffers, of type *[]byte
 	lastSequence atomic.Uint64
 	repairSlots  chan struct{} // semaphore that limits the repair requests being served
 	lastRepair   atomic.Int64  // when this node last finished a repair request for several keys, in Unix nanoseconds
@@ -137,12 +133,10 @@ type Config struct {
 
 // NewClient returns a client for the node cfg.Self.
 func NewClient(cfg Config) *Client {
-	c := &Client{
+	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
 		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
 	}
-	c.buffers.New = func() any { return new([]byte) }
-	return c
 }
 
 // Wait blocks until the goroutines started for the coordinator's requests have finished. The coordinator must
@@ -289,12 +283,13 @@ func callDecoded[Reply any](
 	return decode(b)
 }
 
+// typicalRequestBytes is enough for the encoding of most requests that carry no value.
+const typicalRequestBytes = 128
+
 // call sends one request, waits for the reply and returns it without its status byte.
 func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg encodable) ([]byte, error) {
-	buf := c.getBuffer()
-	*buf = msg.Append(*buf)
-	b, err := c.transport.Call(ctx, to, m, *buf)
-	c.putBuffer(buf)
+	// The request's buffer is in use until the reply arrives, which is too long for a pooled one.
+	b, err := c.transport.Call(ctx, to, m, msg.Append(make([]byte, 0, typicalRequestBytes)))
 	if b, err = unwrapReply(b, err); err != nil {
 		return nil, c.exchange.resolveErrorSync(err)
 	}
@@ -305,22 +300,29 @@ func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg
 func sendAsync[M encodable](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg M, done func(reply []byte, err error),
 ) {
-	buf := c.getBuffer()
+	buf := getBuffer()
 	*buf = msg.Append(*buf)
 	c.transport.Go(ctx, to, m, *buf, done)
-	c.putBuffer(buf)
+	putBuffer(buf)
 }
 
-// getBuffer returns an empty request buffer from the pool.
-func (c *Client) getBuffer() *[]byte {
-	buf, _ := c.buffers.Get().(*[]byte) // the pool holds no other type
+// buffers pools the buffers in which requests and replies are encoded. The transport copies a message without
+// blocking, so about one buffer per processor exists, and it can be as large as a large value.
+var buffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// maxPooled is the capacity of the largest buffer that is returned to the pool.
+const maxPooled = 2 << 20
+
+// getBuffer returns an empty buffer from the pool.
+func getBuffer() *[]byte {
+	buf, _ := buffers.Get().(*[]byte) // the pool holds no other type
 	*buf = (*buf)[:0]
 	return buf
 }
 
-func (c *Client) putBuffer(buf *[]byte) {
+func putBuffer(buf *[]byte) {
 	if cap(*buf) <= maxPooled {
-		c.buffers.Put(buf)
+		buffers.Put(buf)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bufpool"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -91,7 +92,7 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 	if err := x.reserveMore(first); err != nil {
 		return nil, err
 	}
-	b := make([]byte, 0, first)
+	b := newBodyBuffer(first, maxBytes)
 	began := time.Now()
 	for len(b) < maxBytes {
 		if len(b) == cap(b) {
@@ -99,7 +100,9 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 			if err := x.reserveMore(grown - cap(b)); err != nil {
 				return nil, err
 			}
-			b = append(make([]byte, 0, grown), b...)
+			outgrown := b
+			b = append(newBodyBuffer(grown, maxBytes), outgrown...)
+			bufpool.Put(outgrown)
 		}
 		if x.conn.in.Buffered() < cap(b)-len(b) {
 			if err := x.conn.SetReadDeadline(began.Add(x.server.limits.TransferTime(len(b)))); err != nil {
@@ -116,6 +119,15 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 		}
 	}
 	return b, nil
+}
+
+// newBodyBuffer returns an empty buffer for the first n bytes of a body of at most maxBytes bytes. A buffer
+// that the body may outgrow comes from the pool.
+func newBodyBuffer(n, maxBytes int) []byte {
+	if n == maxBytes {
+		return make([]byte, 0, n)
+	}
+	return bufpool.Get(n)[:0:n]
 }
 
 // errHangup means that the client has closed the connection, so no response can be sent.
