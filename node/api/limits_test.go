@@ -315,7 +315,7 @@ func TestImpatientClientIsRefusedLessOften(t *testing.T) {
 			expectPrompt(time.Second, "")
 		}
 		const retries = 200
-		var waits []time.Duration
+		waits := make([]time.Duration, 0, retries)
 		began := time.Now()
 		for range retries {
 			waits = append(waits, w.timeGet("", http.StatusServiceUnavailable))
