@@ -48,6 +48,10 @@ type walSyncer struct {
 	dirDirty   bool       // whether the newest log's directory entry still needs a sync
 	dirtyBytes int        // approximate bytes written to the log since it was last synced or its writeback was started
 
+	// These are positions in the newest log: an estimate of its end, and how far its blocks have been written
+	// to the disk in advance.
+	end, initialized int64
+
 	syncer  *fileio.Syncer
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
 	syncErr error          // first error of a sync from beginSync; read only after syncing.Wait
@@ -122,6 +126,7 @@ func (l *walSyncer) followRotation() error {
 // the page cache with ever larger units (large folios), and a sync writes a whole unit if one of its bytes has
 // changed. Each sync would then write about half a megabyte instead of one page.
 func (l *walSyncer) prepareNewest() {
+	l.end, l.initialized = 0, 0
 	fileio.Preallocate(l.newest, l.fullSize)
 	fileio.SetReadAhead(l.dir, false, func(name string) bool { return strings.HasSuffix(name, logSuffix) })
 }
@@ -141,13 +146,33 @@ func (l *walSyncer) closeDeleted() error {
 	return errors.Join(errs...)
 }
 
-// noteWrite records an unsynced transaction of the given size. Once writebackBytes have accumulated, it
-// starts writing them to disk without waiting.
-func (l *walSyncer) noteWrite(bytes int) {
-	if l.dirtyBytes += bytes; l.dirtyBytes >= writebackBytes {
+// noteWrite records that b was written to the log, and whether it is about to be synced. Once writebackBytes of
+// unsynced transactions have accumulated, it starts writing them to disk without waiting.
+func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
+	size := b.PayloadSize() + (b.Len()+2)*logEntryOverhead // the entry that ends the transaction counts as two
+	l.end += int64(size)
+	if sync && size < initializeBytes/4 {
+		l.initializeAhead()
+	}
+	if l.dirtyBytes += size; !sync && l.dirtyBytes >= writebackBytes {
 		l.dirtyBytes = 0
 		fileio.StartWriteback(l.newest)
 	}
+}
+
+// initializeBytes is how much of the log is written to the disk in advance at a time.
+const initializeBytes = 256 << 10
+
+// initializeAhead makes the next sync also write the zeros that follow the end of the log, if few such blocks
+// are left. The first write to a block changes the file's metadata, which a sync must then write too, and that
+// doubles the duration of a small sync. Writing many blocks at once pays that price only once.
+func (l *walSyncer) initializeAhead() {
+	if l.end+initializeBytes/4 < l.initialized {
+		return
+	}
+	from := max(l.initialized, l.end-l.end%int64(os.Getpagesize()))
+	l.initialized = from + initializeBytes
+	fileio.MarkDirty(l.newest, from, initializeBytes)
 }
 
 // sync makes all transactions committed so far durable.
@@ -203,6 +228,7 @@ func (l *walSyncer) close() error {
 const (
 	logHeaderLen      = 20
 	maxLogEntryHeader = 22 // largest number of bytes before an entry's key
+	logEntryOverhead  = 18 // usual number of bytes that an entry takes besides the stored key and value
 )
 
 // txnEndKey is the key prefix of the log entry that commits a transaction. That entry's varints take one byte

@@ -35,6 +35,19 @@ func Preallocate(f *os.File, bytes int64) {
 	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, 0, bytes)
 }
 
+// MarkDirty makes the next sync of f write a part of it, without changing its contents. offset must be a
+// multiple of the page size. It does nothing before Linux 5.14.
+func MarkDirty(f *os.File, offset int64, length int) {
+	memory, err := unix.Mmap(int(f.Fd()), offset, length, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return
+	}
+	if unix.Madvise(memory, unix.MADV_RANDOM) == nil { // read-ahead would load the part in large units
+		_ = unix.Madvise(memory, unix.MADV_POPULATE_WRITE)
+	}
+	_ = unix.Munmap(memory)
+}
+
 // PunchHole returns the disk space of a part of f to the file system. That part then reads as zeros. The error
 // matches [errors.ErrUnsupported] if the file system cannot do that.
 func PunchHole(f *os.File, offset, length int64) error {

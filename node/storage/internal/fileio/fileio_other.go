@@ -30,6 +30,9 @@ func StartWriteback(*os.File) {}
 // full disk.
 func Preallocate(*os.File, int64) {}
 
+// MarkDirty does nothing on this platform.
+func MarkDirty(*os.File, int64, int) {}
+
 // PunchHole returns [errors.ErrUnsupported] on this platform.
 func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 
