@@ -43,6 +43,7 @@ def memory_cgroup():
 def run_node(binary, folder, cgroup=None):
     """Yields the pid of a node that is ready."""
     command = [binary, "serve", "--name", "n1", "--bootstrap", "--dir", folder, "--listen", address, "--default-n", "1", "--durability", "async"]
+    command += [f"--{name}=127.0.0.1:{o.port_base + 101 + 100 * i}" for i, name in enumerate(("admin", "peer", "gossip"))]
     if cgroup:
         command = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', cgroup, *command, "--memory-limit", f"{o.memory * 6 // 10}MiB"]
     with open(folder + ".log", "w") as log, subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | SECRET) as node:

@@ -299,3 +299,30 @@ func TestCompactionInputs(t *testing.T) {
 		}
 	}
 }
+
+// Badger's first compactor is ended before it reads anything, and the others go on.
+func TestFirstCompactorIsEnded(t *testing.T) {
+	for id := range numCompactors {
+		continued := make(chan bool, 1)
+		go func() {
+			defer close(continued)
+			new(compactionTrace).SetAttributes(attribute.String(compactionAttribute, fmt.Sprintf("{compactorId:%d t:{}}", id)))
+			continued <- true
+		}()
+		if got := <-continued; got != (id > 0) {
+			t.Errorf("compactor %d continued: %t", id, got)
+		}
+	}
+}
+
+func TestIsFallingBehind(t *testing.T) {
+	for _, c := range []struct {
+		flushed   int
+		baseScore float64
+		want      bool
+	}{{16, 0, false}, {17, 0, true}, {7, 2, false}, {8, 1, true}} {
+		if got := isFallingBehind([]badger.LevelInfo{{NumTables: c.flushed, Score: 1}, {Score: c.baseScore}, {}}); got != c.want {
+			t.Errorf("%+v: %t", c, got)
+		}
+	}
+}

@@ -71,8 +71,6 @@ const (
 	// diskWaitTime is the duration above which one step of a scan has probably waited for the disk. A step in
 	// memory takes about a microsecond.
 	diskWaitTime = 40 * time.Microsecond
-	// waitsBeforePrefetch is how many such steps make a scan prefetch. A single one may have been a preemption.
-	waitsBeforePrefetch = 2
 	// A scan's first prefetch covers minPrefetchBytes of each table, and each later one twice as much, up to
 	// maxPrefetchBytes. A scan that stops early then wastes at most about as much as it has read.
 	minPrefetchBytes, maxPrefetchBytes = 128 << 10, 2 << 20
@@ -81,20 +79,19 @@ const (
 // scanPrefetcher decides when an ascending scan should ask the kernel for the blocks ahead of it. Without
 // that, the scan would wait for the disk once per block. The zero value suits a new scan.
 type scanPrefetcher struct {
-	waits  int // number of slow steps since the last prefetch
-	window int // bytes per table of the last prefetch
+	faults int64 // the process's count of major page faults at the previous slow step, plus 1; 0 before the first
+	window int   // bytes per table of the last prefetch
 }
 
-// observeStep records how long one step of the scan took, and returns how many bytes of each table to
-// prefetch now. That is usually 0.
-func (p *scanPrefetcher) observeStep(took time.Duration) (window int) {
-	if took < diskWaitTime {
+// observeSlowStep returns how many bytes of each table to prefetch after a step of the scan has taken
+// diskWaitTime or longer. majorFaults is how often the process has waited for a mapped page from the disk. If
+// that has not changed, the step was merely preempted, and the result is 0.
+func (p *scanPrefetcher) observeSlowStep(majorFaults int64) (window int) {
+	previous := p.faults
+	if p.faults = majorFaults + 1; previous == 0 || previous == p.faults {
 		return 0
 	}
-	if p.waits++; p.waits < waitsBeforePrefetch {
-		return 0
-	}
-	p.waits, p.window = 0, min(max(2*p.window, minPrefetchBytes), maxPrefetchBytes)
+	p.window = min(max(2*p.window, minPrefetchBytes), maxPrefetchBytes)
 	return p.window
 }
 
@@ -102,6 +99,9 @@ func (p *scanPrefetcher) observeStep(took time.Duration) (window int) {
 // each table that holds the range's first key. It skips level 0, whose tables are recent and have few blocks in
 // any one range. Errors are ignored, because the scan itself will report them.
 func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
+	if window == 0 {
+		return
+	}
 	tables, _ := e.inspector.listTables()
 	for _, t := range tables {
 		if t.level > 0 && t.keys.overlaps(r.From, append(bytes.Clone(r.From), 0)) {

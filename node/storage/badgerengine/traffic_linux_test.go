@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
 // diskTraffic returns how many bytes the process has so far read from disks, and made dirty in the page cache.
@@ -138,19 +139,26 @@ func TestPrefetchReadsItsRange(t *testing.T) {
 	}
 }
 
-func TestScanPrefetchesOnlyAfterWaits(t *testing.T) {
+// A scan of cold data waits for the disk far less often than once per block.
+func TestColdScanPrefetches(t *testing.T) {
+	const values = 24_000
+	e := newColdEngine(t, values)
+	seen, before := 0, fileio.MajorFaults()
+	if err := e.Scan(nil, nil, func(_, _ []byte) error { seen++; return nil }); err != nil || seen != values {
+		t.Fatalf("the scan found %d values: %v", seen, err)
+	}
+	if faults, pages := fileio.MajorFaults()-before, int64(values*1000/unix.Getpagesize()); faults > pages/4 {
+		t.Errorf("the scan waited for %d of its %d pages", faults, pages)
+	}
+}
+
+func TestScanPrefetchesOnlyAfterPageFaults(t *testing.T) {
 	var p scanPrefetcher
 	var windows []int
-	for step := range 14_000 {
-		took := time.Microsecond
-		if step%1000 == 999 {
-			took = time.Millisecond
-		}
-		if window := p.observeStep(took); window > 0 {
-			windows = append(windows, window>>10)
-		}
+	for _, faults := range []int64{0, 0, 1, 1, 2, 5, 6, 7, 8, 8} {
+		windows = append(windows, p.observeSlowStep(faults)>>10)
 	}
-	if want := []int{128, 256, 512, 1024, 2048, 2048, 2048}; !slices.Equal(windows, want) {
+	if want := []int{0, 0, 128, 0, 256, 512, 1024, 2048, 2048, 0}; !slices.Equal(windows, want) {
 		t.Errorf("prefetched %v KiB, want %v", windows, want)
 	}
 }

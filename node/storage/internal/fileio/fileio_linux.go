@@ -70,6 +70,13 @@ func SkipHole(f *os.File, offset int64) (int64, error) {
 	return next, err
 }
 
+// MajorFaults returns how often this process has waited for the disk to read a page of a memory map.
+func MajorFaults() int64 {
+	var usage unix.Rusage
+	_ = unix.Getrusage(unix.RUSAGE_SELF, &usage) // fails only for invalid arguments
+	return usage.Majflt
+}
+
 // Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.
 func Prefetch(f *os.File, offset, length int64) {
 	const step = 128 << 10 // the kernel shortens a request to the disk's read-ahead, which is usually at least this
