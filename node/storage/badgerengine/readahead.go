@@ -5,8 +5,10 @@ import (
 	"maps"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dgraph-io/badger/v4/table"
 	"github.com/dgraph-io/ristretto/v2/z"
 
@@ -15,18 +17,35 @@ import (
 )
 
 // readAhead controls the kernel's read-ahead in badger's memory maps of the tables. A lookup needs one block,
-// but with read-ahead each page fault reads hundreds of kilobytes, and evicts as much from the page cache. So
-// read-ahead is off, except in the tables that a compaction is reading. Long scans request their blocks
-// themselves; see [scanPrefetcher].
+// but with read-ahead each page fault reads hundreds of kilobytes. That fills the page cache quickly while the
+// tables fit into it, and otherwise only evicts other blocks. So in a large store read-ahead is off, except in
+// the tables that a compaction is reading. Long scans request their blocks themselves; see [scanPrefetcher].
 type readAhead struct {
-	dir string
+	dir        string
+	largeBytes uint64      // size of all tables above which the store counts as large
+	isOff      atomic.Bool // whether the store has become large since the engine was opened
 
 	mu      sync.Mutex
 	settled map[uint64]bool // ids of the tables whose read-ahead has the right setting
 }
 
-// turnOffInNew turns read-ahead off in those of the database's tables that have not had it set yet.
-func (r *readAhead) turnOffInNew(all []tableInfo) {
+// estimatePageCache returns how many bytes of tables the page cache can probably hold: half of the memory of the
+// process's cgroup, or of the machine.
+func estimatePageCache() uint64 {
+	memory, _ := memlimit.FromSystem() // 0 after an error, so that every store counts as large
+	if limit, err := memlimit.FromCgroup(); err == nil {
+		memory = min(memory, limit)
+	}
+	return memory / 2
+}
+
+// turnOffInNew turns read-ahead off in those of the database's tables that have not had it set yet, if the store
+// is large. size is the total size of the tables.
+func (r *readAhead) turnOffInNew(all []tableInfo, size uint64) {
+	if size <= r.largeBytes && !r.isOff.Load() {
+		return
+	}
+	r.isOff.Store(true)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	settled, fresh := make(map[uint64]bool, len(all)), make(map[uint64]bool)
@@ -42,6 +61,9 @@ func (r *readAhead) turnOffInNew(all []tableInfo) {
 // turnOnIn turns read-ahead on in the input tables of a compaction. The returned function must be called when
 // the compaction ends, so that turnOffInNew restores the setting of any table that still exists.
 func (r *readAhead) turnOnIn(inputs []tableInfo) (ended func()) {
+	if !r.isOff.Load() {
+		return func() {}
+	}
 	ids := make(map[uint64]bool, len(inputs))
 	for _, t := range inputs {
 		ids[t.id] = true
@@ -102,8 +124,7 @@ func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
 	if window == 0 {
 		return
 	}
-	tables, _ := e.inspector.listTables()
-	for _, t := range tables {
+	for _, t := range e.inspector.recentTables() {
 		if t.level > 0 && t.keys.overlaps(r.From, append(bytes.Clone(r.From), 0)) {
 			_ = prefetchTable(table.NewFilename(t.id, e.path), r, window)
 		}

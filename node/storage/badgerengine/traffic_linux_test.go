@@ -79,8 +79,11 @@ func newColdEngine(t *testing.T, values int) *badgerEngine {
 	}
 	e = d.Open(t)
 	t.Cleanup(func() { _ = e.Close() })
-	if err := d.live.Patrol(time.Hour); err != nil {
-		t.Fatal(err)
+	for _, large := range []bool{false, true} {
+		d.lastEngine(t).readAhead.largeBytes = map[bool]uint64{false: 1 << 30, true: 1 << 20}[large]
+		if err := d.live.Patrol(time.Hour); err != nil || d.lastEngine(t).readAhead.isOff.Load() != large {
+			t.Fatalf("read-ahead must be off only if the store is large (%t): %v", large, err)
+		}
 	}
 	evictTables(t, d)
 	return d.lastEngine(t)
