@@ -75,10 +75,10 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	// read, because a repair or a data loss may happen during it.
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
-	var log kv.Record
+	var log logSnapshot
 	summarize := req.WantsLogSummary() && r.homeBuckets != nil && r.homeBuckets.HasHomes(req.Key.Bucket)
 	if summarize {
-		if log, err = r.getRecord(slotOf(v, req.Key.Log(), 0)); err != nil {
+		if log, err = r.readLog(slotOf(v, req.Key.Log(), 0), log); err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
 	}
@@ -99,16 +99,31 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	}
 	if summarize {
 		slot := slotOf(v, req.Key.Log(), 0)
-		after, err := r.getRecord(slot)
+		after, err := r.readLog(slot, log)
 		if err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
-		reply.ItemResult.Items = append(reply.ItemResult.Items, kv.LogSummary(req.Key, log, after))
+		reply.ItemResult.Items = append(reply.ItemResult.Items, kv.LogSummary(req.Key, log.record, after.record))
 		inSync = inSync && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 	}
 	reply.InSync = inSync && r.isInSync(v, own)
 	reply.Record.Mine = kv.Mine{}
 	return reply, nil
+}
+
+// logSnapshot is a group's log record as it was read at one moment, with its digest.
+type logSnapshot struct {
+	record kv.Record
+	digest uint64
+}
+
+// readLog reads a log record. That of a busy group is large, so it is not decoded again if it equals known.
+func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
+	record, digest, err := r.store.GetIfChanged(slot, known.digest)
+	if r.noteCorruption(slot, err); digest != 0 && digest == known.digest {
+		return known, nil
+	}
+	return logSnapshot{record, digest}, err
 }
 
 // readMerged returns this node's record of a key. If fallback is set, it merges in the hinted copies that the
