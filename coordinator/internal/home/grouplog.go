@@ -30,12 +30,15 @@ type groupLog struct {
 	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
+	window readWindow // open while pending is not empty, and is applied to this node's store
+
 	// Only the log's goroutine uses the remaining fields.
 	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
 	committed []*logStep        // committed changes whose replies wait until the writes in pending are applied
 	last      *logStep          // latest committed change; rounds without a change of their own use its request options
 	untrimmed bool              // the commit log record still lists writes that a quorum has applied
 	applyNext bool              // the next replication round only applies committed writes, and commits no new changes
+	commits   int               // number of rounds that have committed changes
 }
 
 // logStep is one atomic change that waits to be committed by a [groupLog].
@@ -96,6 +99,12 @@ const (
 	// only applies committed writes or trims them from the log. Waiting can save that round, because the
 	// round that commits a new change does this work too.
 	lingerTime = 2 * time.Millisecond
+	// busyLingerTime replaces lingerTime once a log has committed several rounds, because more changes are
+	// then likely to follow. It spans the pauses between the commands of a job queue's worker.
+	busyLingerTime = 10 * time.Millisecond
+	// fullApplyInterval is how often, in rounds, a busy log applies even the superseded writes that it could
+	// skip. Watchers at the other replicas would otherwise not see a busy list change.
+	fullApplyInterval = 16
 )
 
 // scaleTimeout lengthens the timeout of a call that is part of a large atomic change of stepBytes bytes. If
@@ -204,7 +213,11 @@ func (l *groupLog) awaitStep() bool {
 	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
 		return false
 	}
-	timer := l.AcquireTimer(lingerTime)
+	linger := lingerTime
+	if l.commits > 1 {
+		linger = busyLingerTime
+	}
+	timer := l.AcquireTimer(linger)
 	defer l.ReleaseTimer(timer)
 	select {
 	case <-l.woken:
@@ -227,6 +240,8 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
+	l.commits++
+	r.skipsSuperseded = len(l.committed) == 0 && l.commits%fullApplyInterval != 0
 	rep, err := r.submitRound(ctx, steps[0].home.pl, steps[0].opts)
 	if err != nil { // nothing was sent, and the commit log record is unchanged
 		r.refuseOpenSteps(err)
@@ -245,17 +260,21 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
 	l.pending, l.applyNext = r.added, len(r.deferred) > 0
 	if len(l.pending) == 0 {
+		l.window.setOpen(false)
 		l.finishRound(rep, len(l.committed))
 		return
 	}
 	l.finishRound(rep, len(l.committed)-len(r.accepted))
-	if l.mayReplyEarly() && l.applyLocally() {
+	l.window.pause()
+	applied := l.mayReplyEarly() && l.applyLocally()
+	if l.window.setOpen(applied); applied {
 		l.replyToSteps(len(l.committed))
 	}
 }
 
 // applyPending runs a replication round that applies as many committed writes as fit into one transaction.
 func (l *groupLog) applyPending() {
+	l.window.setOpen(false) // once the writes are trimmed, a change of the log record itself can bypass this log
 	n, size := 1, storedBytes(l.pending[:1])
 	for ; n < min(len(l.pending), 2*message.MaxOps); n++ {
 		if size += storedBytes(l.pending[n : n+1]); size > applyBytes {
@@ -425,6 +444,7 @@ func (l *groupLog) trimLog() {
 // (leader), because the node no longer knows what a quorum holds. The next home finishes the changes that
 // were committed.
 func (l *groupLog) failCommitted(cause error) {
+	l.window.setOpen(false)
 	l.homes.endTerm(l.term.partition, l.term.epoch)
 	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}
 	if kvErr, ok := errors.AsType[*kv.Error](cause); ok {

@@ -22,6 +22,9 @@ type logRound struct {
 	log     *groupLog
 	steps   []*logStep
 	applies []kv.PendingWrite
+	// skipsSuperseded allows the round to leave out writes in applies that its own steps replace. No reply may
+	// be waiting for those writes.
+	skipsSuperseded bool
 
 	keys  []kv.Key       // keys that the round reads; the commit log's key is first, unless the round only applies writes
 	index map[kv.Key]int // maps each key to its position in keys
@@ -119,6 +122,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		m := applyWrite(w, rep.Slots[at], r.records[at])
 		made, r.records[at] = append(made, m), m.Record
 	}
+	r.added, r.accepted = make([]kv.PendingWrite, 0, len(r.steps)), make([]*logStep, 0, len(r.steps))
 	for _, st := range r.steps {
 		r.decideStep(st, at)
 		r.decided++
@@ -130,7 +134,8 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	}
 	// Keep the writes that this round applies in the commit log record. If they were removed now, a repair
 	// could spread the trimmed record before a quorum has the writes.
-	listed := slices.DeleteFunc(slices.Clone(r.applies), func(w kv.PendingWrite) bool {
+	listed := append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
+	listed = slices.DeleteFunc(listed, func(w kv.PendingWrite) bool {
 		_, replaced := r.addedAt[w.Key]
 		return replaced
 	})
@@ -139,7 +144,18 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
-	return made, nil
+	if !log.SameDataAs(stored) { // readers must not see this change of the log record's own key before it is committed
+		r.log.window.setOpen(false)
+	}
+	return slices.DeleteFunc(made, r.maySkip), nil
+}
+
+// maySkip reports whether the round need not store a data record, because the log record lists a newer
+// version. This matters for lists and streams, whose every step rewrites a head record of some kilobytes.
+// Other records are always stored, so that watchers at every replica see each of their versions.
+func (r *logRound) maySkip(m message.RecordChange) bool {
+	_, superseded := r.addedAt[m.Slot.Key]
+	return r.skipsSuperseded && superseded && (m.Slot.Key.Kind == kv.ItemList || m.Slot.Key.Kind == kv.ItemStream)
 }
 
 // applyWrite returns the data record that results from applying a committed write to the stored record.
@@ -234,7 +250,7 @@ func (r *logRound) addWrite(w *kv.PendingWrite) {
 		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
 	}
 	if r.addedAt == nil {
-		r.addedAt = make(map[kv.Key]int)
+		r.addedAt = make(map[kv.Key]int, len(r.steps))
 	}
 	r.addedAt[w.Key], r.added = len(r.added), append(r.added, *w)
 }

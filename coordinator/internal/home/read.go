@@ -2,6 +2,7 @@ package home
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 
@@ -91,18 +92,19 @@ func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok 
 	return records, true
 }
 
-// A read at a key's home (leader replica) locks the key exclusively, and so waits for the writes before it.
-// If each read took the lock separately, it would split the queued writes into small batches. Reads that wait
-// for the same key therefore take the lock together, and share one quorum check that this node is still the
-// home.
+// Reads of one key at its home (leader replica) run in batches, one batch at a time. A batch shares one quorum
+// check that this node is still the home. Outside a [readWindow] it also shares the key's exclusive lock. If
+// each read took that lock separately, it would split the queued writes into small batches.
 
 // maxBatchedReads bounds the reads of one batch, and so how long the batch blocks writers of its key.
 const maxBatchedReads = 128
 
-// readBatch is a set of reads of one key that arrived before the first of them got the lock.
+// readBatch is a set of reads of one key that arrived before the first of them read the store.
 type readBatch struct {
 	id      readBatchID
-	queries []*message.ItemQuery // guarded by readBatches.mu while the batch is open
+	queries []*message.ItemQuery // guarded by readBatches.mu until the batch is sealed
+	sealed  bool                 // guarded by readBatches.mu
+	after   <-chan struct{}      // closed when the key's previous batch has ended; nil if there was none
 
 	done    chan struct{} // closed once the fields below are set
 	replies []message.FetchReply
@@ -118,23 +120,26 @@ type readBatchID struct {
 	n, maxN int
 }
 
-// readBatches holds the batches that still accept reads. The zero value is ready, and safe for concurrent
-// use.
+// readBatches holds the latest batch of each key until that batch ends. The zero value is ready, and safe for
+// concurrent use.
 type readBatches struct {
-	mu   sync.Mutex
-	open map[readBatchID]*readBatch
+	mu     sync.Mutex
+	latest map[readBatchID]*readBatch
 }
 
 // joinBatch adds a read to a batch, and returns its index there. The read with index 0 must run the batch.
 func (r *readBatches) joinBatch(id readBatchID, query *message.ItemQuery) (b *readBatch, index int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if b = r.open[id]; b == nil || len(b.queries) == maxBatchedReads {
-		if r.open == nil {
-			r.open = make(map[readBatchID]*readBatch)
+	if b = r.latest[id]; b == nil || b.sealed || len(b.queries) == maxBatchedReads {
+		if r.latest == nil {
+			r.latest = make(map[readBatchID]*readBatch)
 		}
-		b = &readBatch{id: id, done: make(chan struct{})}
-		r.open[id] = b
+		next := &readBatch{id: id, done: make(chan struct{})}
+		if b != nil && b.sealed {
+			next.after = b.done
+		}
+		b, r.latest[id] = next, next
 	}
 	b.queries = append(b.queries, query)
 	return b, len(b.queries) - 1
@@ -145,9 +150,17 @@ func (r *readBatches) joinBatch(id readBatchID, query *message.ItemQuery) (b *re
 func (r *readBatches) sealBatch(b *readBatch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.open[b.id] == b {
-		delete(r.open, b.id)
+	b.sealed = true
+}
+
+// endBatch wakes the other reads of a batch, and the key's next batch.
+func (r *readBatches) endBatch(b *readBatch) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.latest[b.id] == b {
+		delete(r.latest, b.id)
 	}
+	close(b.done)
 }
 
 // readAsHome reads a key on this node, as the key's home (leader). The reply shows every acknowledged write,
@@ -155,10 +168,9 @@ func (r *readBatches) sealBatch(b *readBatch) {
 func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (message.FetchReply, error) {
 	b, index := sq.homes.reads.joinBatch(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, query)
 	if index == 0 {
-		b.err = sq.runAsHome(ctx, pl, key, true, func(hr *homeRequest) error { return hr.readAll(ctx, b) })
+		b.err = sq.runReadBatch(ctx, pl, b)
 		b.expired = b.err != nil && ctx.Err() != nil
-		sq.homes.reads.sealBatch(b)
-		close(b.done)
+		sq.homes.reads.endBatch(b)
 		return b.resultAt(index)
 	}
 	arrival := sq.homes.arrivals.Add(1)
@@ -183,9 +195,37 @@ func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 	return b.replies[index], nil
 }
 
-// readAll runs the reads of a batch in this node's store, and has a quorum confirm that this node is still
-// the key's home (leader).
-func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
+// runReadBatch runs the reads of a batch in this node's store, and has a quorum confirm that this node is
+// still the key's home (leader).
+func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBatch) error {
+	unlocked := &homeRequest{Sequencer: sq, pl: pl, key: b.id.key.Own(), arrival: sq.homes.arrivals.Add(1)}
+	if b.after != nil {
+		select {
+		case <-b.after:
+		case <-ctx.Done():
+			return sq.markBusy(fanout.ErrQueueTimeout)
+		}
+		unlocked.noteResume()
+	}
+	if unlocked.readUnlocked(ctx, b) {
+		_, err := unlocked.readQuorum(ctx, nil)
+		if err = unlocked.handleError(err); !errors.Is(err, errDeposed) {
+			return sq.markBusy(err)
+		}
+	}
+	return sq.runAsHome(ctx, pl, b.id.key, true, func(hr *homeRequest) error {
+		if err := hr.readBatchLocally(ctx, b); err != nil {
+			return err
+		}
+		hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait while a quorum confirms the leadership
+		hr.locks = heldLocks{}
+		_, err := hr.readQuorum(ctx, nil)
+		return err
+	})
+}
+
+// readBatchLocally seals a batch, and runs its reads in this node's store.
+func (hr *homeRequest) readBatchLocally(ctx context.Context, b *readBatch) error {
 	hr.homes.reads.sealBatch(b)
 	b.replies = b.replies[:0]
 	for _, query := range b.queries {
@@ -200,13 +240,7 @@ func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 		}
 		b.replies = append(b.replies, found.Replies[0].FetchReply)
 	}
-	if err := hr.checkOwnLog(); err != nil {
-		return err
-	}
-	hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait while a quorum confirms the leadership
-	hr.locks = heldLocks{}
-	_, err := hr.readQuorum(ctx, nil)
-	return err
+	return hr.checkOwnLog()
 }
 
 // fetchNames lists the keys that req selects on a quorum of replicas, which includes this node. It returns

@@ -17,20 +17,54 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
+// errUnsettled ends a read with [Request.StopIfUnsettled], before any other node was called.
+var errUnsettled = errors.New("the local replica has an unapplied write of the key")
+
+// collectOrAskHome is [Reader.Collect] for a read that may have to be atomic. If this node's own reply already
+// shows a multi-record change in flight, the other replies cannot settle the read. It then goes straight to
+// the key's home (leader replica), and the result has FromHome set.
+func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Plan, q Request) (Result, error) {
+	q.StopIfUnsettled = atomic
+	found, err := rd.Collect(ctx, p, q)
+	if !errors.Is(err, errUnsettled) {
+		return found, err
+	}
+	found.release()
+	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
+	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) { // [Reader.settleRead] needs a quorum's result in these cases
+		q.StopIfUnsettled = false
+		return rd.Collect(ctx, p, q)
+	}
+	return atHome, err
+}
+
+// isOwnReplyUnsettled reports whether this node has replied, and its log summary shows a change in flight.
+func (c *collector) isOwnReplyUnsettled() bool {
+	if !c.hasOwn.Load() || c.own.ItemResult == nil {
+		return false
+	}
+	log, ok := c.own.ItemResult.LogSummary(len(c.Items))
+	return ok && len(log.Pending()) > 0
+}
+
+func isDiskFull(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && e.Code == kv.CodeDiskFull
+}
+
 // settleRead returns the quorum's result, found, unless the read must be atomic and a multi-record change was
 // in flight. In that case it repeats the read at the key's home (leader replica).
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
-	if !atomic || found.IsSettled(q.Key) {
+	if !atomic || found.FromHome || found.IsSettled(q.Key) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	e, _ := errors.AsType[*kv.Error](err)
 	// Keep the quorum's result in two cases:
 	//
 	//   - The key's leader runs release 0.3, and so returns no collection items. While such a node exists,
 	//     changes are acknowledged only after a quorum has applied them, so the result is not stale.
 	//   - A full disk keeps the leader from taking over, and no committed write is waiting to be applied.
-	if err == nil && atHome.Replies[0].ItemResult == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
+	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err

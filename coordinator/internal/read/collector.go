@@ -102,6 +102,12 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 
 func (c *collector) run() error {
 	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx)}
+	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.Self {
+		if c.sendNext(); c.isOwnReplyUnsettled() {
+			c.Replies = append(c.Replies, <-c.inbox)
+			return errUnsettled
+		}
+	}
 	c.sendPending()
 	timer := c.AcquireTimer(timers.start(time.Now()))
 	defer c.ReleaseTimer(timer)
@@ -167,14 +173,15 @@ func (c *collector) hedgeDelay() time.Duration {
 
 // sendPending makes the calls to replicas that [quorumRead] has requested since sendPending last ran.
 func (c *collector) sendPending() {
-	for _, a := range c.calls[len(c.begun):] {
-		begun := time.Now()
-		c.begun = append(c.begun, begun)
-		c.sendFetch(a, begun)
+	for len(c.begun) < len(c.calls) {
+		c.sendNext()
 	}
 }
 
-func (c *collector) sendFetch(a fetchCall, begun time.Time) {
+// sendNext makes the first call that has not been made yet.
+func (c *collector) sendNext() {
+	a, begun := c.calls[len(c.begun)], time.Now()
+	c.begun = append(c.begun, begun)
 	c.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
 		full, again := message.FullFence(c.Plan, err)
 		if !again {

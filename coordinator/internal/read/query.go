@@ -177,7 +177,7 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
-	found, err := rd.Collect(ctx, p, q)
+	found, err := rd.collectOrAskHome(ctx, query.Atomic, p, q)
 	if err == nil && offered && !found.fillMatchingPages(rd.Self) {
 		q.ItemQuery = q.ItemQuery.ForNode(true)
 		found, err = rd.Collect(ctx, p, q)

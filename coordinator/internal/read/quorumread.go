@@ -29,6 +29,9 @@ type Request struct {
 	CountSelf kv.NodeID          // this node's id if it counts toward Need without a call, or 0; the caller adds the local record
 	LocalOnly bool               // read only this node, which is known to be up to date
 	Epoch     uint64             // if the key's home (leader) makes the read, its epoch; otherwise 0
+	// StopIfUnsettled makes the read fail with errUnsettled, without calling other nodes, if this node is called
+	// first and has an unapplied write of the key.
+	StopIfUnsettled bool
 }
 
 // quorumRead is the state machine of one read. It decides which nodes to call, merges their replies, and

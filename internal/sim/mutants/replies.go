@@ -3,7 +3,7 @@ package main
 // earlyReplyBugs lists bugs to plant in early replies. In an early reply, the replica that orders a key's
 // writes acknowledges a write once a quorum has logged it, before it is applied.
 func earlyReplyBugs() []plantedBug {
-	const linearizable, sim = "TestLinearizable", "./internal/sim"
+	const linearizable, sim, coordinator = "TestLinearizable", "./internal/sim", "./coordinator"
 	const listed = "a listing shows every acknowledged write"
 	return []plantedBug{
 		{
@@ -47,6 +47,27 @@ func earlyReplyBugs() []plantedBug {
 			file: "coordinator/internal/home/grouplog.go",
 			old:  "l.mayReplyEarly() && l.applyLocally()",
 			new:  "l.mayReplyEarly()",
+		},
+		{
+			name: "reads skip the lock before the home has applied a step", breaks: "a read shows every acknowledged write",
+			pkg: coordinator, test: "TestUnlockedReadWaitsForTakeover",
+			file: "coordinator/internal/home/grouplog.go",
+			old:  "	l.window.setOpen(false) // once",
+			new:  "	l.window.setOpen(true) // once",
+		},
+		{
+			name: "reads skip the lock while the log record has a new value", breaks: "a read at the home shows only committed writes",
+			pkg: coordinator, test: "TestUnlockedReadHidesUncommittedValue",
+			file: "coordinator/internal/home/groupround.go",
+			old:  "if !log.SameDataAs(stored) {",
+			new:  "if false {",
+		},
+		{
+			name: "reads skip the lock of a key that is about to expire", breaks: "an expired key does not return",
+			pkg: coordinator, test: "TestUnlockedReadDoesNotExpirePersistedKey",
+			file: "coordinator/internal/home/readwindow.go",
+			old:  "return !expiresBefore(",
+			new:  "return true || !expiresBefore(",
 		},
 	}
 }
