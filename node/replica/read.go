@@ -117,11 +117,18 @@ type logSnapshot struct {
 	digest uint64
 }
 
-// readLog reads a log record. That of a busy group is large, so it is not decoded again if it equals known.
+// readLog reads a log record. That of a busy group is large, and every read in the group needs it twice. So it
+// is not decoded again if it equals known or, without that, the one that was decoded last.
 func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
+	if last := r.busyLog.Load(); last != nil && known.digest == 0 {
+		known = *last
+	}
 	record, digest, err := r.store.GetIfChanged(slot, known.digest)
 	if r.noteCorruption(slot, err); digest != 0 && digest == known.digest {
 		return known, nil
+	}
+	if len(record.Pending()) > 0 && kv.SizeHint(record) <= pageBytes { // a huge record would stay in memory
+		r.busyLog.Store(&logSnapshot{record, digest})
 	}
 	return logSnapshot{record, digest}, err
 }

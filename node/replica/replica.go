@@ -53,6 +53,8 @@ type Replica struct {
 	fencedBuckets sync.Map // buckets known to accept only linearizable writes; see [Replica.isFenced]
 	homesLearned  sync.Map // a time.Time by bucket; see [Replica.HomesLearnedAt]
 
+	busyLog atomic.Pointer[logSnapshot] // the last log record with pending writes that a read has decoded
+
 	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
 }
 
