@@ -1,7 +1,7 @@
 package storage_test
 
 import (
-	"fmt"
+	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -32,7 +32,7 @@ func TestOldRecordsAreReadConcurrently(t *testing.T) {
 			disk, mint := memory.New(), minter()
 			s := open(t, disk, options(1))
 			for i := range records {
-				mustSubmit(t, s, slot(fmt.Sprint(i)), false, put(mint, []byte("old"), replaceAll))
+				mustSubmit(t, s, slot(strconv.Itoa(i)), false, put(mint, []byte("old"), replaceAll))
 			}
 			if err := s.Close(); err != nil {
 				t.Fatal(err)
@@ -42,12 +42,12 @@ func TestOldRecordsAreReadConcurrently(t *testing.T) {
 			var updates sync.WaitGroup
 			for i := range 2 * records {
 				updates.Add(1)
-				submitSibling(t, s, slot(fmt.Sprint(i/2)), put(mint, []byte("new"), replaceNone), updates.Done)
+				submitSibling(t, s, slot(strconv.Itoa(i/2)), put(mint, []byte("new"), replaceNone), updates.Done)
 			}
 			updates.Wait()
 			took[prefetchers] = time.Since(begun)
 			for i := range records {
-				if r := mustGet(t, s, slot(fmt.Sprint(i))); len(r.Live) != 3 {
+				if r := mustGet(t, s, slot(strconv.Itoa(i))); len(r.Live) != 3 {
 					t.Fatalf("record %d has %d siblings, want 3", i, len(r.Live))
 				}
 			}

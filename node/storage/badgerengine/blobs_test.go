@@ -275,7 +275,7 @@ func TestDestroyedBlobIsRepaired(t *testing.T) {
 	} {
 		d := newBlobDisk(t)
 		s := openStore(t, d)
-		if err := writeRevision(s, key, 0, false); err != nil {
+		if err := writeRevision(s, key, 0); err != nil {
 			t.Fatal(err)
 		}
 		closeStore(t, s)

@@ -103,7 +103,7 @@ var overwrittenKeys = []uint64{17, 62, 107, 152, 377}
 func childOverwrite(s *storage.Store) error {
 	for n := uint64(0); ; n++ {
 		for _, key := range overwrittenKeys {
-			if err := writeRevision(s, key, n, false); err != nil {
+			if err := writeRevision(s, key, n); err != nil {
 				return err
 			}
 		}

@@ -157,7 +157,7 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 			}
 		}
 		eventually(t, "a compaction frees space", func() bool {
-			err = writeRevision(s, key, n, false)
+			err = writeRevision(s, key, n)
 			return !errors.Is(err, engine.ErrDiskFull)
 		})
 		if err != nil {

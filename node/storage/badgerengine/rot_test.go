@@ -36,9 +36,9 @@ func revisionValue(key, n uint64) []byte {
 	return []byte(strings.Repeat(text, 1+int(key*7%40)*int(key%9/8*40+1)))
 }
 
-func writeRevision(s *storage.Store, key, n uint64, repair bool) error {
+func writeRevision(s *storage.Store, key, n uint64) error {
 	value, done := revisionValue(key, n), make(chan error, 1)
-	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Repair: repair, Done: func(err error) { done <- err }}
+	u := storage.Update{Slot: testSlot(key), Sync: key%10 == 0, Size: len(value), Done: func(err error) { done <- err }}
 	u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
 		v := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(value)), Checksum: xxhash.Sum64(value)}
 		if v.External = len(value) > kv.InlineLimit; !v.External {
@@ -95,7 +95,7 @@ func newUsedDirs(t *testing.T) []dirContents {
 		s := openStore(t, d)
 		for key := range uint64(rotKeys) {
 			if n == 0 || key%4 >= n { // leave the latest revision of some keys in older tables
-				if err := writeRevision(s, key, n, false); err != nil {
+				if err := writeRevision(s, key, n); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -6,10 +6,9 @@ import (
 	"os"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage/internal/bitflip"
-
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/bitflip"
 )
 
 // A single flipped bit anywhere in a table is corrected.

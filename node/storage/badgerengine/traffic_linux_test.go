@@ -157,7 +157,7 @@ func TestColdScanPrefetches(t *testing.T) {
 
 func TestScanPrefetchesOnlyAfterPageFaults(t *testing.T) {
 	var p scanPrefetcher
-	var windows []int
+	windows := make([]int, 0, 10)
 	for _, faults := range []int64{0, 0, 1, 1, 2, 5, 6, 7, 8, 8} {
 		windows = append(windows, p.observeSlowStep(faults)>>10)
 	}
