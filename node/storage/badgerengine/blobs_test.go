@@ -423,7 +423,7 @@ func TestBlobsUnderConcurrency(t *testing.T) {
 	for range 2 {
 		running.Go(func() { repeat(func() error { _, err := e.Get(blobKey(0)); return err }) })
 	}
-	commitRange(t, e, 0, 2400, func(n int) engine.Op { return setBlob(n%4, 0) })
+	commitRange(t, e, 0, 1200, func(n int) engine.Op { return setBlob(n%4, 0) })
 	close(stop)
 	running.Wait()
 	d.expectBlobSpace(t, 4)

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/enginetest"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
@@ -27,6 +28,7 @@ func diskTraffic(t *testing.T) (read, written int64) {
 // A small synced commit writes little more than one page, however much the log already holds, and also in the
 // logs that follow the first one.
 func TestSyncWritesLittle(t *testing.T) {
+	enginetest.SkipIfEmulated(t)
 	d := newDisk(t)
 	e := d.Open(t)
 	defer e.Close()
@@ -58,6 +60,7 @@ func TestSyncWritesLittle(t *testing.T) {
 // page cache.
 func newColdEngine(t *testing.T, values int) *badgerEngine {
 	t.Helper()
+	enginetest.SkipIfEmulated(t)
 	d := newDisk(t)
 	e := d.Open(t)
 	for first := 0; first < values; first += 400 {

@@ -130,3 +130,12 @@ func SelfCommand(args ...string) *exec.Cmd {
 	}
 	return exec.Command(os.Args[0], args...)
 }
+
+// SkipIfEmulated skips a test of the kernel's read-ahead if the test binary runs in an emulator, which ignores
+// advice about memory maps.
+func SkipIfEmulated(tb testing.TB) {
+	tb.Helper()
+	if os.Getenv("STARLING_TEST_EMULATOR") != "" {
+		tb.Skip("NOT TESTED: an emulator ignores madvise")
+	}
+}

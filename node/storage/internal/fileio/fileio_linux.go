@@ -74,7 +74,7 @@ func SkipHole(f *os.File, offset int64) (int64, error) {
 func MajorFaults() int64 {
 	var usage unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &usage) // fails only for invalid arguments
-	return usage.Majflt
+	return int64(usage.Majflt)                   //nolint:unconvert // the field has 32 bits on 32-bit platforms
 }
 
 // Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
 func createFile(t *testing.T, path string, size int) *os.File {
@@ -85,6 +87,7 @@ func TestHoles(t *testing.T) {
 
 // Read-ahead changes only for the maps of the named files, even if their folder is reached by a symbolic link.
 func TestSetReadAhead(t *testing.T) {
+	enginetest.SkipIfEmulated(t)
 	dir, other, link := t.TempDir(), t.TempDir(), filepath.Join(t.TempDir(), "link")
 	if err := os.Symlink(dir, link); err != nil {
 		t.Fatal(err)
