@@ -208,11 +208,13 @@ func addFieldPerRun(w *world) (stored func() int) {
 	return func() int {
 		fields := make(map[string]bool)
 		for _, n := range w.nodes {
+			n.mu.Lock()
 			for slot := range n.slots {
 				if slot.Key.Kind == kv.ItemHash {
 					fields[slot.Key.Item] = true
 				}
 			}
+			n.mu.Unlock()
 		}
 		return len(fields)
 	}
