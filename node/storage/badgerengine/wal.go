@@ -165,7 +165,7 @@ const initializeBytes = 256 << 10
 
 // initializeAhead makes the next sync also write the zeros that follow the end of the log, if few such blocks
 // are left. The first write to a block changes the file's metadata, which a sync must then write too, and that
-// doubles the duration of a small sync. Writing many blocks at once pays that price only once.
+// can double the duration of a sync. Writing many blocks at once pays that price only once.
 func (l *walSyncer) initializeAhead() {
 	if l.end+initializeBytes/4 < l.initialized {
 		return
