@@ -14,6 +14,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,14 +122,13 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 			panic(p)
 		}
 	}()
-	k := newParser(ctx, env, new(commandLine))
 	if line := typedLine(env.Getenv); line != "" {
-		for _, word := range completeLine(k.Model.Node, line) {
+		for _, word := range completeLine(newParser(ctx, env, new(commandLine)).Model.Node, line) {
 			base.Printf(env.Stdout, "%s\n", word)
 		}
 		return 0
 	}
-	command, err := k.Parse(escapeNegativeNumbers(args))
+	command, err := newParser(ctx, env, new(commandLine), omitOtherCommands(args)).Parse(escapeNegativeNumbers(args))
 	if err == nil {
 		err = command.Run()
 	}
@@ -141,19 +141,41 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 	return base.ExitCode(err)
 }
 
+// omitOtherCommands returns an option that leaves all commands out of the parser except the one that args
+// begins with. Building the whole parser takes longer than most commands do. It omits nothing for help and
+// serve, which look at the other commands, or if args names no command.
+func omitOtherCommands(args []string) kong.Option {
+	var others []string
+	found := false
+	for field := range reflect.TypeFor[commandLine]().Fields() {
+		if _, isCommand := field.Tag.Lookup("cmd"); !isCommand {
+			continue
+		}
+		if len(args) > 0 && args[0] == cmp.Or(field.Tag.Get("name"), strings.ToLower(field.Name)) {
+			found = true
+		} else {
+			others = append(others, field.Name)
+		}
+	}
+	if !found || args[0] == "help" || args[0] == servecmd.CommandName {
+		return kong.IgnoreFields()
+	}
+	return kong.IgnoreFields(`^commandLine\.(` + strings.Join(others, "|") + `)$`)
+}
+
 // newParser returns a parser that stores a command line in c.
-func newParser(ctx context.Context, env *base.Env, c *commandLine) *kong.Kong {
+func newParser(ctx context.Context, env *base.Env, c *commandLine, options ...kong.Option) *kong.Kong {
 	var parseServe servecmd.ParseFunc = func(args []string) (*servecmd.ServeCmd, error) {
 		var all commandLine
 		_, err := newParser(ctx, env, &all).Parse(args)
 		return &all.Serve, err
 	}
-	k, err := kong.New(c,
+	k, err := kong.New(c, append(options,
 		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(), commandGroups,
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration)),
 		kong.PostBuild(servecmd.BindVariables), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
-		kong.Bind(env, parseServe), kong.BindTo(ctx, (*context.Context)(nil)))
+		kong.Bind(env, parseServe), kong.BindTo(ctx, (*context.Context)(nil)))...)
 	if err != nil {
 		panic(err)
 	}
