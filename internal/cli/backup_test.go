@@ -12,6 +12,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -70,7 +71,6 @@ func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster
 		t.Cleanup(func() { _ = r.Close() })
 		c.redis = append(c.redis, r)
 	}
-	t.Setenv("STARLING_ENDPOINT", plan.Node(1).Listen)
 	return c
 }
 
@@ -88,10 +88,17 @@ func (c *backupCluster) check(err error) {
 	}
 }
 
+// try runs a command against the cluster. It names the endpoint in a flag, because parallel tests cannot set
+// environment variables.
+func (c *backupCluster) try(args ...string) result {
+	args = append(args, "--endpoint="+c.configs[0].Listen)
+	return starlingIn(c.t.Context(), &base.Env{Stdin: strings.NewReader(""), Now: time.Now}, args...)
+}
+
 // run runs a command that must succeed, and returns its output.
 func (c *backupCluster) run(args ...string) string {
 	c.t.Helper()
-	r := starlingIn(c.t.Context(), &base.Env{Stdin: strings.NewReader(""), Now: time.Now}, args...)
+	r := c.try(args...)
 	if r.code != 0 {
 		c.t.Fatalf("starling %.200s: exit %d\n%.2000s%.2000s", strings.Join(args, " "), r.code, r.out, r.err)
 	}
@@ -257,11 +264,13 @@ func (c *backupCluster) expectContents(when string, keys []string, want map[stri
 }
 
 func TestRestoreUndoesDeletes(t *testing.T) {
+	t.Parallel()
 	for name, repairs := range map[string]node.RepairOptions{
 		"tombstones kept":      {},
 		"tombstones collected": {ReapEvery: 200 * time.Millisecond, Reap: reap.Rules{After: time.Second, IDMemory: time.Second}},
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			if repairs.ReapEvery != 0 && !trials.All() {
 				t.Skip("waiting for tombstone garbage collection is slow: set TRIALS=all")
 			}
@@ -306,7 +315,7 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			c.expectContents("after the restore", keys, want)
 			c.start(2)
 			<-c.nodes[2].Ready()
-			c.await("the replicas are repaired", func() bool { return starling(t, "", "repair").code == 0 })
+			c.await("the replicas are repaired", func() bool { return c.try("repair").code == 0 })
 			if got := c.restore("--deleted"); got.RestoreResult.Restored != 0 || len(got.Changed)+len(got.Deleted) > 0 {
 				t.Errorf("the second restore wrote %d records; changed: %.10q", got.RestoreResult.Restored, got.Changed)
 			}
@@ -319,6 +328,7 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 }
 
 func TestRestoreKeepsNewerData(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	keys := c.fill()
 	c.do("set", "retyped", "v")
@@ -385,6 +395,7 @@ func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Summary
 // A backup must not see writes made after its snapshot. The keys exceed one response, and their values are
 // large enough to be stored outside their records.
 func TestBackupReadsSnapshot(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	const keys = 10
 	write := func(letter string, count int) {
@@ -421,6 +432,7 @@ func TestBackupReadsSnapshot(t *testing.T) {
 // A restore must not overwrite newer data, even if the restored records have much higher epochs, as in a
 // backup of another cluster. A key's epoch rises whenever a different replica takes over ordering its writes.
 func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "old")
 	s := c.source()
@@ -461,11 +473,12 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 }
 
 func TestBackupWarnsWithoutQuorum(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "v")
 	for stopped, warns := range []bool{false, true} {
 		c.check(c.nodes[2-stopped].Close())
-		r := starling(t, "", "backup", "create", c.repository)
+		r := c.try("backup", "create", c.repository)
 		if r.code != 0 || strings.Contains(r.err, "had no consistent snapshot") != warns {
 			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
 		}
@@ -476,6 +489,7 @@ func TestBackupWarnsWithoutQuorum(t *testing.T) {
 // That happens when the replica that orders the key's writes dies right after the commit. The value here is
 // too large to be stored inline in the log record.
 func TestBackupHasPendingWrites(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "other", "v")
 	s := c.source()
@@ -502,7 +516,7 @@ func TestBackupHasPendingWrites(t *testing.T) {
 		t.Fatalf("%+v", got)
 	}
 
-	starling(t, "", "backup", "create", c.repository)
+	c.try("backup", "create", c.repository)
 	if r := starling(t, "", "backup", "get", c.repository, key.Bucket+"/k"); r.out != string(value) {
 		t.Errorf("backup get prints %d bytes: %s", len(r.out), r.err)
 	}
@@ -511,13 +525,13 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	if n, err := original.Del(t.Context(), "k").Result(); n != 1 {
 		t.Fatalf("DEL returns %d and %v", n, err)
 	}
-	r := starling(t, "", "backup", "restore", "--deleted", c.repository)
+	r := c.try("backup", "restore", "--deleted", c.repository)
 	if got, err := original.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
 		t.Errorf("GET returns %d bytes and %v after the restore of deleted keys %+v", len(got), err, r)
 	}
 
 	restored := startBackupCluster(t, node.RepairOptions{})
-	r = starling(t, "", "backup", "restore", c.repository)
+	r = restored.try("backup", "restore", c.repository)
 	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
 	defer reader.Close()
 	if got, err := reader.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
@@ -528,6 +542,7 @@ func TestBackupHasPendingWrites(t *testing.T) {
 // Long set members must survive a backup, both when it is restored after they were removed, and when it is
 // restored into another cluster.
 func TestBackupOfLongNames(t *testing.T) {
+	t.Parallel()
 	prefix := strings.Repeat("p", 3000)
 	members := []string{prefix + "a", prefix + "b", prefix + strings.Repeat("c", 1<<20)}
 	check := func(c *backupCluster) {
@@ -582,9 +597,16 @@ func (c *backupCluster) listSet(path string) (members []string) {
 	}
 }
 
+// portRangesTried counts the ranges of ports that freePortBase has tried.
+var portRangesTried atomic.Int32
+
+// freePortBase returns the start of a range of ports that a development cluster can use. Successive calls try
+// different ranges, so that a parallel test does not take the ports of a node that is starting or stopped.
 func freePortBase(t *testing.T) int {
 	t.Helper()
-	for portBase := 10000 + os.Getpid()%10000; portBase < 32000; portBase += 17 {
+	const first, size, ranges = 10000, 400, 54
+	for range ranges {
+		portBase := first + (os.Getpid()+size*int(portRangesTried.Add(1)))%(size*ranges)
 		if devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: 3, PortBase: portBase}.AllNodes()) == nil {
 			return portBase
 		}

@@ -32,6 +32,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -325,6 +326,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv(roleVar) == "real" {
 		Main()
 	}
+	trials.SetParallel(4)
 	// A memberlist probe in progress can outlive the shutdown by up to a second.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
