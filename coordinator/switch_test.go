@@ -73,7 +73,8 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	}
 }
 
-// A counter with receipts waits for a replica that is down, without a change of home. Other keys do not wait.
+// A counter with receipts waits for a replica that is down, however long ago the bucket got homes. That causes no change
+// of home, and other keys do not wait.
 func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 	for _, fault := range []nodeFault{{refused: true, suspected: true}, {silent: true}, {recovering: true}} {
 		runWorld(t, 3, func(w *world) {
@@ -85,6 +86,7 @@ func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 			}
 			w.turnHomesOn()
 			owners[2].setFault(fault)
+			w.sleep(time.Hour)
 			done, err := owners[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add(Item{}, 1)}})
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, owners[2].name()) {
 				t.Fatalf("%+v: got %v, %v; want an error that names the replica", fault, done.Ops, err)
@@ -101,25 +103,25 @@ func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 	}
 }
 
-// A node may learn of the homes from another home's request, before it has received the time of the change.
+// A node may learn of the homes from another home's request, before it has received the time of the change. It must
+// still ask every replica for the receipt of a retried increment.
 func TestHomeWithOldPropertiesReadsAllReceipts(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
-		incrementTwice(t, owners, Item{}, w.writeID())
+		increment := Mutation{Key: cart, Ops: []Op{add(Item{}, 1)}, WriteID: w.writeID()}
+		if _, err := owners[2].Mutate(context.Background(), increment); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		for _, n := range owners[:2] {
+			maps.DeleteFunc(n.slots, func(slot kv.Slot, _ kv.Record) bool { return slot.Key.Kind == kv.ItemReceipt })
+		}
 		owners[2].setFault(nodeFault{slow: 20 * time.Millisecond, suspected: true})
 		w.hasHomes, owners[0].homesLearned = true, w.now()
-		expectNext(t, owners[0], Item{}, 2)
-	})
-}
-
-// A replica that stays down blocks a counter for a minute at most. The home then uses the receipts of a quorum.
-func TestFirstHomeStopsWaitingForReceipts(t *testing.T) {
-	runWorld(t, 3, func(w *world) {
-		owners := w.owners(cart)
-		incrementTwice(t, owners, Item{}, w.writeID())
-		owners[1].setFault(nodeFault{refused: true, suspected: true})
-		w.turnHomesOn()
-		w.sleep(time.Minute)
+		_, err := owners[0].Mutate(context.Background(), increment)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+			t.Errorf("the retry returned %v", err)
+		}
 		expectNext(t, owners[0], Item{}, 2)
 	})
 }

@@ -17,7 +17,7 @@ import (
 // "Turning homes on" in DESIGN.md.
 
 // switchTime bounds how long a node may go on coordinating leaderless writes after a bucket was made
-// linearizable. It is also how long a counter waits for a replica that is down.
+// linearizable.
 const switchTime = time.Minute
 
 // switchEnd returns the time until which the bucket may be in the process of getting homes. A bucket records
@@ -35,17 +35,14 @@ func (hr *homeRequest) switchEnd() time.Time {
 	return begun.Add(switchTime)
 }
 
-// isSwitching reports whether the bucket may be in the process of getting homes.
-func (hr *homeRequest) isSwitching() bool { return hr.Clock.Time().Before(hr.switchEnd()) }
-
 // isNearSwitch reports whether a request may have begun before all nodes knew that the bucket is
 // linearizable.
 func (hr *homeRequest) isNearSwitch(id kv.WriteID) bool { return id.Issued().Before(hr.switchEnd()) }
 
 // needsAllReceipts reports whether a key needs a catch-up although a quorum holds the same records, because
 // another replica may hold further receipts.
-func (hr *homeRequest) needsAllReceipts(key kv.Key, switchEnd time.Time) bool {
-	return hr.Clock.Time().Before(switchEnd) && hr.Local.MayHaveReceipts(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
+func (hr *homeRequest) needsAllReceipts(key kv.Key) bool {
+	return hr.Local.MayHaveReceipts(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 }
 
 // mayHaveIncrements reports whether the key may hold counters that were incremented before the bucket was
@@ -63,16 +60,17 @@ func mayHaveIncrements(found *read.Result) bool {
 	return added
 }
 
-// findReceipts reports whether a quorum holds any receipt of the key. During the switch, it then fails unless
-// all replicas can be reached.
+// findReceipts reports whether a quorum holds any receipt of the key. If so, it fails unless all replicas can
+// be reached. The wait has no time limit, because the counter may be too high for as long as a receipt is
+// missing. Receipts are garbage-collected only after every replica has applied them.
 func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error) {
 	page, err := hr.readQuorum(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
 	if err != nil {
 		return false, err
 	}
 	names, _, _ := page.ListNames(0)
-	if len(names) == 0 || !hr.isSwitching() {
-		return len(names) > 0, nil
+	if len(names) == 0 {
+		return false, nil
 	}
 	found, err := hr.tryAllReplicas(ctx, nil)
 	if err != nil || found.Tally.Progress() == quorum.Reached {
@@ -80,8 +78,8 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 	}
 	return true, &kv.Error{ // busyPrefix prevents a failover, since the next home would have to wait too
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: busyPrefix + ": the bucket has just got homes, so a recently incremented key must first be read from all its replicas: " +
-			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or try again in a minute",
+		Message: busyPrefix + ": the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
+			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost",
 	}
 }
 
@@ -97,10 +95,9 @@ func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQu
 	return found, nil
 }
 
-// mergeReceipts reads the key's receipts, and corrects its counters by them. During the switch it reads all
-// replicas. Afterwards a quorum must do, or else one lost replica would block the key permanently.
+// mergeReceipts reads the key's receipts from all replicas, and uses them to correct the key's counters.
 func (hr *homeRequest) mergeReceipts(ctx context.Context) error {
-	hr.readsAll = hr.isSwitching()
+	hr.readsAll = true
 	defer func() { hr.readsAll = false }()
 	return hr.forEachPage(ctx, kv.ItemReceipt, func(page *read.Result, names []string) error {
 		return hr.voidRepeatedIncrements(ctx, page, names)

@@ -62,9 +62,8 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 // bucketInTerm holds what a partition's leader learns about a bucket when it first serves that bucket in its
 // term.
 type bucketInTerm struct {
-	equal     leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
-	since     time.Time
-	switchEnd time.Time // see [homeRequest.switchEnd]
+	equal leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
+	since time.Time
 }
 
 func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
@@ -174,7 +173,7 @@ func (hr *homeRequest) isGroupCaughtUp() bool {
 // knows that it need not.
 func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	t, h := hr.term, &hr.homes
-	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key, b.switchEnd) {
+	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
 		return true
 	}
 	hash := key.Hash()

@@ -170,14 +170,14 @@ func switchBugs() []plantedBug {
 			name: "a first home reads the receipts of a quorum", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
 			file: "coordinator/internal/home/switch.go",
-			old:  "hr.readsAll = hr.isSwitching()",
+			old:  "hr.readsAll = true",
 			new:  "hr.readsAll = false",
 		},
 		{
 			name: "equal leaves hide a receipt", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
 			file: "coordinator/internal/home/terms.go",
-			old:  " && !hr.needsAllReceipts(key, b.switchEnd) {",
+			old:  " && !hr.needsAllReceipts(key) {",
 			new:  " {",
 		},
 		{
@@ -202,11 +202,11 @@ func switchBugs() []plantedBug {
 			new:  "Answered(in.WriteID); answered && false {",
 		},
 		{
-			name: "a counter waits for a lost replica permanently", breaks: "one replica that is down blocks no key for long",
-			pkg: coordinator, test: "TestFirstHomeStopsWaitingForReceipts",
+			name: "a first home stops waiting for a replica", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestFirstHomeWaitsForAllReceipts",
 			file: "coordinator/internal/home/switch.go",
-			old:  "{ return hr.Clock.Time().Before(hr.switchEnd()) }",
-			new:  "{ return true }",
+			old:  "	if len(names) == 0 {",
+			new:  "	if len(names) == 0 || hr.Clock.Time().After(hr.switchEnd()) {",
 		},
 		{
 			name: "a late receipt lowers a home's counter", breaks: "no number is given twice",
