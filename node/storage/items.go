@@ -40,7 +40,7 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 		return kv.Items{}, err
 	}
 	at := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
-	payload, _, err := s.loadCached(at, at.Bytes())
+	payload, _, err := s.loadCached(nil, at, at.Bytes())
 	if err != nil {
 		return kv.Items{}, err
 	}
@@ -134,7 +134,7 @@ func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	}
 	x := &itemCount{slot: slot}
 	at := keys.ItemsAddress(slot)
-	payload, _, err := r.s.loadCached(at, at.Bytes())
+	payload, _, err := r.s.loadCached(nil, at, at.Bytes())
 	if err == nil {
 		x.Items, err = decodeItems(payload)
 	}

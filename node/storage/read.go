@@ -9,8 +9,10 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/bufpool"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/readcache"
 	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -34,12 +36,20 @@ func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest ui
 		return kv.Record{}, 0, err
 	}
 	at := keys.SlotAddress(slot)
-	payload, _, err := s.loadCached(at, at.Bytes())
+	var scratch []byte
+	if known != 0 { // the record is probably unchanged, and its copy can then be reused
+		scratch = bufpool.Get(readcache.MaxRecordBytes)
+		defer bufpool.Put(scratch)
+	}
+	payload, _, err := s.loadCached(scratch, at, at.Bytes())
 	if err != nil || payload == nil {
 		return kv.Record{}, 0, err
 	}
 	if digest = kv.Digest(slot.Key, kv.Canonical(payload)); digest == known {
 		return kv.Record{}, digest, nil
+	}
+	if scratch != nil && len(payload) <= cap(scratch) {
+		payload = bytes.Clone(payload) // the decoded record refers to these bytes
 	}
 	if r, err = decodeRecord(payload); err != nil {
 		return kv.Record{}, 0, s.wrapReadError(at, err)
@@ -64,7 +74,7 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 	if at.Space != keys.SpaceRecord {
 		return s.readRecord(at, key)
 	}
-	payload, ref, err := s.loadCached(at, key)
+	payload, ref, err := s.loadCached(nil, at, key)
 	if err != nil || payload == nil {
 		return kv.Record{}, nil, keys.Reference{}, err
 	}
@@ -76,13 +86,13 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 }
 
 // loadCached is like loadPayload, but uses the Bloom filters and the record cache. The address must be that
-// of a local record or an item count.
-func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
+// of a local record or an item count. A cached payload is appended to dst.
+func (s *Store) loadCached(dst []byte, at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
 	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no collection items, so try the Bloom filter first
 		return nil, keys.Reference{}, nil
 	}
-	if payload, ok := s.cache.Get(key); ok {
+	if payload, ok := s.cache.Get(dst, key); ok {
 		return payload, keys.Reference{}, nil
 	}
 	if at.Space == keys.SpaceRecord && isAbsent() {

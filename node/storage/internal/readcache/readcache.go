@@ -65,12 +65,12 @@ func StripeOf(key []byte) uint64 { return xxhash.Sum64(key) % numStripes }
 
 func (c *Coherent) stripeFor(key []byte) *stripe { return &c.stripes[StripeOf(key)] }
 
-// Get returns the cached payload of key, and counts a hit or a miss.
-func (c *Coherent) Get(key []byte) ([]byte, bool) {
+// Get appends the cached payload of key to dst, and counts a hit or a miss.
+func (c *Coherent) Get(dst, key []byte) ([]byte, bool) {
 	if c.Backend == nil {
 		return nil, false
 	}
-	payload, ok := c.Backend.HasGet(nil, key)
+	payload, ok := c.Backend.HasGet(dst, key)
 	if ok {
 		c.Hits.Add(1)
 	} else {
