@@ -26,8 +26,8 @@ const (
 	maxClockActors = 16      // maximum entries (actors) in a vector clock that is sent with a key
 )
 
-// Append appends the encoding of r to dst. Each partition number is encoded as its difference from the
-// previous one, so a partition without records usually takes one byte.
+// Append appends the encoding of r to dst. Each partition number is stored as a varint of its distance from
+// the previous one, which usually fits in one byte. The root hash follows, unless the partition is empty.
 func (r CompareRequest) Append(dst []byte) []byte {
 	dst = append(appendFence(dst, r.Fence), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Roots)))

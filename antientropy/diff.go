@@ -98,8 +98,8 @@ func batchOfTrees(list []*treeDiff) int {
 	return len(list)
 }
 
-// batchOfLeaves returns how many Merkle leaves from the start of diffs one call can fetch without exceeding
-// the record limit most. The result is at least 1.
+// batchOfLeaves returns how many leading elements of diffs to fetch in one call. The batch holds no more than
+// `most` records, but always includes the first Merkle leaf.
 func batchOfLeaves(diffs []leafDiff, most int) int {
 	records := 0
 	for i, s := range diffs {
@@ -120,9 +120,10 @@ func countSamePartition(diffs []leafDiff) int {
 	return len(diffs)
 }
 
-// newListing returns the digests of the local records in own, which must be sorted by digest. It truncates a
-// list that is too long for a message. That is safe: the omitted records only appear to differ from the
-// peer's, and pulling them changes nothing.
+// newListing lists the digests of the given local entries, which must be sorted by digest.
+//
+// A list that is too long for one message is truncated. This node then seems to lack the omitted records, and
+// may pull them needlessly, which does no harm.
 func newListing(p Part, own []Entry) Listing {
 	own = own[:min(len(own), maxDigests)]
 	l := Listing{Part: p, Digests: make([]uint64, len(own))}
@@ -153,7 +154,7 @@ type keyDiff struct {
 // leaf.
 type keyRange struct {
 	part    Part
-	minN    uint8 // the smallest replication factor at which both nodes store a record; records with a lower one are not compared
+	minN    uint8 // only records with at least this replication factor are compared, because both nodes store those
 	records int   // estimated number of records in the range, on whichever of the two nodes has more
 }
 
@@ -206,8 +207,8 @@ func (d keyDiff) peerIsBehind() bool {
 	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
 
-// batchOfRanges returns how many key ranges from the start of list fit into one message without exceeding the
-// record limit most. The result is at least 1.
+// batchOfRanges returns how many leading elements of list to send in one message. The batch holds no more
+// than `most` records, but always includes the first key range.
 func batchOfRanges(list []keyRange, most int) int {
 	records := 0
 	for i, p := range list {
@@ -232,8 +233,9 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 // a scan.
 const lookupCost = 16
 
-// batchForLookup returns how many keys at the start of list are in the same Merkle leaf, so that their
-// records can be reread with one lookup each. It returns 0 if scanning the whole leaf is cheaper.
+// batchForLookup decides how to reread the leading keys of list that share a Merkle leaf. If looking up each
+// key is no more expensive than scanning the leaf, it returns the number of those keys. Otherwise it returns
+// 0.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
@@ -245,8 +247,8 @@ func batchForLookup(list []keyDiff) int {
 	return n
 }
 
-// batchForScan returns how many keys from the start of list to reread with one scan of the local store. Keys
-// of the same key range stay in one batch.
+// batchForScan returns how many leading elements of list one scan of the local store should reread. It never
+// splits the keys of one [keyRange] across two batches.
 func batchForScan(list []keyDiff) int {
 	places := rangesOf(list[:batchOfKeyDiffs(list)])
 	last := places[batchOfRanges(places, listRecords)-1]
@@ -278,8 +280,9 @@ func rangesOf(list []keyDiff) []keyRange {
 	return out
 }
 
-// probeListings groups the differing keys by key range, and lists the digests of their local and remote
-// records. The peer is then asked which of these digests it has.
+// probeListings builds the request that checks whether keys still differ. For each key, it lists two digests:
+// that of the local record, and that of the record which the peer had earlier. The peer's reply shows which
+// of the two it has now. There is one Listing per [keyRange].
 func probeListings(list []keyDiff) []Listing {
 	var out []Listing
 	for i, d := range list {

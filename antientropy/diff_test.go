@@ -110,7 +110,7 @@ func TestStillDiffers(t *testing.T) {
 	for _, c := range []struct {
 		what        string
 		here, there uint64
-		held        []uint64 // digests that the peer has when the difference is checked again
+		held        []uint64 // digests of the records that the peer holds at the second comparison
 		lasts       bool
 	}{
 		{"nothing changed", 1, 2, []uint64{2}, true},

@@ -95,7 +95,8 @@ func (e *exchange) run(ctx context.Context) error {
 		return err
 	}
 	list, err := e.compareAndRepair(ctx)
-	// Request the Merkle roots once more, only to learn from the reply whether the peer has restarted.
+	// Check that the peer has not restarted during the copy. The reply to a request for Merkle roots carries
+	// the peer's restart counter, so send one and ignore the roots.
 	if err == nil && e.catchUp && len(list) > 0 {
 		_, err = e.requestRoots(ctx)
 	}
@@ -173,9 +174,13 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	return list, nil
 }
 
-// peerGoesFirst reports whether this node should postpone a partition, because the peer is about to pull it
-// from this node. If each node needs to pull from the other, a node with less than half of the other's
-// records pulls first. With similar record counts, the node that became a replica later pulls first.
+// peerGoesFirst is called when the peer is about to pull a partition from this node. It reports whether this
+// node should skip that partition for now.
+//
+// A routine exchange always skips it. If both nodes are catching up, only one should pull at a time:
+//
+//   - A node that has less than half as many records as the other pulls first.
+//   - Otherwise, the node that became a replica later pulls first.
 func (e *exchange) peerGoesFirst(partition uint16, localCount, remoteCount uint64) bool {
 	switch {
 	case !e.catchUp || remoteCount < localCount/2:
@@ -472,8 +477,9 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	return e.repairBothWays(ctx, e.filterBucket(persistent))
 }
 
-// recheckDigests sends the peer the local and remote digests of the keys that differed. The returned function
-// reports whether the peer now has a given digest.
+// recheckDigests finds out whether the peer's records have changed since the first comparison. For each key
+// in list, it asks whether the peer now holds this node's version of the record, or still its own earlier
+// version. The returned function takes the digest of one such version, and reports whether the peer holds it.
 func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uint64) bool, error) {
 	parts := probeListings(list)
 	reply, err := e.requestKeys(ctx, true, parts)
@@ -516,8 +522,8 @@ func (e *exchange) filterBucket(list []keyDiff) []keyDiff {
 	})
 }
 
-// diffKeys compares key ranges with the peer, and stops early once it has found at least enough differing
-// keys. It returns those keys and the ranges that it has not compared yet.
+// diffKeys compares key ranges with the peer. It returns the keys that differ, and the ranges that it has not
+// compared yet. It stops early once len(found) >= enough.
 func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (found []keyDiff, rest []keyRange, err error) {
 	for len(list) > 0 && len(found) < enough {
 		if err := e.checkHints(); err != nil {

@@ -20,8 +20,8 @@ import (
 // These constants limit the number of partitions in one exchange while a node catches up on missing data.
 // Several such exchanges with the same peer run concurrently.
 const (
-	emptyBatch    = 2   // partitions per exchange, if they are empty on this node and so must be fetched in full
-	nonEmptyBatch = 256 // partitions per exchange, if they already have local records and so probably need little data
+	emptyBatch    = 2   // batch size for partitions that are empty on this node, and so must be fetched in full
+	nonEmptyBatch = 256 // batch size for partitions that this node already has records of, and that probably need little data
 )
 
 // Config configures an [Exchanger]. The interfaces, Self, View, Now, Random and Log are required. For all
@@ -283,8 +283,9 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end],
 			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
 		}
-		// Only the first goroutine asks the peer for its scheduler lag. Identical requests from all of them
-		// at the same instant would make simulations nondeterministic.
+		// Tell the throttle how busy both nodes are before copying a batch. Several goroutines run runStripe,
+		// but only the first asks the peer: simultaneous identical requests would make simulations
+		// nondeterministic.
 		if o.knownToDiffer && first == 0 {
 			x.sampleLag(ctx, o.peer)
 		}
@@ -321,8 +322,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			// This exchange compared only the Merkle roots, so do not record the partition as merged yet.
-			// That takes one disk write per partition, which the follow-up exchanges can do concurrently.
+			// Leave it to the follow-up exchanges to record the partition as merged. Each partition needs a
+			// disk write for that, and those exchanges run concurrently.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
@@ -338,8 +339,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	return err
 }
 
-// copyHomeEpochs copies the peer's home epochs for all partitions that e has merged completely. A key's home
-// is the replica that orders its writes, and each new home takes a higher epoch. See
+// copyHomeEpochs copies the peer's leader term numbers (home epochs) for the partitions that the exchange has
+// copied completely. Without them, this node could accept writes from a deposed leader. See
 // [SyncTracker.CopyHomeEpochs].
 func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	var merged []uint16
@@ -361,8 +362,8 @@ type pendingMerge struct {
 	epoch     uint64
 }
 
-// pendingMerges returns the partitions of e that this node must still merge from e's peer because of a data
-// loss. It is called before the exchange starts.
+// pendingMerges returns those partitions of the exchange that this node has lost data in, and has not yet
+// recovered from the exchange's peer. It is called before the exchange starts.
 func (x *Exchanger) pendingMerges(e *exchange) []pendingMerge {
 	if !e.catchUp {
 		return nil

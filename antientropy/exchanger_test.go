@@ -243,7 +243,8 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 				c.nodes[0].write(keyAt(i), 2, nil)
 			}
 		}
-		for i := range 500 { // ensures that no Merkle leaf is empty on only one node, so none is fetched in bulk
+		// Give the second node the keys too. It would fetch an empty Merkle leaf in bulk, and not key by key.
+		for i := range 500 {
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}
 		busyReplies := 0
@@ -398,7 +399,9 @@ func TestMergeIsNotCutShort(t *testing.T) {
 		for i := range 1500 {
 			c.nodes[0].merge(keyAt(i), kept[keyAt(i)])
 		}
-		time.Sleep(20 * time.Second) // lets the catch-up finish; the fake node fails the test if it ends with records missing
+		// Let the node catch up. The fake's RecordMerge fails the test if a partition is declared complete
+		// too early.
+		time.Sleep(20 * time.Second)
 		if c.nodes[0].pendingPartitions() > 0 {
 			t.Error("the merge did not finish")
 		}

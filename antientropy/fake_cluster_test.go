@@ -50,7 +50,7 @@ type cluster struct {
 // the fault.
 type faultRates struct {
 	refused, lostRequest, lostReply, busy uint64
-	partial                               uint64 // one pull in this many transfers only every second key
+	partial                               uint64 // rate of incomplete pulls, which skip every second key
 }
 
 var (

@@ -39,7 +39,8 @@ type node struct {
 	valueless    map[kv.Key]bool // keys whose large values, stored outside their records, are lost
 	suspects     map[leafID]bool
 	sources      map[uint16][]kv.NodeID // for each partition, the replicas from which this node must still pull it
-	// the records of every node at the time this node's disk was wiped; catching up must restore them here
+	// a snapshot of each node's records, taken when this node's disk was wiped. After catching up from a
+	// node, this node must have those records in that node's snapshot that it replicates.
 	expected map[kv.NodeID]map[kv.Key]kv.Record
 	rebuilt  int
 	// returns how many keys this node accepts in the next repair request, and how long the sender should wait
@@ -149,7 +150,7 @@ func (n *node) merge(k kv.Key, r kv.Record) {
 		return
 	}
 	if n.damaged[k] {
-		n.set(k, kv.Record{}.Merge(r)) // Merge clears the record's actor ID, which belongs to the sender and must not be stored here
+		n.set(k, kv.Record{}.Merge(r)) // merging into an empty record drops Record.Mine, which is private to the sending node
 	} else if now := n.records[k]; !now.Covers(r) {
 		n.set(k, now.Merge(r))
 	}
@@ -294,7 +295,9 @@ func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 
 // corruptRecord makes a record unreadable, or deletes it if lost is set. It does not update the Merkle trees.
 func (n *node) corruptRecord(k kv.Key, lost bool) {
-	for _, o := range n.c.nodes { // the record is lost here, so stop requiring it on nodes that are catching up from this one
+	// Other nodes can no longer copy the record from n, so remove it from the records that the test expects
+	// them to recover.
+	for _, o := range n.c.nodes {
 		o.mu.Lock()
 		delete(o.expected[n.id], k)
 		o.mu.Unlock()
@@ -498,7 +501,9 @@ func (n *node) currentCapacity() (keys int, pause time.Duration) {
 // other replicas.
 func (n *node) wipeDisk() {
 	n.snapshotSources()
-	for _, o := range n.c.nodes { // the records are lost here, so stop requiring them on nodes that are catching up from this one
+	// Other nodes can no longer copy anything from n, so the test must not expect them to recover n's
+	// records.
+	for _, o := range n.c.nodes {
 		o.mu.Lock()
 		delete(o.expected, n.id)
 		o.mu.Unlock()

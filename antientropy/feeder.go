@@ -43,7 +43,7 @@ type Feeder struct {
 	wake     chan struct{}
 
 	mu        sync.Mutex
-	view      uint64 // digest of the ring layouts under which the other nodes began to copy from this one
+	view      uint64 // digest of the cluster view for which followers and queues are valid
 	followers map[uint16][]kv.NodeID
 	queues    map[kv.NodeID]keyQueue
 }
@@ -62,8 +62,8 @@ func NewFeeder(view func() ring.View, requestRepair func(ctx context.Context, to
 // KeysSent returns the number of changed keys that future replicas were asked to pull.
 func (f *Feeder) KeysSent() uint64 { return f.keysSent.Load() }
 
-// AddFollower records that the node with the given ID has started to copy a partition from this node. It has
-// no effect unless a proposed ring layout assigns that node additional records of the partition.
+// AddFollower records that another node has started to copy a partition from this node. It has no effect
+// unless a proposed ring layout adds that node to the partition's preference list, or moves it up the list.
 func (f *Feeder) AddFollower(id kv.NodeID, partition uint16) {
 	v := f.View()
 	if !onlyProposed(v) || !gainsRecords(v, ring.Partition(partition), id) {
@@ -103,7 +103,8 @@ func (f *Feeder) NoteChange(partition uint16, key kv.Key) {
 	}
 }
 
-// Run sends the changed keys to the nodes that are copying their partitions, until ctx is canceled.
+// Run notifies future replicas of changed keys until ctx is canceled. Each node is asked to pull the keys
+// that have changed in the partitions that it is copying.
 func (f *Feeder) Run(ctx context.Context) {
 	for {
 		select {
@@ -123,8 +124,8 @@ func (f *Feeder) Run(ctx context.Context) {
 	}
 }
 
-// takeQueues removes and returns the changed keys that are queued for each node which copies from this one.
-// If the ring layouts have changed, it stops tracking those nodes and returns false.
+// takeQueues empties the queues of changed keys and returns their contents, by destination node. If the ring
+// layouts have changed, it discards all queues and followers instead, and returns false.
 func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	now := f.View().Digest()
 	f.mu.Lock()

@@ -23,8 +23,8 @@ const (
 // MergeFromAll merges the given partitions from all other replicas, and from all fallback nodes that hold
 // sloppy-quorum writes. It ignores partitions that this node does not own.
 //
-// The result missed lists, per partition, the nodes from which merging failed. This node then has every write
-// that was acknowledged before the call, except possibly writes stored only on those nodes.
+// It returns, for each partition, the nodes from which merging failed. This node then has every write that
+// was acknowledged before the call, except possibly writes stored only on those nodes.
 func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (missed map[uint16][]kv.NodeID, err error) {
 	if !x.Node.Registered() {
 		return nil, ErrUnregistered
@@ -154,8 +154,8 @@ func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	})
 }
 
-// pullFallback pulls a batch of records that the peer holds on behalf of other replicas. It returns lost,
-// extended by the partition of each record that it could not pull.
+// pullFallback pulls a batch of records that the peer holds on behalf of other replicas. If a record cannot
+// be pulled, pullFallback adds its partition to the `lost` slice. It returns the updated slice.
 func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, lost []uint16) []uint16 {
 	keys := make([]kv.Key, len(group))
 	for i, k := range group {

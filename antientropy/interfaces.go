@@ -8,14 +8,16 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Local reads the records that this node stores as a replica, but not those that it holds for other nodes in
-// a sloppy quorum. It must be safe for concurrent use, and must not wait for writes.
+// Local reads this node's own replica data. Records that the node holds for other nodes in a sloppy quorum
+// are in [FallbackStore] instead. A Local must be safe for concurrent use, and must not wait for writes.
 type Local interface {
-	// Tree returns the Merkle tree over those records of a partition whose replication factor is least or
-	// higher. The result must be an atomic snapshot: the store keeps one tree per replication factor, and
-	// reading them one by one could miss a record whose factor changes.
+	// Tree returns the Merkle tree of a partition. The tree covers only records with a replication factor >=
+	// least.
+	//
+	// The result must be an atomic snapshot. The store keeps one tree per replication factor, and reading
+	// them one by one could miss a record whose factor changes.
 	Tree(partition uint16, least uint8) merkle.Tree
-	// Summary returns the inner node hashes and the record count of the tree that Tree would return. It is
+	// Summary is like Tree, but returns only the hashes of the inner nodes and the number of records. It is
 	// very cheap if the partition has not changed since the last call.
 	Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64)
 	// ScanOutlines calls fn with each readable record, and its digest, in the Merkle leaves [first, last].
@@ -62,8 +64,8 @@ type ValueChecker interface {
 	PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error
 }
 
-// SuspectLeaves is the set of local Merkle leaves that may have lost records. If a key in a suspect leaf is
-// not found here, it may still exist on other replicas. The set does not survive a restart.
+// SuspectLeaves is the set of local Merkle leaves that may have lost records. In such a leaf, a key that is
+// missing from the local store may still exist on other replicas. The set does not survive a restart.
 type SuspectLeaves interface {
 	MarkSuspect(partition uint16, leaf uint8)
 	// IsSuspect reports whether any component has marked a Merkle leaf as possibly missing records.
@@ -83,9 +85,11 @@ type SyncTracker interface {
 	// data, or nil if there are none. The returned epoch identifies the data loss, and must be passed to
 	// RecordMerge.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
-	// RecordMerge records that this node has durably stored everything that source had in the partition when
-	// the merge began. The argument starts is the restart counter of source at that time, and epoch is the
-	// value that PendingSources returned before the merge.
+	// RecordMerge notes that this node has finished copying a partition from the source node: all records
+	// that the source had at the start are now durable here.
+	//
+	// The last two arguments must be from before the copy. `starts` is the source's restart counter. `epoch`
+	// comes from PendingSources, and identifies the data loss that the copy repairs.
 	RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error
 	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
 	// that orders its writes, and each new home takes a higher epoch. Without the epochs, a new or wiped
@@ -120,9 +124,11 @@ type Mover interface {
 	// PullLeaves fetches and merges the records in the given Merkle leaves, limited to those that this node
 	// should store. If it succeeds, all of them are durable here.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
-	// RequestRepair makes the node "to" pull keys from the node "from". For each key, held reports whether
-	// the pulling node now has the record durably. That node accepts room keys in the next request. If room
-	// is 0, the caller should first wait for the returned pause.
+	// RequestRepair asks one node (to) to pull keys from another (from). The results are:
+	//
+	//   - held: for each key, whether the pulling node now has the record durably.
+	//   - room: how many keys the pulling node accepts in the next request.
+	//   - pause: how long to wait before the next request, if room is 0.
 	RequestRepair(
 		ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool,
 	) (held []bool, room int, pause time.Duration, err error)
@@ -134,8 +140,8 @@ type FallbackStore interface {
 	// FallbackTargets returns the sorted IDs of the replicas on whose behalf this node may hold records. It
 	// must not block.
 	FallbackTargets() []kv.NodeID
-	// ScanFallback calls fn for each record of a partition that this node holds on behalf of the replica
-	// target. The order is the same on every call, and the scan starts with the key that follows after.
+	// ScanFallback calls fn for each record of a partition that this node holds on behalf of the target
+	// replica. The order is the same on every call. The scan resumes behind the given key, which is excluded.
 	// Errors are handled as in [Local.ScanOutlines].
 	ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

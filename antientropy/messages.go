@@ -15,16 +15,15 @@ type Fence struct {
 	HashVersion uint8  // the sender's [merkle.HashVersion]
 }
 
-// Window selects which bits of the hashes below a tree root are compared: all 64, or one of four groups of
-// 16.
+// Window shortens the Merkle hashes that two nodes compare, to save bandwidth. It selects either all 64 bits
+// of each hash, or one of four groups of 16 bits. Root hashes are never shortened.
 //
-// A 16-bit window cuts the bytes sent to a third. Two different hashes almost always differ in any given
-// window, and always in at least one. Successive exchanges rotate through the windows, so every difference is
-// found by the fourth exchange.
+// With 16 bits, a comparison sends a third as many bytes. It may miss a difference, but rarely does.
+// Successive exchanges rotate through the four groups, so every difference is found by the fourth exchange.
 type Window uint8
 
-// AllBits compares all 64 bits of each Merkle hash. The Window values 1 to 4 compare 16 bits each, starting
-// with the lowest.
+// AllBits compares all 64 bits of each Merkle hash. Window 1 compares bits 0 to 15, Window 2 compares bits 16
+// to 31, and so on up to Window 4.
 const (
 	AllBits Window = 0
 
@@ -85,10 +84,11 @@ type CompareRequest struct {
 	Roots  []Root // sorted by partition
 }
 
-// Root is the Merkle root over the records of a partition that both nodes own.
+// Root is the root of one partition's Merkle tree. The tree covers only the records that the requester and
+// the responder should both store.
 type Root struct {
 	Partition uint16
-	Node      merkle.Node // zero if the partition has no records that both nodes should store
+	Node      merkle.Node // the tree's root node; zero if the tree is empty
 }
 
 // CompareReply is the reply to a [CompareRequest].
@@ -98,8 +98,8 @@ type CompareReply struct {
 	// restarted, possibly with different data on its disk.
 	Starts uint64
 	Window Window
-	// Behind lists, in ascending order, the partitions that the responder is about to pull from the requester
-	// in order to catch up. The requester therefore need not send it their records.
+	// Behind lists, in ascending order, the partitions that the responder is about to copy from the requester
+	// in order to catch up. The requester can skip them, because repairing them would duplicate that work.
 	Behind []uint16
 	// Differ lists the partitions whose roots differ, in ascending order.
 	Differ []PartitionDiff
@@ -110,7 +110,7 @@ type CompareReply struct {
 type PartitionDiff struct {
 	Partition uint16
 	Count     uint64         // number of records in the tree
-	Inner     merkle.Summary // hashes of the inner nodes below the root, reduced to the bits that the request's Window selects
+	Inner     merkle.Summary // hashes of the inner nodes below the root; shortened to save bandwidth, see [Window]
 }
 
 // ChildrenRequest requests the leaf hashes below the inner tree nodes that differ.
@@ -144,10 +144,11 @@ type Part struct {
 	Index     uint32
 }
 
-// containsKey reports whether k belongs to the slice of a Merkle leaf that p selects. The key must be in that
-// leaf. The slice depends on the middle bits of [kv.Key.Spread], because the highest and lowest bits of a
-// key's hash are already used to choose its partition and leaf. Spread also distributes the elements of one
-// collection over all slices.
+// containsKey reports whether k belongs to p. The key must be in p's Merkle leaf.
+//
+// A large leaf is split into slices by the middle bits of [kv.Key.Spread]. The highest and lowest bits would
+// not work, because they already choose the key's partition and leaf. Spread also distributes the elements of
+// one collection over all slices.
 func (p Part) containsKey(k kv.Key) bool {
 	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }
@@ -156,9 +157,9 @@ func (p Part) containsKey(k kv.Key) bool {
 // keys differ on the responder.
 type KeysRequest struct {
 	Fence Fence
-	// ProbeOnly asks only which of the listed digests the responder has. If it is false, each list covers all
-	// of the sender's records in its key range, and the responder also returns its own records that are not
-	// listed.
+	// ProbeOnly asks only which of the listed digests the responder has. If ProbeOnly is false, each Listing
+	// names all records that the sender has in that Part. The responder then also returns the records that
+	// only the responder has.
 	ProbeOnly bool
 	Parts     []Listing
 }

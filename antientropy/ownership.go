@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A record is stored on the first n_max nodes of its partition's preference list, in every active ring
-// layout. Its n_max is the largest replication factor that it was ever written with. Two nodes therefore
-// share exactly those records whose n_max reaches whichever node is further down the list.
+// A record's n_max is the largest replication factor that it was ever written with. The record is stored on
+// the first n_max nodes of its partition's preference list, in every active ring layout. For example, the
+// first and the third node of a list share exactly the records with n_max >= 3.
 
 // ownerRank returns a node's zero-based position in the partition's preference list, taking the lowest over
 // all active ring layouts. It returns false if the node is in none of these lists.
@@ -47,7 +47,7 @@ func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, boo
 // sharedPartition is a partition that both this node and a peer own.
 type sharedPartition struct {
 	partition uint16
-	minN      uint8 // both nodes store the records whose replication factor is at least this
+	minN      uint8 // this node and the peer share only the records with a replication factor >= minN
 }
 
 // ownedPartition is a partition that this node owns.

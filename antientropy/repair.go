@@ -121,7 +121,8 @@ func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
 	return out
 }
 
-// changedShares filters list, keeping only the partitions in which this node differed from at least one peer.
+// changedShares selects the work for the second pass of a repair. For each peer in list, it keeps only the
+// partitions in which the first pass found a difference with any peer.
 func (r *manualRepair) changedShares(list []peerShares) []peerShares {
 	var out []peerShares
 	for _, n := range list {
@@ -147,8 +148,8 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
 	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
 	err := r.runExchange(ctx, e)
-	// If a partition's Merkle roots differed, compare it again in the second pass. Below the root, the first
-	// pass compares only 16 bits of each hash, so it may have missed the difference.
+	// A manual repair makes two passes. The first uses shortened hashes, so it can miss a difference.
+	// Remember each partition whose roots differed, so that the second pass compares it with full hashes.
 	for _, p := range e.differed {
 		r.changed = insertSorted(r.changed, p)
 	}

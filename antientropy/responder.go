@@ -121,9 +121,9 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	for i, l := range req.Parts {
 		least, ok := ownership.minSharedN(from, l.Part.Partition)
 		if req.ProbeOnly {
-			// Search the local records of every replication factor, not only those shared with the sender.
-			// The sender may be a former replica, which checks that this node has its records before it
-			// deletes its own copies.
+			// Remove the lower bound on the replication factor, so that all local records are searched. The
+			// sender may be a former replica that shares no records with this node any more. It is checking
+			// that this node has its records before it deletes its own copies.
 			least = 0
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)

@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// shortRound decides when a new replica has caught up. The replica copies its partitions in repeated
-	// passes. Once a pass takes at most this long, it lacks only the writes made during that pass, and the
-	// proposed ring layout may become active.
+	// shortRound is the duration below which a new replica counts as caught up. The replica copies its
+	// partitions in repeated passes, and after each pass it lacks only the writes made during that pass.
+	// After a pass this short, few writes are missing, and the proposed ring layout may become active.
 	shortRound = 3 * time.Second
 	// roundInterval is the pause between a new replica's passes over its partitions, once it has caught up
 	// and waits for the proposed ring layout to become active.
@@ -24,31 +24,32 @@ const (
 	gentlePeriod = 4 * time.Second
 )
 
-// mergeRounds tracks the partitions that this node must merge from other replicas during rebalancing.
+// mergeRounds tracks the partitions that this node must copy from other replicas during rebalancing. The node
+// copies in repeated passes, called rounds. There are two phases:
 //
-// While a ring layout is only proposed, client writes do not reach its new replicas. The node then merges
-// each partition that it gains from one existing replica, in repeated passes called rounds. Once the layout
-// is active, the node runs one final round, in which it merges every partition that it owns from every other
-// replica.
+//  1. A new ring layout is proposed, but client writes do not reach its new replicas yet. In each round, the
+//     node copies its newly assigned partitions, using one existing replica as the source of each.
+//  2. The layout is active. In one final round, the node merges all of its partitions from all other
+//     replicas.
 //
 // Progress is reset whenever the known layouts change. mergeRounds is safe for concurrent use.
 type mergeRounds struct {
 	mu       sync.Mutex
 	digest   uint64
-	proposed bool // a new ring layout is proposed, and only one layout is active
+	proposed bool // rebalancing is in its first phase: client writes do not reach the new replicas yet
 	owned    int
 	pending  map[uint16][]kv.NodeID // for each partition, the replicas from which it must still be pulled in the current pass
 	gained   map[uint16]bool        // partitions in which this node will store more records under the proposed ring layout
 	// newOwners holds the replicas that the newest ring layout adds, for each partition that this node
 	// already owned.
 	newOwners    map[uint16][]kv.NodeID
-	began        time.Time     // start of the current pass over the partitions, or of the next one if nothing is pending
+	began        time.Time     // start time of the current round; between rounds, the time at which the next one is due
 	lastDuration time.Duration // duration of the previous pass over the partitions; 0 if there was none
 	synced       bool
 }
 
-// updateView starts a new round, which is a pass over all partitions to merge. It does so if the ring layouts
-// have changed, or if a layout is proposed and its next round is due. The argument ownership must be derived
+// updateView starts a new round of copying if one is needed. That is the case when the ring layouts have
+// changed, or when the pause between two rounds of the first phase is over. The caller must compute ownership
 // from v.
 func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershipMap) {
 	r.mu.Lock()
@@ -83,7 +84,8 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	r.finishIfDone(now)
 }
 
-// onlyProposed reports whether v consists of one active and one proposed ring layout.
+// onlyProposed reports whether a rebalancing is in its first phase: v has just the current ring layout and a
+// proposed successor. [ring.View.Active] includes the proposed layout, so it returns two.
 func onlyProposed(v ring.View) bool { return v.Proposed() != nil && len(v.Active()) == 2 }
 
 // recordMerge records that a partition was merged completely from source, under the ring layouts that digest
@@ -104,10 +106,14 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	return took, len(r.pending) == 0
 }
 
-// finishIfDone ends the current pass over the partitions if no merge is pending. While a ring layout is only
-// proposed, the node counts as caught up if the pass took at most shortRound, or if passes have stopped
-// getting much shorter: this one took more than half as long as the previous one. The second rule is for busy
-// nodes, which may never meet the first. The caller must hold mu.
+// finishIfDone ends the current round if nothing is left to copy, and decides whether the node has caught up.
+// The caller must hold mu.
+//
+// After the final round, the node has always caught up. After an earlier round, one of these must hold:
+//
+//   - The round took at most shortRound.
+//   - The round took more than half as long as the previous one, so more rounds would gain little. A busy
+//     node may never meet the first condition.
 func (r *mergeRounds) finishIfDone(now time.Time) {
 	if len(r.pending) > 0 {
 		return
@@ -128,10 +134,12 @@ func (r *mergeRounds) pendingSources(partition uint16) []kv.NodeID {
 	return slices.Clone(r.pending[partition])
 }
 
-// mustHurry reports whether rebalancing must merge partitions without pauses. That is the case in two
-// situations. After the initial copy, the node must catch up faster than clients write. And once several ring
-// layouts have been active for gentlePeriod, rebalancing should finish soon, because requests need a quorum
-// in each layout.
+// mustHurry reports whether rebalancing must copy without pauses. There are two such cases:
+//
+//   - The new ring layout is still proposed, and the first round is over. Later rounds must copy faster than
+//     clients write, or the node never catches up.
+//   - The final round has lasted longer than gentlePeriod. Until it ends, each request needs a quorum in both
+//     the old and the new layout.
 func (r *mergeRounds) mustHurry(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -141,8 +149,8 @@ func (r *mergeRounds) mustHurry(now time.Time) bool {
 	return len(r.pending) > 0 && now.Sub(r.began) > gentlePeriod
 }
 
-// blocksRetirement reports whether several ring layouts are active, and the older ones must stay in use until
-// this node has merged all its partitions.
+// blocksRetirement reports whether the old ring layouts must stay in use because of this node. They must
+// until the node has finished its final round of copying from the other replicas.
 func (r *mergeRounds) blocksRetirement() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -157,8 +165,8 @@ func (r *mergeRounds) isNewOwner(partition uint16, owner kv.NodeID) bool {
 	return slices.Contains(r.newOwners[partition], owner)
 }
 
-// needsMerge reports whether rebalancing still requires this node to merge a partition from the given
-// replica, now or in a later pass.
+// needsMerge reports whether rebalancing still requires this node to copy a partition from the given replica,
+// now or later.
 func (r *mergeRounds) needsMerge(digest uint64, partition uint16, from kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -167,8 +175,8 @@ func (r *mergeRounds) needsMerge(digest uint64, partition uint16, from kv.NodeID
 
 // MergeStatus reports this node's progress in merging partitions from other replicas during rebalancing.
 type MergeStatus struct {
-	// Synced is true once this node has merged all partitions that rebalancing requires. While the new ring
-	// layout is only proposed, it means that the node lacks only the most recent writes.
+	// Synced is true once this node has copied all partitions that rebalancing requires. Before the new ring
+	// layout takes effect, a synced node may still lack the most recent writes.
 	Synced bool
 	// Behind is the number of partitions with pending merges. Partitions is the number of partitions that
 	// this node owns.

@@ -135,9 +135,9 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 	}
 }
 
-// TestSyncedIsTrue checks that a node reports Synced only if it has every record that any replica had when
-// that replica learned of a new ring layout. The nodes learn of the layout one by one, and until then each
-// accepts writes that reach no other replica.
+// TestSyncedIsTrue checks that a node does not report Synced too early. The nodes learn of a new ring layout
+// one by one. A node that has not learned of it yet keeps accepting writes, which reach no other replica. A
+// synced node must have all of those writes for the keys that it replicates.
 func TestSyncedIsTrue(t *testing.T) {
 	for seed := range trials.Of(60) {
 		r := rand.New(rand.NewPCG(seed, 1))
@@ -178,8 +178,8 @@ func TestSyncedIsTrue(t *testing.T) {
 	}
 }
 
-// checkSynced verifies that each node which reports Synced stores all the records in held of which it is a
-// replica. It returns the number of such nodes.
+// checkSynced checks the nodes that report Synced, and returns how many there are. Each must have every
+// record listed in the map, except for keys that the node does not replicate.
 func (c *cluster) checkSynced(seed uint64, v ring.View, held map[kv.NodeID]map[kv.Key]kv.Record) (synced int) {
 	for _, n := range c.nodes {
 		if !n.x.MergeStatus(v.Digest()).Synced {

@@ -21,9 +21,9 @@ const (
 	yieldEvery = 32
 )
 
-// scanRanges calls fn with the keys and digests of the local records in each key range, in order. If fn
-// receives an error, those entries are incomplete. Merkle leaves that are close together are read by a single
-// scan.
+// scanRanges reads the keys and digests of the local records, and calls fn once for each element of list, in
+// order. If err is not nil, the entries passed in that call are incomplete. Key ranges that are close
+// together are read by a single scan.
 func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err error)) {
 	for i := 0; i < len(list); {
 		n := 1
@@ -32,7 +32,9 @@ func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err e
 		}
 		held, err := scanAdjacent(local, list[i:i+n])
 		for at := range held {
-			if err != nil && n > 1 && list[i].part.Bits == 0 { // rescan each leaf separately to find the damaged one
+			// The failed scan covered several whole leaves. Scan them one at a time, so that only the damaged
+			// leaf gets the error.
+			if err != nil && n > 1 && list[i].part.Bits == 0 {
 				single, err := scanAdjacent(local, list[i+at:i+at+1])
 				fn(i+at, single[0], err)
 				continue
@@ -71,8 +73,9 @@ func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 	return held, err
 }
 
-// countAdjacent returns how many key ranges from the start of list one scan should read. They are either
-// ascending Merkle leaves of one partition with few records between them, or slices of one leaf.
+// countAdjacent returns how many leading elements of list a single scan should read. One scan can read
+// several slices of the same Merkle leaf. It can also read several whole leaves of one partition in ascending
+// order, if it has to skip only a few records to get from one leaf to the next.
 func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	if list[0].part.Bits > 0 {
 		return countAdjacentSlices(list)

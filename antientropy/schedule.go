@@ -37,7 +37,7 @@ type peerPlan struct {
 	recheck   []uint16  // partitions to compare again at recheckAt, in ascending order
 	recheckAt time.Time
 	rechecks  int // number of consecutive follow-up comparisons after a repair; each one doubles the delay before the next
-	exchanges int // number of routine exchanges started with this peer; used to rotate which 16 bits of the Merkle hashes are compared
+	exchanges int // number of routine exchanges started with this peer; selects the [Window] for the next one
 	// random is the state of the random generator for jitter. Each peer has its own, so that the order of
 	// events across peers does not affect it.
 	random uint64
@@ -47,8 +47,8 @@ type peerPlan struct {
 type backoffState struct {
 	running   bool
 	failures  int       // number of consecutive failures
-	waits     int       // how many times in a row this node has waited for the peer to copy from it first
-	notBefore time.Time // earliest start of the next exchange, after a failure or after letting the peer copy first
+	waits     int       // number of consecutive exchanges that were postponed because the peer is copying from this node
+	notBefore time.Time // earliest start of the next exchange; set when an exchange fails or is postponed
 }
 
 func (p *backoffState) isReady(now time.Time) bool { return !now.Before(p.notBefore) }
@@ -70,8 +70,8 @@ func (p *peerPlan) addJitter(d time.Duration) time.Duration {
 	return d - d/4 + time.Duration(x%uint64(d/2+1))
 }
 
-// suspectLeaf is a local Merkle leaf that has lost records. Its field from lists the replicas from which it
-// must still be merged.
+// suspectLeaf is a local Merkle leaf that has lost records, together with the replicas that this node must
+// still fetch the leaf from.
 type suspectLeaf struct {
 	partition uint16
 	leaf      uint8
@@ -147,8 +147,8 @@ func (s *schedule) takeRepairedSuspects() []leafID {
 	})
 }
 
-// nextTasks returns the tasks to start now, most urgent first. The function sources returns the replicas from
-// which this node must still merge a partition.
+// nextTasks returns the tasks to start now, most urgent first. It calls sources(p) to find the replicas from
+// which this node must still copy partition p.
 func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sources func(ownedPartition) []kv.NodeID) []task {
 	for _, p := range s.peers {
 		p.setConnected(now, connected(p.id), s.shortInterval)
@@ -160,7 +160,9 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	})
 	tasks, catchingUp := s.catchUpTasks(now, byUrgency, wanted)
 	if catchingUp {
-		return tasks // start no routine exchanges: they would transfer the same records as the running catch-up
+		// This node is copying missing data from its peers. Periodic anti-entropy would transfer the same
+		// records, so postpone it.
+		return tasks
 	}
 	for _, p := range byUrgency {
 		if s.running >= s.parallel {
@@ -179,8 +181,10 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 }
 
 // catchUpTasks returns the tasks to start now in order to fetch this node's missing data. inProgress is true
-// if catching up is under way: a peer that has the data is not failing, or this node is waiting for a peer to
-// finish its own copy first.
+// in two cases:
+//
+//   - This node needs data from a peer, and the last such task with that peer did not fail.
+//   - This node is waiting, because a peer must first finish copying from this node.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]
@@ -328,7 +332,7 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 // finishCatchUp updates the backoff state for a peer after a task that pulled missing data from it.
 func (p *peerPlan) finishCatchUp(now time.Time, s *schedule, o outcome) {
 	switch {
-	case o.ownership.digest != s.ownership.digest: // the ring layouts have changed, so the next task may start immediately
+	case o.ownership.digest != s.ownership.digest: // the task ran under outdated ring layouts, so do not back off
 	case errors.Is(o.err, ErrView): // the two nodes disagree about the ring layouts, which lasts only briefly
 		p.catchUp.notBefore = now.Add(p.addJitter(s.shortInterval / 4))
 	case o.err != nil || len(o.partitionsWith(resultUnfinished)) > 0:

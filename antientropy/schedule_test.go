@@ -162,7 +162,7 @@ func TestScheduleRechecksRepairedPartitions(t *testing.T) {
 		t.Errorf("rechecked partitions: %v", got)
 	}
 	rounds := 1
-	for range 2 * 20 { // every follow-up comparison finds another difference to repair
+	for range 2 * 20 { // simulate 20 s in steps of 500 ms, in which every recheck finds a new difference
 		p.finishAll(tasks, resultRepaired, nil)
 		tasks = p.after(500 * time.Millisecond)
 		rounds += len(tasks)
@@ -210,9 +210,9 @@ func TestCatchUpWaitsForNoOtherExchange(t *testing.T) {
 	p.expectPeers(p.after(time.Minute), "while that merge is running")
 }
 
-// TestPeerThatComesFirstIsAwaited covers a catch-up that must wait because the peer copies from this node
-// first. The catch-up must be retried soon, and then less and less often. No routine exchange may start in
-// the meantime, because the differing records are already being transferred.
+// TestPeerThatComesFirstIsAwaited covers two nodes that each need data from the other, where the peer copies
+// first. This node must retry its own copy soon, and then less and less often. It must not start periodic
+// anti-entropy meanwhile, which would transfer the same records as the copies.
 func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 	p := newScheduleHarness(t)
 	p.runUntilIdle()
@@ -310,7 +310,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 	if !p.updateOwnership(p.now, newOwnershipMap(viewOf(t, two), 1)) || p.updateOwnership(p.now, p.ownership) {
 		t.Error("updateOwnership must report a change exactly once")
 	}
-	p.finishAll(tasks, resultEqual, nil) // the peer of one of these tasks is no longer in the cluster
+	p.finishAll(tasks, resultEqual, nil) // the tasks began before node 3 was removed, and must still finish cleanly
 	p.markDivergent(3, []uint16{1})
 	for range 5 {
 		tasks = p.after(time.Second)

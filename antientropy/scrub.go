@@ -21,21 +21,21 @@ const (
 	maxQueuedChecks  = 1 << 12     // maximum Merkle leaves queued for a check; any more are left to the periodic scrub
 )
 
-// leafID identifies a Merkle leaf of a partition. A partition has one tree per replication factor, and the ID
-// refers to that leaf in all of them.
+// leafID identifies a Merkle leaf of a partition. It covers all records in that leaf, whatever their
+// replication factor.
 type leafID struct {
 	partition uint16
 	leaf      uint8
 }
 
-// scrubber holds the Merkle leaves in which damage was reported, which are checked without waiting for the
+// scrubber is a queue of Merkle leaves with reported damage. These leaves are checked promptly, ahead of the
 // periodic scrub.
 type scrubber struct {
 	wake chan struct{} // signals that a leaf was queued
 
 	mu      sync.Mutex
 	queue   []leafID             // leaves waiting for a check, in arrival order and without duplicates
-	checked map[leafID]time.Time // time of each leaf's last requested check; kept for one minute
+	checked map[leafID]time.Time // when each leaf was last checked because of ScheduleCheck; kept for one minute
 }
 
 // ScheduleCheck queues a leaf for a prompt check, because one of its records or external values could not be
@@ -119,12 +119,14 @@ func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID
 	return out
 }
 
-// checkLeaf verifies the records of one Merkle leaf. If the leaf is damaged, checkLeaf marks it as suspect
-// (possibly missing records), rebuilds its hashes, and schedules a repair from the other replicas.
+// checkLeaf verifies the records of one Merkle leaf, and acts on the result:
 //
-// A leaf that passes the check but was marked as suspect earlier is repaired too: a new write may have
-// overwritten the damaged record, which hides the damage but does not restore the lost values. For any other
-// leaf, checkLeaf verifies the large values that are stored outside the records.
+//   - If the leaf is damaged, checkLeaf marks it as suspect (possibly missing records), rebuilds its hashes,
+//     and schedules a repair from the other replicas.
+//   - If the leaf is intact but already marked as suspect, checkLeaf schedules a repair too. A new write may
+//     have overwritten the damaged record, which hides the damage but does not restore the lost values.
+//   - If the leaf is intact and not suspect, checkLeaf also verifies the large values that are stored outside
+//     the records.
 func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	if ctx.Err() != nil {
 		return

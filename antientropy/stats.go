@@ -20,10 +20,10 @@ type Stats struct {
 	// ComparedBytes is the total size of comparison requests and replies. It does not include transferred
 	// records.
 	ComparedBytes uint64
-	// OldestClean shows how far anti-entropy is behind: every partition has been found equal with each of its
-	// other replicas at or after this time. If that has never happened for a partition and peer, the time at
-	// which this node began to track them counts instead. OldestClean is zero if this node shares no
-	// partition.
+	// OldestClean shows how far anti-entropy is behind. For each partition and each peer that shares it, the
+	// node remembers when a comparison last found no difference. OldestClean is the oldest of these times. A
+	// pair that never matched counts from when the node began to track it. OldestClean is zero if this node
+	// shares no partition.
 	OldestClean time.Time
 	// CatchUp reports the progress of catching up after data loss or during rebalancing.
 	CatchUp CatchUp
@@ -116,8 +116,9 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.stats.Scrub.ValuesRepaired += uint64(repaired)
 }
 
-// updateOwnership updates c.clean, which holds the time at which each partition was last found equal with
-// each peer. It drops the pairs of peer and partition that are not in ownership, and sets new pairs to now.
+// updateOwnership adapts c.clean to a new ring layout. That map has one entry for each peer and each
+// partition shared with it: the time of their last match. Entries for partitions that are no longer shared
+// are dropped. New entries start at the current time.
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

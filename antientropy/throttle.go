@@ -20,7 +20,7 @@ var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.
 
 const (
 	fullSpeed  = len(speeds) - 1
-	firstSpeed = 1 // index into speeds of the level at which copying runs when client requests first appear
+	firstSpeed = 1 // initial copying speed when client requests appear, as an index into speeds
 	// hurriedSpeed is an index into speeds. Copying never drops below this level while rebalancing is urgent.
 	// See [mergeRounds.mustHurry].
 	hurriedSpeed = 2
@@ -45,7 +45,7 @@ type regulator struct {
 }
 
 // observeLag records a sample of the scheduler lag (how late timers fire), and adjusts the copying speed if
-// an adjustment is due. A lag of 0 means that there are no clients.
+// an adjustment is due. By convention, a node that serves no clients reports a lag of 0.
 func (r *regulator) observeLag(now time.Time, lag time.Duration) {
 	r.maxLag = max(r.maxLag, lag)
 	switch {
@@ -97,9 +97,9 @@ func (t *throttle) isResting() bool {
 	return speeds[t.regulator.speed].rest > 0
 }
 
-// streamLimit returns how many exchanges with one peer should run concurrently: most, or fewer while clients
-// are being served. The throttle then usually admits only one batch at a time, and a few large exchanges need
-// fewer round trips than many small ones.
+// streamLimit returns how many exchanges with one peer should run concurrently. It lowers the given maximum
+// to busyStreams while clients are being served. Under client load, the throttle usually admits only one
+// batch at a time, and a few large exchanges need fewer round trips than many small ones.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -109,8 +109,8 @@ func (t *throttle) streamLimit(most int) int {
 	return most
 }
 
-// run waits until the throttle admits another batch of copying, and then calls work. The argument minSpeed is
-// the slowest level in speeds that may apply to this batch.
+// run waits until the throttle admits another batch of copying, and then calls work. The batch is never
+// throttled below speeds[minSpeed].
 func (t *throttle) run(ctx context.Context, minSpeed int, work func() error) error {
 	for {
 		wait, ended := t.tryAcquire(time.Now(), minSpeed)

@@ -219,8 +219,8 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 }
 
 // yieldToClients waits for up to a second while clients keep the local store busy. It does not wait while the
-// node catches up on missing data, because the store is then busy with that copy, which cannot outrun the
-// store anyway.
+// node is copying missing data. In that case the copy itself keeps the store busy, and the store's speed
+// already limits the copy.
 func (e *exchange) yieldToClients(ctx context.Context) error {
 	for i := 0; i < maxYieldPauses && !e.catchUp && e.StoreBusy(); i++ {
 		if err := deadline.Sleep(ctx, firstPause); err != nil {
@@ -243,8 +243,8 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	return e.throttle.run(ctx, minSpeed, work)
 }
 
-// batchLimit returns the number of records for the next batch. That is the argument most, or a smaller number
-// while the throttle pauses between batches.
+// batchLimit returns the number of records for the next batch. It returns its argument, unless the throttle
+// is slowing down a copy of missing data. The batch then has only throttledRecords.
 func (e *exchange) batchLimit(most int) int {
 	if e.catchUp && e.throttle.isResting() {
 		return throttledRecords
