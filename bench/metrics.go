@@ -25,7 +25,7 @@ func (m Metrics) Sum(name string) (sum float64) {
 	return sum
 }
 
-// Since returns how much each series has grown compared with the earlier snapshot before.
+// Since returns how much each series has grown since an earlier snapshot.
 func (m Metrics) Since(before Metrics) Metrics {
 	grown := make(Metrics, len(m))
 	for series, v := range m {

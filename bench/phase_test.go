@@ -11,7 +11,8 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		// NewPhase must subtract the warm-up, for which the call counter above includes an extra 20%
+		// The warm-up adds 20% to the run's duration, so metricCalls has 20% more than two calls per request.
+		// NewPhase must not count those warm-up calls.
 		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) {
 			t.Errorf("%+v", p)
 		}

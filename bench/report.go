@@ -177,7 +177,7 @@ func (r *ReportRow) computeRatios() {
 	}
 	of := func(system string, sync bool) float64 {
 		if !r.Workload.hasUpdates() {
-			sync = false // read-only workloads are measured only on the variant without synced writes
+			sync = false // syncing does not affect reads, so read-only workloads run only with sync off
 		}
 		return throughput[VariantName(system, sync)]
 	}

@@ -191,8 +191,8 @@ func (z *zipf) rank(u float64) int64 {
 // DefaultSet is the first letter of key names. A load that needs a second set of keys uses another letter.
 const DefaultSet = 'k'
 
-// appendKey appends the name of key i, which is size bytes long: the prefix letter set, followed by i with
-// leading zeros. The name is longer if i does not fit.
+// appendKey appends the name of key i, padded with zeros to the given size. For example, set='k', i=42 and
+// size=6 give "k00042". The name is longer if i does not fit.
 func appendKey(dst []byte, set byte, i int64, size int) []byte {
 	var digits [20]byte
 	text := strconv.AppendInt(digits[:0], i, 10)

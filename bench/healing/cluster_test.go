@@ -148,8 +148,8 @@ func (c *cluster) start(i int) time.Duration {
 	return time.Since(begun)
 }
 
-// allRunning reports whether all nodes have been started. Until then, the cluster cannot admit those that
-// were started first.
+// allRunning reports whether all nodes have been started. The cluster does not form before that, so there is
+// no point in waiting for a node to become a member.
 func (c *cluster) allRunning() bool {
 	for _, m := range c.nodes {
 		if m.Core == nil {
@@ -234,7 +234,7 @@ func (c *cluster) storeRecords(from, to int, salt string, stores []*storage.Stor
 	return float64(to-from) / time.Since(begun).Seconds()
 }
 
-// recordOf returns the record that results from overwriting key k, whose current record is before.
+// recordOf takes the current record of key k, and returns the record after an overwrite.
 func recordOf(k int, salt string, before kv.Record) kv.Record {
 	value := make([]byte, 100)
 	copy(value, fmt.Sprintf("%s value %d", salt, k))

@@ -38,21 +38,24 @@ Example:
   starling bench change --keys 1000000 --duration 60s --set durability=async --json change.json`
 }
 
-// Upper limits that a node's join should meet:
+// Goals for the experiment in which a node joins the cluster. Each is an upper limit.
 //
-//   - changeP99: the p99 latency during the join, as a multiple of the p99 before it.
-//   - changeBoth: the time, in seconds, for which the old and the new ring layout are both active.
-//   - changeMoved: the records that the new node fetches, as a multiple of the records that it ends up
-//     holding.
+// changeP99 limits the p99 latency during the join, as a multiple of the p99 latency before it.
+//
+// changeBoth limits the seconds for which the old and the new ring layout are both active.
+//
+// changeMoved limits redundant transfers. At 1.1, the new node may fetch 10% more records than it ends up
+// storing.
 const (
 	changeP99, changeBoth, changeMoved = 2.0, 10.0, 1.1
 )
 
 // ChangePart holds the measurements for one node joining the cluster.
 type ChangePart struct {
-	Peak    bench.Phase `json:"peak"`
-	Before  bench.Phase `json:"before"`
-	Load    bench.Phase `json:"load"` // the measurement period during the join that had the highest p99 latency
+	Peak   bench.Phase `json:"peak"`
+	Before bench.Phase `json:"before"`
+	// Load is the worst measurement period during the join, ranked by p99 latency.
+	Load    bench.Phase `json:"load"`
 	Seconds float64     `json:"seconds"`
 	Both    float64     `json:"both_layouts_seconds"`
 	Moved   float64     `json:"moved_over_least,omitempty"`
@@ -134,7 +137,9 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 				return err
 			}),
 		func(ctx context.Context) (err error) {
-			if !kill { // if the new node was killed, its count of fetched records was reset, so the ratio is unknown
+			// Compare the records that the new node fetched with those that it stores. Skip this after a
+			// kill, which resets the count of fetched records.
+			if !kill {
 				part.Moved, err = t.movedRatio(ctx, newNode)
 			}
 			t.base.PIDs = append(t.base.PIDs, newNode.PID) // count the new node's CPU time from now on

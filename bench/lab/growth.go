@@ -58,7 +58,9 @@ type GrowthReport struct {
 type GrowthRow struct {
 	Series
 
-	Of    string `json:"of"` // the dimension that grows: "keys", "nodes" or "nodes, routed"
+	// Of is the quantity that grows: "keys", "nodes" or "nodes, routed". In the last case, the client sends
+	// each request directly to a replica of its key.
+	Of    string `json:"of"`
 	Nodes int    `json:"nodes"`
 	Keys  int64  `json:"keys"`
 	// CPU time per request as a multiple of that of the first (baseline) cluster, measured in the same
@@ -105,8 +107,8 @@ func (c *Growth) clusterSizes(of string) (all []clusterSize) {
 	return all
 }
 
-// measureDimension starts clusters with different numbers of keys or nodes, and measures them in turn while
-// all are running.
+// measureDimension measures how cost grows with the number of keys (of="keys") or nodes (of="nodes"). It
+// starts one cluster of each size. All clusters stay up, but only one is measured at a time.
 func (c *Growth) measureDimension(ctx context.Context, p *Program, of string) (rows []GrowthRow, err error) {
 	var clusters []*trial
 	defer func() {

@@ -30,9 +30,10 @@ type Program struct {
 	Request func(ctx context.Context, method, target string, into any) error
 	// Replicas compares all replicas of all keys, as starling status --replicas does.
 	Replicas func(ctx context.Context, endpoint string) (json.RawMessage, error)
-	// Logf prints a progress message. Progress starts a progress display for a number of writes, and returns
-	// two functions: done advances the display and may be called concurrently, and end closes it.
-	Logf     func(format string, args ...any)
+	// Logf prints a progress message.
+	Logf func(format string, args ...any)
+	// Progress shows a progress display for the given number of writes. Call done(n) after n more writes,
+	// from any goroutine. Call end() to close the display.
 	Progress func(what string, writes int64) (done func(more int), end func())
 }
 

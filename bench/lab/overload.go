@@ -36,7 +36,7 @@ Example:
   starling bench overload --keys 1000000 --overwrites 2 --set durability=async --json overload.json`
 }
 
-// Targets under overload.
+// Goals that the cluster should meet when it is overloaded.
 const (
 	overloadGoodput = 0.9 // minimum rate of successful requests, as a fraction of the peak throughput
 	overloadP99     = 5.0 // maximum p99 latency, as a multiple of that under normal load

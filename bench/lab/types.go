@@ -34,7 +34,7 @@ type TypesRow struct {
 	Name string  `json:"name"`
 	Than string  `json:"than,omitempty"` // name of the kind of request that serves as the baseline for this one
 	Over float64 `json:"over,omitempty"` // CPU time as a multiple of that of the baseline request
-	Goal float64 `json:"goal,omitempty"` // highest value of Over that meets the goal
+	Goal float64 `json:"goal,omitempty"` // upper limit for Over
 
 	reads   bool
 	fill    bool // send the request once for every key before measuring

@@ -19,9 +19,11 @@ import (
 // etcdQuota is etcd's storage limit, enough for a few million revisions.
 const etcdQuota int64 = 8 << 30
 
-// Etcd returns a three-node etcd cluster with linearizable reads, in which a majority syncs every write. If
-// unsafe is set, writes are not synced: etcd runs with --unsafe-no-fsync or, if its version lacks that flag,
-// keeps its data in memory, a directory on an in-memory file system.
+// Etcd returns a three-node etcd cluster with linearizable reads, in which a majority syncs every write.
+//
+// If unsafe is set, etcd runs with --unsafe-no-fsync and does not sync. Some etcd versions lack that flag.
+// They store their data in the directory given as the last argument, which must be on an in-memory file
+// system.
 func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.System {
 	program, version, missing := findProgram(ctx, "etcd", "--version", "etcd Version", "etcd-server")
 	name, setting := "etcd", "3 nodes, linearizable reads, every write synced by a majority"

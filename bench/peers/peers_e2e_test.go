@@ -35,8 +35,8 @@ func arePortsFree(first int) bool {
 	return true
 }
 
-// Each store to compare with that is installed here must start, accept a write, still have it after a
-// restart, and stop.
+// TestStores checks each installed third-party store, such as etcd or Redis. The store must start, accept a
+// write, still have the write after a restart, and stop.
 func TestStores(t *testing.T) {
 	dir := t.TempDir()
 	at := func(name string) Location { return Location{Dir: filepath.Join(dir, name), Port: freePorts(t)} }

@@ -154,9 +154,9 @@ func startCluster(n int, one func(i int) (*process, error)) (*cluster, error) {
 	return c, nil
 }
 
-// findProgram locates a program and returns its version. To get the version, it runs the program with flag
-// and takes the first output line that contains word. If the program is unavailable, the result missing says
-// why.
+// findProgram returns the path and version of a program. For example, with flag="--version" and word="etcd
+// Version", the version is the first line of "etcd --version" that contains "etcd Version". If the program is
+// unavailable, the third result explains why.
 func findProgram(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
 	path, err := exec.LookPath(program)
 	if err != nil {

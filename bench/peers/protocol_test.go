@@ -38,7 +38,8 @@ func scriptedServer(t *testing.T, lines int, response string) net.Conn {
 	return client
 }
 
-// waitReply is a connection on which every write ends with the given reply to WAIT.
+// waitReply is a fake Redis connection. Its Put returns a fixed reply to the WAIT command: the number of
+// replicas that have the write.
 type waitReply struct {
 	bench.Conn
 

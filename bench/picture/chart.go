@@ -75,7 +75,8 @@ func (s *svg) drawCurve(x, y *axis, c curve) {
 	s.addf(`" fill="none" stroke="%s" stroke-width="%g" stroke-linejoin="round"%s/>`, colorOf(c.color), curveWidth, dashes)
 }
 
-// drawLegend lists the curves at the top left, which latency curves leave empty.
+// drawLegend draws the legend in the top left corner. That corner is free, because latency curves rise to the
+// right.
 func (s *svg) drawLegend(curves []curve) {
 	y := float64(top + textHeight)
 	for _, c := range curves {

@@ -140,7 +140,7 @@ func (q *queue[T]) add(fill func([]T) []T) {
 }
 
 // takeBatch waits until the queue is not empty, yields so that runnable producers can add more, and returns
-// all items. The argument before is the previous batch, which it reuses as the new buffer.
+// all items. The caller passes in the previous batch, whose memory the queue reuses.
 func (q *queue[T]) takeBatch(ctx context.Context, before []T) ([]T, error) {
 	select {
 	case <-q.filled:
