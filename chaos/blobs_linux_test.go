@@ -105,8 +105,9 @@ func TestLargeValuesFreeTheirSpace(t *testing.T) {
 	awaitSpace(0)
 }
 
-// Large values do not keep a node from going back to the previous release while another member still runs it.
-// Once all are upgraded, new values go into blob files, and the old ones stay readable.
+// TestUpgradeWithLargeValues upgrades a cluster that stores large values. While any member runs the previous
+// release, an upgraded node must still be able to downgrade. Once all are upgraded, new values go into blob
+// files, and the old values stay readable.
 func TestUpgradeWithLargeValues(t *testing.T) {
 	previous := previousRelease(t)
 	s := clustertest.New(t, founders, founders)

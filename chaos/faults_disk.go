@@ -85,8 +85,8 @@ func (t *tester) failDisk(ctx context.Context, in injection) (activeFault, error
 	return activeFault{
 		during: func(ctx context.Context) {
 			for turn, stopped := 0, false; ctx.Err() == nil; turn++ {
-				// The node with the failing disk must reject writes, both as their coordinator and as a
-				// replica for another coordinator.
+				// Send writes that need the failing disk, through each member in turn, with n alternating
+				// between all replicas and one. None may succeed, whichever node coordinates it.
 				acknowledged := t.probeWrite(ctx, in.faultRecord, h, in.members[turn%len(in.members)], []int{replicas, 1}[turn%2]) == nil
 				if t.recordOutcome(unsyncedWrites, !acknowledged); acknowledged {
 					t.addViolationf("%s acknowledged a write although its syncs fail", h.name)
@@ -117,7 +117,7 @@ func (t *tester) storeState(ctx context.Context, h *host) string {
 // two other replicas form a quorum.
 func (t *tester) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
 	self := slices.Index(e.members, h)
-	// While a node is joining or leaving, it may not be the first replica of any partition.
+	// The test needs a key whose first replica is h. There might be none while h is joining or leaving.
 	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) {
 		return fmt.Errorf("%s is not the first replica of any partition", h.name)
 	}

@@ -91,8 +91,8 @@ func (t *tester) requestChange(ctx context.Context, at *host, change string, nam
 	return body.Close()
 }
 
-// finishChange waits until the node on the host leaving is out of the cluster, and frees that host for a
-// later node. It does nothing if leaving is nil.
+// finishChange waits until the departing node is out of the cluster, and then frees its host for a later
+// node. It does nothing if the host is nil.
 func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	if leaving == nil {
 		return nil

@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	// flapInterval is how often the network fault is switched on or off. It is not a multiple of a node's timers.
+	// flapInterval is how often the network fault is switched on or off. The odd value keeps the switches
+	// from falling in step with the nodes' periodic timers.
 	flapInterval = 700 * time.Millisecond
 	linkDelay    = 50 * time.Millisecond
 	noiseShare   = 0.01

@@ -46,9 +46,8 @@ func (t *tester) restartEmpty(_ context.Context, in injection) (activeFault, err
 	return activeFault{heal: heal}, os.RemoveAll(t.dataDir(h))
 }
 
-// snapshotAge is how old a snapshot of a running node's data must be before the other nodes are certain to
-// detect a rollback to it (see docs/recovery.md). A rollback fault that lasts less than this copies the
-// directory of a stopped node instead.
+// snapshotAge is the shortest rollback of a running node that the other nodes are certain to detect (see
+// docs/recovery.md). For a shorter rollback, the test stops the node before it copies the data directory.
 const snapshotAge = 25 * time.Second
 
 // restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it
@@ -104,7 +103,7 @@ func (t *tester) skewClock(ctx context.Context, in injection) (activeFault, erro
 	return activeFault{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
 }
 
-// checkSkewNoticed returns nil if the node witness reports the clock of h as wrong, which proves that the
+// checkSkewNoticed asks another node whether h's clock is wrong, and returns nil if so. That proves that the
 // fault has taken effect. Asking h itself would not work: it tracks its own time with the monotonic clock,
 // which does not show a jump of the wall clock.
 func (t *tester) checkSkewNoticed(ctx context.Context, witness, h *host) error {
@@ -166,8 +165,8 @@ func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) 
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error { return group.Close() }}, nil
 }
 
-// watchLiveness returns a function that polls a healthy member, and records whether that member still
-// considers the resource-starved node h a live member.
+// watchLiveness returns a function to run while node h is starved of resources. The function repeatedly asks
+// a healthy member whether h is alive and a member, and records each response.
 func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 	return func(ctx context.Context) {
 		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })

@@ -32,8 +32,8 @@ func newFiguref(met bool, goal, format string, args ...any) Figure {
 // goalMetric identifies a series of values that are recorded during faults and compared with a goal.
 type goalMetric struct {
 	text string
-	// limit is the maximum allowed duration in seconds. If it is zero, the values are not durations but 1 for
-	// success and 0 for failure, and the goal is that all succeed.
+	// limit is the goal for a metric that measures durations: the maximum, in seconds. It is zero for a
+	// metric that records 1 for each success and 0 for each failure. The goal is then to have no failures.
 	limit float64
 }
 
@@ -123,7 +123,7 @@ func violationsFigure(verdicts []history.Verdict) Figure {
 
 // samplesBetween returns the recorded plain gets, puts and deletes whose start time is in [from, to).
 func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
-	// The samples are sorted by end time, but only approximately, so search from one second before from.
+	// Start the search one second early, because the samples are only approximately sorted by end time.
 	first, _ := slices.BinarySearchFunc(samples, from-time.Second, func(s sample, at time.Duration) int { return int(s.End - at) })
 	for _, s := range samples[first:] {
 		if s.End > to+time.Minute {
@@ -136,9 +136,12 @@ func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
 	return found
 }
 
-// availabilityFigures returns the success rate of requests during network partitions. It counts only requests
-// sent to a node that could reach a quorum of the key's replicas. It ignores requests sent less than one
-// timeout before the network healed, because they may have succeeded only after that.
+// availabilityFigures returns the success rate of requests during network partitions. It leaves out two kinds
+// of request:
+//
+//   - Requests to a node that could not reach a quorum of the key's replicas.
+//   - Requests that started within one timeout of the partition's end. They might have succeeded only because
+//     the network had healed.
 func availabilityFigures(samples []sample, episodes []*faultRecord) []Figure {
 	const grace, goal = 2 * time.Second, 0.999
 	good, all := 0, 0

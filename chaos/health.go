@@ -80,8 +80,8 @@ func (t *tester) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
-// awaitAll waits until the check function holds has returned nil once for each member. Meanwhile it restarts
-// crashed nodes, and pauses the load if the wait takes long.
+// awaitAll waits until each member has passed the given check once. Meanwhile it restarts crashed nodes, and
+// pauses the load if the wait takes long.
 func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
 	waiting, start, paused := t.currentMembers(), time.Now(), false
 	defer t.paused.Store(false)

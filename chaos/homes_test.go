@@ -147,7 +147,9 @@ func (j *jobClaims) run(ctx context.Context, client int) {
 	for i := 0; ctx.Err() == nil; i++ {
 		way, job := claimMethods[i%len(claimMethods)], "job-"+strconv.Itoa(client)+"-"+strconv.Itoa(i)
 		if _, err := sendToAnyNode(ctx, j.nodes, way.put(job)...); err != nil {
-			continue // the command that creates the job may still take effect later, which would allow a second claim
+			// Skip this job. The failed command might still create it later, and so let two workers claim it
+			// legitimately.
+			continue
 		}
 		var got [3]string
 		var workers sync.WaitGroup

@@ -308,8 +308,7 @@ type register struct {
 	deleting int  // sequence number of the latest delete that was started
 	acked    int  // sequence number of the latest write that was acknowledged
 	deleted  bool // whether the latest acknowledged write was a delete
-	// for each overwritten value, maps the sequence number of its write to that of the acknowledged write
-	// that replaced it
+	// replaced[a] == b means that the acknowledged write b overwrote write a. Both are sequence numbers.
 	replaced map[int]int
 }
 

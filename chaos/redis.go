@@ -36,8 +36,8 @@ var redisBuckets = []string{
 }
 
 const (
-	// redisTimeout limits one Redis command. It is longer than the default fault that suspends a node, so
-	// that clients receive the reply that the node sends after it resumes.
+	// redisTimeout limits one Redis command. By default, a fault suspends a node for less time than this, so
+	// clients still receive the reply that the node sends after it resumes.
 	redisTimeout = 10 * time.Second
 	redisTags    = 4 // number of distinct Redis hash tags; few, so that several test objects share a tag
 	maxBurst     = 3
@@ -48,7 +48,9 @@ const (
 	maxAcknowledged  = 100
 	maxHistory       = 300 // maximum number of commands in an object's history, including rejected ones
 	maxUnknownWrites = 3
-	maxUndecided     = 6 // limit per object on the sum of commands in flight and writes with an unknown outcome
+	// maxUndecided limits how many commands on one object may be unresolved. That includes commands in flight
+	// and writes with an unknown outcome.
+	maxUndecided = 6
 )
 
 // redisKind describes a type of test object, such as a queue. The report has a separate result for each kind.
@@ -292,8 +294,8 @@ func (l *redisWorkload) executeCommand(conn *redisConn, o *redisObject, h *host,
 		o.unknownWrites++
 	}
 	full := o.acknowledged >= maxAcknowledged || len(o.history) >= maxHistory || o.unknownWrites >= maxUnknownWrites
-	// If the setup command may have taken effect, replace the object: sending the command again could fail
-	// because of the first attempt.
+	// Switch to a fresh test object if this one's history is full, or if its setup command has an unknown
+	// outcome. Setup cannot simply be retried: creating a stream's consumer group fails if the group exists.
 	setupUnknown := o.setup != nil && o.unknownWrites > 0
 	if l.active[o.kind] == o && (full || setupUnknown) {
 		l.active[o.kind] = l.addObject(o.kind)
@@ -356,9 +358,9 @@ const (
 	maxSavedHistories = 20
 )
 
-// checkContinually checks the histories of objects that are no longer in use, and takes backups, until done
-// is closed. A single goroutine does both, so that no object is discarded while a backup that contains it is
-// being restored.
+// checkContinually runs two background jobs until done is closed. It checks and discards the histories of
+// test objects that the workload has finished with. It also takes backups, and restores them to verify them.
+// One goroutine does both, so that no object is discarded while a restore still needs it.
 func (l *redisWorkload) checkContinually(ctx context.Context, done <-chan struct{}) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()

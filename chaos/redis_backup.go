@@ -100,8 +100,9 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 		err := retry(ctx, func() error {
 			op, err := l.readObject(ctx, h, o)
 			if err == nil {
-				// Weak lets this read show unacknowledged writes, because a backup may include one that is
-				// later lost.
+				// Treat the restored state as the result of a read that ran during the backup. Mark it as
+				// Weak, which allows unacknowledged writes: a backup may capture such a write even if the
+				// cluster later loses it.
 				op.Begin, op.End, op.Weak, op.Label = backup.Start, backup.End, true, "backup, restored and read by "+op.Label
 				o.backupReads = append(o.backupReads, op)
 			}
@@ -114,8 +115,8 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 	return nil
 }
 
-// existedDuring reports whether the object's setup command succeeded before the backup started, and its first
-// command began before the backup ended.
+// existedDuring reports whether the object was in use by the time the backup ended. Some objects, such as
+// streams, need a setup command. That command must have succeeded before the backup started.
 func (o *redisObject) existedDuring(backup history.Span) bool {
 	return o.setup == nil && o.setupAt < backup.Start && len(o.history) > 0 && o.history[0].Begin < backup.End
 }

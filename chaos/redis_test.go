@@ -54,9 +54,9 @@ func sendCommands(t *testing.T, l *redisWorkload, h *host, count int) {
 	}
 }
 
-// startFlawedProxy starts a proxy for the Redis port of h, and returns it as a host. For each command other
-// than SELECT and XGROUP, the proxy replies with the result of the callback flaw. The callback's argument is
-// a function that forwards the command to the node and returns its reply.
+// startFlawedProxy starts a proxy that tampers with Redis commands on their way to h, and returns the proxy
+// as a host. The proxy calls flaw(exchange) to produce each reply. Calling exchange() forwards the command to
+// the node and returns the real reply. SELECT and XGROUP are forwarded unchanged.
 func startFlawedProxy(t *testing.T, h *host, flaw func(exchange func() []byte) []byte) *host {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")

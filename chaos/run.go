@@ -65,10 +65,11 @@ type faultRecord struct {
 	members []*host
 	victims []*host
 	notes   []string
-	// partition is the network partition that the fault causes, or nil. owners lists the replicas of each
-	// partition of the key space, as indexes into members. It is set only for faults that need it.
+	// partition is the network partition that the fault causes, or nil.
 	partition *schedule.Partition
-	owners    [][]int
+	// owners[p] lists the replicas of ring partition p, as indexes into members. It is set only for faults
+	// that need it.
+	owners [][]int
 
 	// When each phase began, measured from the start of the run. restStart is the start of the fault-free
 	// period before the fault. The fault is in full effect from injectEnd to healStart.

@@ -21,12 +21,11 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// The Redis databases that the load uses, one for each way of ordering writes. A key's home is the replica
-// that orders its writes.
+// The Redis databases that the load uses. Each has a different consistency mode.
 const (
 	taggedDB = 0 // keys with the same hash tag share a home, the replica that orders their writes
-	plainDB  = 1 // no replica orders the writes, until the test makes the bucket linearizable after the first upgrade
-	queueDB  = 8 // one replica orders the writes of all keys, which can change together atomically
+	plainDB  = 1 // starts out leaderless; the test makes it linearizable after the first upgrade
+	queueDB  = 8 // linearizable as a whole, so that a command can change any of its keys atomically
 
 	queueBucket = "redis-8~one"
 )
@@ -80,7 +79,7 @@ type mixedClient struct {
 	name, url string
 	dbs       map[int]*redis.Client
 	rounds    int
-	watched   atomic.Int64 // the latest iteration of this client's command loop for which the watcher has received an event
+	watched   atomic.Int64 // the round number in the latest change event that was received for this client
 }
 
 func (c *mixedClient) key(name string) string { return name + ":" + c.name }
@@ -145,8 +144,8 @@ func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
 }
 
 // run keeps the given clients busy while action runs, and then for five more rounds of commands each. It then
-// waits until the watcher has caught up. A failure ends the test, because the clients no longer know what
-// their keys hold.
+// waits until the change feed has delivered each client's last write. Any failed command ends the test,
+// because the expected values of the keys are unknown from then on.
 func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
 	l.t.Helper()
 	var workers sync.WaitGroup

@@ -107,7 +107,7 @@ type versionWriter struct {
 }
 
 // write increments the versions of the keys in [from, to) in batches. Every batch also rewrites the first
-// hotKeys keys. If willBeDeleted selects a key, its second write is a delete.
+// hotKeys keys. A key for which willBeDeleted is true is deleted, not rewritten, once it has been written.
 func (w *versionWriter) write(from, to int) {
 	w.t.Helper()
 	const batch = 100

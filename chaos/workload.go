@@ -100,7 +100,8 @@ func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 const noIDSuffix = "-bare"
 
 // workloadTransport removes the write ID from requests for keys with noIDSuffix. It also removes Retry-After
-// from responses, because otherwise one key without a quorum would delay all requests to a node.
+// from responses. The client applies that header to the whole node, so one key without a quorum would delay
+// the requests for all other keys.
 type workloadTransport struct{ *http.Transport }
 
 // RoundTrip implements [http.RoundTripper].
@@ -484,8 +485,12 @@ func (w *workload) allocateNumber(ctx context.Context, h *host) {
 	w.allocations = append(w.allocations, history.Allocation{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
 }
 
-// runContest lets three clients compete for one resource concurrently. The resource is a lock in either
-// bucket, or a job in a set in the linearizable bucket.
+// runContest lets three clients compete for one resource concurrently. It picks one of three contests at
+// random:
+//
+//   - Acquire a lock in the ordinary bucket.
+//   - Acquire a lock in the linearizable bucket.
+//   - Claim a job, by removing it from a set in the linearizable bucket.
 func (w *workload) runContest(ctx context.Context, h *host) {
 	w.mu.Lock()
 	key := w.keyOf(w.nextName("c"))

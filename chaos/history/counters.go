@@ -46,7 +46,7 @@ type Contest struct {
 	Name         string
 	Won, Unknown int
 	Lost         int  // number of clients that were rejected because another client had won
-	Home         bool // whether the bucket is linearizable; in other buckets all clients may lose
+	Home         bool // whether the bucket is linearizable; if not, it is legal for no client to acquire the lock
 }
 
 // CheckHomes checks that linearizable buckets, in which one replica (the home) orders each key's writes,
@@ -83,7 +83,7 @@ func CheckHomes(allocations []Allocation, contests []Contest) Verdict {
 // checkOrder checks that the allocated numbers are unique and follow real-time order. The allocations must be
 // sorted by number.
 func checkOrder(v *Verdict, acked []Allocation) {
-	var latest Allocation // the allocation that started last among those with lower numbers
+	var latest Allocation // of the allocations visited so far, the one with the latest start time
 	for i, d := range acked {
 		switch {
 		case i > 0 && d.Number == acked[i-1].Number:

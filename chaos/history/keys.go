@@ -122,7 +122,7 @@ type expectation struct {
 	possible IDs // puts that may have taken effect before the read ended
 	required IDs // puts that were acknowledged before the read began
 	replaced IDs // puts that were replaced by a value which the read returned
-	excused  IDs // puts that were replaced by a delete which may have taken effect
+	excused  IDs // puts that the read may omit, because a delete might have removed them
 	deleted  IDs // puts that were replaced by a delete which was acknowledged before the read began
 }
 
@@ -177,8 +177,8 @@ func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation)
 	}
 }
 
-// returnedBefore returns two sets of writes that were seen by reads which ended before r started: those that
-// monotonic reads returned, and those that any read returned.
+// returnedBefore looks at the reads that ended before r started, and collects the writes that they returned.
+// The first result includes only monotonic reads, and the second includes all reads.
 func (k *Key) returnedBefore(r Read) (monotonic, all IDs) {
 	for _, earlier := range k.Reads {
 		if earlier.End < r.Start {

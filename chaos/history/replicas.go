@@ -43,8 +43,8 @@ func (r Replicas) Equal() bool {
 	return !slices.ContainsFunc(r.Owners, func(o string) bool { return r.Hashes[o] != r.Hashes[r.Owners[0]] })
 }
 
-// CheckConvergence reports a violation for each record in left whose replicas hold different versions. For
-// the report, records gives the total number of records that were compared.
+// CheckConvergence reports a violation for each record in the map whose replicas hold different versions. The
+// first argument is the total number of records compared, and is used only in the report.
 func CheckConvergence(records int, left map[string]Replicas) Verdict {
 	v := Verdict{Checker: "convergence", Unit: "records", Checked: records}
 	for _, name := range slices.Sorted(maps.Keys(left)) {

@@ -157,8 +157,8 @@ func TestScrub(t *testing.T) {
 	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
 	clustertest.StartAll(victim.Node)
 
-	// Wait for one complete scrub cycle before corrupting the file, so that the periodic scrub finds the
-	// damage, not the check at startup.
+	// leaves is the number of Merkle leaves in one complete scrub cycle. The test corrupts the file only
+	// after the first cycle. The startup check is over by then, so the periodic scrub has to find the damage.
 	const leaves = 1024 * 256
 	before := victim.metric("process_cpu_seconds_total")
 	clustertest.Await(t, "the first cycle ends", func() bool {

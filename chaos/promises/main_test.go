@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 	os.Exit(clustertest.Main(m, "../.."))
 }
 
-// node adds the requests and measurements of these tests to a node of a test cluster.
+// node wraps a node of a test cluster with helper methods that send requests and read metrics.
 type node struct{ *clustertest.Node }
 
 // newCluster returns a cluster whose only gossip seed is its first node. It has room for one additional node.

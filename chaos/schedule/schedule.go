@@ -172,9 +172,9 @@ func partsOf(m Mix, seed uint64, counts map[Kind]int, firstVariant int) []Part {
 	return parts
 }
 
-// VictimOrder returns a permutation of the member indexes, starting with the member that this part of the
-// fault hits. The parts of a combined fault hit different members, except for packet noise, which affects all
-// links.
+// VictimOrder returns the member indexes in random order. The first is the member to inject p's fault into.
+// When several faults are injected together, each gets a different first member. Packet noise is the
+// exception, because it affects all links.
 func (p Part) VictimOrder(members int) []int {
 	order := rand.New(rand.NewPCG(p.seed, 0)).Perm(members)
 	return slices.Concat(order[p.shift%members:], order[:p.shift%members])
