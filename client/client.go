@@ -28,9 +28,11 @@ type Config struct {
 	// Token is the access token to send with requests, as printed by "starling token create".
 	// [Client.SetToken] changes it later.
 	//
-	// Over plain HTTP to another machine, the client sends the token only if the endpoint asks for it. A node
-	// with authentication on accepts no token on such a connection, but a proxy that encrypts the rest of the
-	// path may. An attacker who impersonates the endpoint can ask for the token too. Where that matters, set
+	// Over plain HTTP to another machine, the client withholds the token until the endpoint asks for it. This
+	// supports proxies that accept plain HTTP and reach the cluster over TLS. A node with authentication on
+	// never accepts a token over such a connection itself.
+	//
+	// An attacker who impersonates a plain HTTP endpoint can also ask for the token. To prevent that, set
 	// Roots or use https endpoints.
 	Token string
 	// Transport sends the HTTP requests. If it is nil, the client creates its own. It cannot be combined with
@@ -50,10 +52,10 @@ type Discovery string
 
 // The settings for [Config.Discovery].
 const (
-	// DiscoveryOn lets the client find and use other nodes even in configurations where discovery is off by
-	// default, such as with a custom [Config.Transport]. That transport must connect to the host named in the
-	// URL. With a custom transport, the client verifies which node is at a discovered address only before its
-	// first use, not for every connection.
+	// DiscoveryOn lets the client find and use other nodes, even where discovery is off by default.
+	//
+	// A custom [Config.Transport] must then connect to the host named in each URL. With such a transport, the
+	// client checks the identity of a discovered node only once, and not on every new connection.
 	DiscoveryOn Discovery = "on"
 	// DiscoveryOff restricts the client to the endpoints that it was given.
 	DiscoveryOff Discovery = "off"

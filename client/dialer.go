@@ -131,8 +131,8 @@ func (d *dialer) lastLookup(host string) lookup {
 	return d.names[host]
 }
 
-// resolvesTo reports whether the last DNS lookup of the host name in from returned the address in to. Both
-// have the form host:port.
+// resolvesTo reports whether the first argument's host name resolved to the second argument's address in the
+// last DNS lookup. Both arguments have the form host:port.
 func (d *dialer) resolvesTo(from, to string) bool {
 	host, port, err := net.SplitHostPort(from)
 	return err == nil && slices.ContainsFunc(d.lastLookup(host).addresses, func(a net.IPAddr) bool {
@@ -200,9 +200,9 @@ func (n node) verifyIdentity(ctx context.Context, conn net.Conn, token *bearer.T
 	return conn.SetDeadline(time.Time{})
 }
 
-// safeForToken reports whether conn uses TLS or stays on this machine. Only then may the client send its
-// token before it has identified the node. On other connections a token is useless anyway, because a node
-// with authentication on rejects all requests there.
+// safeForToken reports whether conn uses TLS or stays on this machine. On any other connection, the client
+// must not reveal its token until it has verified which node it is talking to. Withholding the token costs
+// nothing: if authentication is on, nodes reject such connections with or without a token.
 func safeForToken(conn net.Conn) bool {
 	if _, encrypted := conn.(*tls.Conn); encrypted {
 		return true

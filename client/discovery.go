@@ -24,7 +24,8 @@ const (
 const (
 	roundTimeout  = 10 * time.Second
 	rosterTimeout = 3 * time.Second // time limit for one node's response
-	// maxProbes limits the failed endpoints, and separately the replacement candidates, that one search probes.
+	// maxProbes limits one round of discovery. A round probes at most this many failed endpoints, and at most
+	// this many nodes that could replace them.
 	maxProbes   = 16
 	maxSearches = 4 // maximum number of possible replacement nodes that are probed concurrently
 )
@@ -36,7 +37,7 @@ type discoveryState struct {
 	mu      sync.Mutex
 	timer   *time.Timer        // starts the next search for nodes; nil if discovery is off or stopped
 	due     time.Time          // start time of the next search for nodes; zero if it is not scheduled yet
-	pause   time.Duration      // backoff delay that will follow the next search for nodes, if an endpoint is still failing then
+	pause   time.Duration      // current backoff between searches for nodes, used while an endpoint keeps failing
 	cancel  context.CancelFunc // cancels the running search for nodes; nil if none is running
 	running sync.WaitGroup
 

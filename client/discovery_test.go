@@ -154,7 +154,7 @@ func TestSubstitutes(t *testing.T) {
 		given string
 		then  map[string]*host // hosts that change during the test
 		want  string           // addresses that receive requests after the change
-		back  string           // addresses that receive requests once the change is undone
+		back  string           // addresses that receive requests after all hosts have returned to normal
 	}{
 		{"no failure", "a:1 b:1", nil, "a:1 b:1", "a:1 b:1"},
 		{"endpoint refuses connections", "a:1 b:1", map[string]*host{"a:1": nil}, "b:1 c:1", "a:1 b:1"},

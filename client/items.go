@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Number is the value of a counter. An integer of magnitude up to 2^59 is held in Whole. Other numbers equal
-// Whole + Fraction.
+// Number is the value of a counter, and equals Whole + Fraction. Whole holds the integer amounts, so that
+// they stay exact, and Fraction holds the floating-point amounts. Integers must be within ±2^59.
 type Number = kv.Number
 
 // Span selects a range of the items of a collection, which are sorted bytewise by name. The zero Span selects

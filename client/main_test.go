@@ -10,7 +10,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(withCluster{m}) }
 
-// withCluster starts an in-memory cluster, points the examples' variable nodes at it, and runs the tests.
+// withCluster runs the tests against an in-memory cluster. It stores the cluster's URL in the `nodes`
+// variable, which the examples use.
 type withCluster struct{ *testing.M }
 
 // Run starts the cluster and runs the tests.

@@ -26,7 +26,8 @@ type Read struct {
 	// Hedge controls when the read is sent to more replicas than R requires. It is "auto", "off" or "all".
 	Hedge string
 	// Monotonic guarantees that no later read with the same R returns an older state. It delays the response
-	// until enough replicas hold the result. With R set to "quorum", it has the fewest replicas to wait for.
+	// until so many replicas hold the result that any R replicas include one of them. R="quorum" works best:
+	// a smaller R needs more copies of the result, and a larger R needs more replies.
 	Monotonic bool
 	// Exact requests a linearizable read. The replica that orders the key's writes, its home, serves the
 	// read, so the bucket must have [Properties.Home] set.

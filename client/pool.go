@@ -40,9 +40,11 @@ type pool struct {
 
 func newPool(given []*endpoint) *pool { return &pool{given: given, endpoints: slices.Clone(given)} }
 
-// pick returns the endpoint for the next attempt of a request, and how long to wait before using it. The map
-// tried counts the request's earlier attempts by endpoint. It prefers endpoints that have neither failed
-// recently nor asked for a delay, then the least tried, and then the next in round-robin order.
+// pick returns the endpoint for the next attempt of a request, and how long to wait before using it. tried[e]
+// is the number of earlier attempts at endpoint e.
+//
+// pick prefers endpoints that have neither failed recently nor asked for a delay. Among those it takes the
+// least tried, and breaks ties in round-robin order.
 func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -139,8 +141,8 @@ func (p *pool) pickHealthy(random uint64) *endpoint {
 	return working[random%uint64(len(working))]
 }
 
-// failedEndpoints returns the endpoints in use that did not respond to their last request, and the configured
-// endpoints that a discovered node has replaced.
+// failedEndpoints returns the endpoints that did not respond to their last request. This includes configured
+// endpoints that are out of use because the client has switched to a discovered node.
 func (p *pool) failedEndpoints() []*endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -163,11 +165,13 @@ func (p *pool) needsSubstitute() bool {
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures > 0 })
 }
 
-// markRecovered records that e responds again, and that it belongs to the given cluster if that is not empty.
+// markRecovered records that e responds again. cluster is the cluster ID that e reported, or empty if
+// unknown.
 //
-// If e was passed to New, it takes back its place from the discovered node that replaced it. The exception is
-// when e is an IP address that now reports a different cluster, and the replacement still works: the address
-// may have been reassigned. Host names are trusted to lead to the right cluster.
+// If the client had switched from e to a discovered node, it normally switches back. But an IP address may
+// have been reassigned meanwhile. So if e is an IP address and does not report the discovered node's cluster
+// ID, the client keeps using that node for as long as it works. Host names are trusted to lead to the right
+// cluster.
 func (p *pool) markRecovered(e *endpoint, cluster string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -191,8 +195,8 @@ func (p *pool) addSubstitute(e *endpoint) {
 	}
 }
 
-// retainSubstitutes stops using each discovered endpoint that is not in nodes, and restores the configured
-// endpoint that it had replaced.
+// retainSubstitutes keeps only those discovered endpoints that are still listed in nodes. For each one that
+// it drops, the pool goes back to the original configured endpoint.
 func (p *pool) retainSubstitutes(nodes []node) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -112,8 +112,9 @@ func discoveredEndpoint(host string) *endpoint {
 	return node{cluster: "c", name: "n", host: host}.toEndpoint(schemePlain)
 }
 
-// A recovered endpoint must be used again instead of the discovered node that replaced it, unless that node
-// works and the recovered address may now belong to another cluster.
+// When a failed endpoint recovers, the client switches back to it from the discovered node. The exception is
+// an IP address that may now belong to another cluster. The client returns to such an address only if the
+// discovered node fails.
 func TestMarkRecovered(t *testing.T) {
 	tests := []struct {
 		name, given string
@@ -156,7 +157,8 @@ func TestUnusedNodes(t *testing.T) {
 	names := map[string]string{"a": "10.0.0.1:1", "c": "10.0.0.3:1"}
 	leads := func(host, address string) bool { return names[host] == address }
 	nodes := []node{{host: "10.0.0.1:1"}, {host: "b"}, {host: "10.0.0.3:1"}, {host: "10.0.0.9:1"}, {host: "10.0.0.10:1"}}
-	// 10.0.0.3 counts as unused: endpoint c is failing, so its name may resolve elsewhere by now
+	// The host name "c" last resolved to 10.0.0.3. But "c" is failing and may point elsewhere by now, so the
+	// node at 10.0.0.3 counts as unused.
 	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}}
 	if got := p.unusedNodes(nodes, leads); !slices.Equal(got, want) {
 		t.Errorf("unused nodes are %v, want %v", got, want)

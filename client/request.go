@@ -162,7 +162,9 @@ func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) 
 	}
 	if err != nil && limited.Err() != nil {
 		err = context.Cause(limited)
-		if ctx.Err() == nil { // the attempt timed out, and idle connections may lead to the same dead machine
+		// The attempt timed out, so the machine may be dead. Close idle connections so that a retry cannot
+		// reuse one to that machine.
+		if ctx.Err() == nil {
 			c.http.CloseIdleConnections()
 		}
 	}

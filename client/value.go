@@ -237,7 +237,8 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 		return w, nil
 	}
 	w.Context = ContextOf(err)
-	// this read was only the first step of a write, so report its failure as a write that was not applied
+	// The caller asked for a write, and the read that prepares it has failed. Report that as a failure of the
+	// write, which was certainly not applied.
 	if failed, ok := errors.AsType[*Error](err); ok {
 		failed.Op, failed.Outcome, failed.WriteID = op, kv.NotApplied, w.WriteID
 	}

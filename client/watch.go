@@ -171,8 +171,9 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 	return o, err
 }
 
-// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get
-// before, the previous page's cursor, so that a watch resumed from them does not skip the rest of the page.
+// toEvent converts the i-th event of the page. Only the last event gets this page's cursor. Earlier events
+// get the previous page's cursor, which the caller passes in. A watch that resumes from one of them therefore
+// does not skip the rest of the page.
 func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	in := p.Events[i]
 	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}

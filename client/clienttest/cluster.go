@@ -92,7 +92,7 @@ func (c *Cluster) injectedError(method string, key kv.Key) error {
 		e.Outcome = kv.NotApplied
 	}
 	if e.RetryAfter == 0 {
-		e.RetryAfter = -1 // send no Retry-After delay; 0 would select the default, and make tests wait for a second
+		e.RetryAfter = -1 // -1 means no delay; 0 would select the default and make tests wait for a second
 	}
 	return &e
 }
@@ -102,7 +102,9 @@ func (c *Cluster) Advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	to := time.Duration(c.ahead.Load()) + d
-	c.node.clock.Agree(-to, nil) // write ids carry the client's system time, so check them against a clock without the jump
+	// Tell the node that real time is behind its advanced clock. Write IDs carry the client's real time, and
+	// the node must not reject them as too old.
+	c.node.clock.Agree(-to, nil)
 	c.ahead.Store(int64(to))
 }
 
