@@ -54,7 +54,7 @@ type (
 	Precondition = message.Precondition
 	// Range selects a range of names in one of a key's collections, such as its hash fields.
 	Range = message.Range
-	// Page holds the stored records of the first collection items in a [Range].
+	// Page holds the stored records of some items of a collection, starting at the beginning of a [Range].
 	Page = message.Page
 	// ItemCount is one replica's count of the items in one of a key's collections.
 	ItemCount = message.ItemCount

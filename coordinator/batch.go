@@ -44,8 +44,8 @@ type batch struct {
 	unbatched sync.WaitGroup
 }
 
-// Batch runs up to 1024 requests concurrently, with the same results as Query and Mutate. None may have been
-// run before. The longest of their timeouts applies to all.
+// Batch runs up to 1024 requests concurrently, with the same results as Query and Mutate. Each Request must
+// be fresh: it cannot be reused from an earlier call. The longest of the requests' timeouts applies to all.
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
@@ -122,9 +122,11 @@ func (b *batch) completeMutation(r *Request) {
 	r.MutationResult, r.Err = b.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
 }
 
-// nodeFetch holds the queries of a batch that go to one node. They travel in one message, because a message
-// for each key makes a pipelined GET cost 1.5 times as much. Each query goes to exactly as many replicas as
-// it needs. If one of them does not reply, the query runs again outside the batch.
+// nodeFetch is one message that asks one node for many keys of a batch. With a message per key, a pipelined
+// GET would cost 1.5 times as much.
+//
+// A query that needs r replies is part of exactly r nodeFetches. If one of those nodes does not reply, the
+// query runs again outside the batch.
 type nodeFetch struct {
 	to       kv.NodeID
 	queries  []*Request
@@ -184,7 +186,9 @@ func (b *batch) fetchAll() {
 	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
-		if len(calls.Results) > 0 { // if the local reply has arrived, handle it first, so that other replicas can omit equal records
+		// Handle the local reply first if it is ready. The remote requests can then carry digests of the
+		// local records, and a replica with an identical record need not send it.
+		if len(calls.Results) > 0 {
 			calls.Open--
 			b.handleReplies(<-calls.Results, 0)
 		}

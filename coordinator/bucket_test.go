@@ -31,8 +31,8 @@ func (w *world) createBucket(changes ...bucket.Change) {
 
 func put(value string) Put { return Put{Key: key, Value: []byte(value)} }
 
-// A request takes the options that it does not set from its bucket, and otherwise from the cluster's
-// defaults.
+// If a request leaves an option unset, the bucket's setting applies. If the bucket has none, the cluster's
+// default applies.
 func TestRequestsUseBucketDefaults(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.createBucket(bucket.Change{Properties: bucket.Properties{N: 5, W: "all", TTL: time.Minute, MaxValue: 4, MaxSiblings: 2}})

@@ -97,8 +97,8 @@ func TestConditionWithoutTags(t *testing.T) {
 	})
 }
 
-// If a replica is unavailable, a failed condition has an unknown outcome, because that replica may hold an
-// earlier attempt with the same write id.
+// A conditional write is retried while a replica is unavailable, and its condition is false. The error must
+// report the outcome as unknown, because an earlier attempt may have succeeded at that replica.
 func TestConditionOfARepeatedAttempt(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -136,8 +136,8 @@ func TestConditionNeedsAQuorum(t *testing.T) {
 	})
 }
 
-// A conditional write copies the siblings that its read quorum holds to the coordinating replica, including
-// large values that are stored outside the record.
+// A conditional write first reads from a quorum. The coordinating replica must store the siblings that this
+// read finds, including large values that are kept outside the record.
 func TestConditionCopiesSiblingValues(t *testing.T) {
 	for _, f := range []nodeFault{{}, {badValue: true}, {noValue: true}} {
 		runWorld(t, 3, func(w *world) {
@@ -278,7 +278,7 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
-				return // the first attempt's node is unreachable, so check only that the retry succeeded
+				return // skip the reads below, because the node that stored the first attempt is unreachable
 			}
 			w.nodes[0].checkRead("v")
 			w.nodes[1].checkRead("v")
@@ -286,7 +286,8 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 	}
 }
 
-// A delayed attempt at an overwrite must not replace a value that has since replaced that write.
+// An overwrite succeeds, and a newer write then replaces its value. If a delayed duplicate of the overwrite
+// arrives afterwards, the newer value must survive.
 func TestLateAttemptToOverwrite(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -4,13 +4,14 @@ import (
 	"testing"
 )
 
-// A client's causal context covers an earlier write that the coordinator lacks. The coordinator must fetch
-// that write from another node, so that a late retry of it is recognized and cannot bring the old value back.
+// Write B replaces write A, but B's coordinator has never seen A. The coordinator must fetch A from another
+// node to learn A's write ID. Otherwise a late retry of A would look like a new write, and bring the old
+// value back.
 func TestContextSeenElsewhere(t *testing.T) {
 	one := Options{N: 1, W: One}
 	for _, tt := range []struct {
 		name string
-		// first is the index of the only node that holds the first write.
+		// first is the index of the only node that stores the original value.
 		first  int
 		before func(w *world, owners []*node)
 		write  Options
@@ -55,8 +56,9 @@ func refuseConnections(nodes []*node) {
 	}
 }
 
-// A write is replaced while the only replica that stores it is unreachable. A late retry of the replaced
-// write is then not recognized, and shows as a sibling until that replica is reachable again.
+// Write A is stored on a single replica, which becomes unreachable. Write B then replaces A, and a late retry
+// of A arrives. No reachable node can recognize the retry as a duplicate, so A shows as a sibling of B until
+// that replica is back.
 func TestContextSeenBySilentOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

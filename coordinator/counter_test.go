@@ -88,8 +88,8 @@ func TestSiblingOfCounterExpires(t *testing.T) {
 	})
 }
 
-// Counters still work if their totals were written by an older release, which did not record the value that a
-// counter started from.
+// A counter record that an older release wrote must still work. Such a record lacks a newer field: the
+// counter's initial value.
 func TestCounterOfThePreviousRelease(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].NewActor}

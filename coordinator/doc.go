@@ -1,16 +1,16 @@
 // Package coordinator executes client requests on the n replicas of a key.
 //
-// This package validates a request and chooses its path. The work is done in the packages below it, each of
-// which imports only those listed before it:
+// This package validates a request and chooses its path. Its subpackages do the work. Each of them imports
+// only those listed before it:
 //
-//	quorum           which replicas take part, and when their replies are enough
-//	message          requests, replies and errors between nodes, and their encodings
-//	internal/fanout  goroutines, timers, calls to replicas, and the health of peers
-//	internal/read    reads of values and items
-//	internal/list    listings of keys
-//	internal/write   writes: the dot, the local commit and the replication
-//	internal/lease   locks for procedures in buckets without homes
-//	internal/home    linearizable buckets, and procedures such as Redis scripts
+//   - quorum decides which replicas take part, and when their replies are enough.
+//   - message defines and encodes the requests, replies and errors between nodes.
+//   - internal/fanout calls replicas, manages goroutines and timers, and tracks the health of peers.
+//   - internal/read reads values and collection items.
+//   - internal/list lists keys.
+//   - internal/write gives a write its version, commits it locally and replicates it.
+//   - internal/lease locks keys for scripts in buckets that are not linearizable.
+//   - internal/home implements linearizable buckets, and runs Redis scripts and transactions.
 //
 // A [Coordinator] embeds a [home.Sequencer], which embeds a [write.Writer], a [read.Reader] and a
 // [fanout.Pool] in turn. Get, Query, Count, Run and Close are methods of those. The types that callers need

@@ -12,15 +12,17 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// dotTracker records, for each dot (write version), which nodes know the id of that write. It detects a write
-// that replaces a version without knowing its id. That is allowed only while no node that knows the id is
-// reachable, because a late retry of the replaced write then comes back as a sibling.
+// dotTracker checks that coordinators learn the IDs of the writes that they replace. Without the ID, a late
+// retry of the replaced write is not recognized, and comes back as a sibling.
+//
+// The tracker records which nodes know the write ID of each dot (version). It reports a violation if a
+// coordinator replaces a dot without knowing its ID, although one of those nodes was reachable.
 type dotTracker struct {
 	mu           sync.Mutex
 	dots         map[vclock.Dot]*dotInfo
 	names        map[kv.WriteID]string // the name (content type) of each write, by id
 	reachability map[kv.NodeID]reachability
-	covered      map[string]dotInfo // writes that were replaced by a node that did not know their ids, by name
+	covered      map[string]dotInfo // writes that were replaced without the coordinator knowing their ID; keyed by the write's name
 	violations   []string
 }
 
@@ -81,8 +83,9 @@ func (w *dotTracker) onFault(node kv.NodeID, f nodeFault) {
 	}
 }
 
-// onAssign checks that a write replaced no version whose id it could have learned from a reachable node. The
-// arguments are the writing node, its cluster view, and the record before and after the write.
+// onAssign checks a new write. If the write replaces a version without knowing that version's write ID, then
+// no reachable node may know the ID either. The arguments are the writing node, its cluster view, and the
+// record before and after the write.
 func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -91,7 +94,8 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 			continue
 		}
 		name := w.names[k.id]
-		// already replaced by an earlier write; this node may just have merged that write's result
+		// Check only the first time that a version is replaced. Later, a node can inherit the replacement by
+		// merging another node's record, and that is allowed.
 		if _, before := w.covered[name]; before {
 			continue
 		}
@@ -107,16 +111,20 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 	}
 }
 
-// wasReachable reports whether a coordinator could have learned a write's id from the node h. The node must
-// have been reachable for over a second, and have known the id for longer than a coordinator's search for it
-// takes ([fanout.MaxRescueDelay]).
+// wasReachable reports whether a coordinator could certainly have fetched a write's ID from node h. That
+// requires two things:
+//
+//   - h has been reachable for over a second.
+//   - h has known the ID for longer than [fanout.MaxRescueDelay], the time that a coordinator spends asking
+//     for it.
 func (w *dotTracker) wasReachable(h holder) bool {
 	now := w.reachability[h.node]
 	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
 }
 
-// allowsSibling reports whether a read of r replicas may return the named write together with the write that
-// replaced it. It may not if one of those replicas certainly knew the write's id.
+// allowsSibling reports whether a read of r replicas may still return the named write after it was replaced.
+// That is allowed only if the write was replaced without its ID being known, so that a retry could bring it
+// back. Even then, a read of all replicas must hide the write if one of them knew the ID.
 func (w *dotTracker) allowsSibling(name string, r int) bool {
 	k, ok := w.covered[name]
 	owner := func(h holder) bool { return h.fallbackFor == 0 && h.node <= members }

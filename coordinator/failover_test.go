@@ -116,8 +116,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 }
 
 // checkFailover makes a key's home (leader replica) fail under load, and checks the latency of all requests.
-// The fault lasts longer than nodes avoid a failed home, so the test also covers their attempts to return to
-// it.
+// Nodes avoid a failed home only for a while, and then try it again. The fault lasts long enough to cover
+// those attempts too.
 func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool) {
 	w.hasHomes, w.procedures = true, addTenProcedures
 	senders := w.owners(cart)

@@ -31,7 +31,7 @@ type world struct {
 	tracker   *dotTracker
 	procedure func(ctx context.Context, t *Txn, body []byte) ([]byte, error)
 	hasHomes  bool   // all buckets are linearizable: one replica, the home, orders a key's writes
-	switched  kv.HLC // when the bucket was last changed
+	switched  kv.HLC // when the buckets were switched to linearizable
 
 	// runs a batch of scripts; if nil, the field procedure runs them one at a time
 	procedures func(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error)
@@ -48,7 +48,7 @@ type node struct {
 	id    kv.NodeID
 
 	lacksHomes   bool      // the node has not learned that the buckets are linearizable
-	homesLearned time.Time // when a home's request told the node that they are
+	homesLearned time.Time // when the node learned from another node's request that the buckets are linearizable
 
 	mu         sync.Mutex
 	view       ring.View
@@ -66,7 +66,8 @@ type node struct {
 	reports    []string       // the coordinator's reports of stale replicas
 }
 
-// uncommitted holds the record that local reads return until a write is committed.
+// uncommitted is a write that awaits its commit. It keeps the previous record, which local reads return until
+// then.
 type uncommitted struct {
 	seq    int
 	before kv.Record
@@ -91,7 +92,7 @@ type nodeFault struct {
 
 	queue  time.Duration // delay before the store starts an update
 	disk   time.Duration // duration of each commit
-	hangs  bool          // the store reports the delays in the fields queue and disk as a hang, not as load
+	hangs  bool          // the store reports itself as stalled, not merely busy, during the two delays above
 	commit error         // returned by every commit
 	reject error         // returned by the store instead of accepting an update
 
@@ -340,7 +341,7 @@ func (n *node) Assign(req message.AssignRequest) error {
 	}
 	runAfter(f.queue, func() {
 		seq, err := n.decide(req, f)
-		if err != nil && f.hangs { // a real store reports a refused update without waiting for the disk, so do the same
+		if err != nil && f.hangs { // even with a hung disk, a real store returns a refusal immediately
 			req.Done(err)
 			return
 		}

@@ -100,7 +100,7 @@ func TestSlowWriteWithIDIsForwarded(t *testing.T) {
 	})
 }
 
-// A write sends nothing if too many replicas refuse connections for it to reach w.
+// If so many replicas refuse connections that a write cannot reach w, the write must fail without being sent.
 func TestRefusedOwners(t *testing.T) {
 	for refused := range 4 {
 		for count := 1; count <= 3; count++ {
@@ -374,7 +374,8 @@ func TestUnknownOutcomeIsSticky(t *testing.T) {
 		owners[0].setFault(nodeFault{})
 		w.checkSame("values", valuesOf(owners[0].mustGet(Get{Options: Options{R: All}})), values("v"))
 	})
-	// The outcome also stays unknown if an attempt began under an older cluster view and never replies.
+	// A write's first attempt goes to a slow replica with an older cluster view, and later attempts fail. The
+	// write must report an unknown outcome, because the first attempt has not replied.
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		owners[0].setFault(nodeFault{slow: time.Second})

@@ -153,9 +153,13 @@ func TestFloor(t *testing.T) {
 	})
 }
 
-// A client's token covers a write that no replica has. The read does not wait for that write if garbage
-// collection has run since the token was issued, and all replicas reply and are in sync. If no garbage
-// collection has run, the read must wait.
+// A client reads with a token that covers a write which no replica has. Normally the read must wait for that
+// write. But the write may have been deleted and garbage-collected. So the read returns without it if all of
+// these hold:
+//
+//   - Garbage collection has run since the token was issued.
+//   - All replicas reply.
+//   - All replicas are in sync.
 func TestFloorMayHaveBeenReaped(t *testing.T) {
 	gone := vclock.Clock{{Actor: 77, Counter: 7}}
 	reaped := func(w *world, number uint64) []*node {

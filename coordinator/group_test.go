@@ -77,9 +77,9 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// An atomic change of two keys reaches only the disk of their home (leader replica), which then fails. It
-// rejoins after another home has written. No part of the uncommitted change may become visible, and later
-// replies must remain valid.
+// A key's home (leader replica) stores an atomic change of two keys, and fails before replicating it. Another
+// node takes over and writes. Then the old home returns. No part of its uncommitted change may become
+// visible, or override the newer writes.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		runWorld(t, 3, func(w *world) {
@@ -170,8 +170,9 @@ func TestFormerHomeServesItsClients(t *testing.T) {
 	})
 }
 
-// A script reads a stale key at a new home (leader replica). A repair then updates the key, before the home
-// compares it with a quorum. The script must still not return the stale value.
+// A new home (leader replica) runs a script on its stale local copy of a key, and checks the copy against a
+// quorum afterwards. A repair updates the copy between these two steps, so that it looks current. The script
+// must still not return the stale value.
 func TestRepairWhileProcedureRuns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -187,8 +188,8 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		}
 		w.sleep(time.Minute) // wait until the write is trimmed from the commit log, so that the new leader cannot find it there
 		owners[0].setFault(nodeFault{})
-		// Make the node the leader of these keys now. Becoming leader during the script would rerun the
-		// script, and so hide a stale read.
+		// Make the node the leader before the script starts. A node that becomes leader during a script runs
+		// the script again, and the second run would hide the stale read that this test looks for.
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
 			t.Fatal(err)
 		}

@@ -32,14 +32,14 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
 		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
-	w.sleep(3 * time.Second) // wait until the replication that would apply the write has failed
+	w.sleep(3 * time.Second) // let the second round trip, which copies the write from the log to the data records, time out
 	owners[0].setFault(nodeFault{refused: true, suspected: true})
 	owners[1].setFault(nodeFault{})
 	owners[2].setFault(nodeFault{})
 }
 
-// Concurrent writes that share a commit log record are replicated in batches, and leave no unapplied write in
-// that record.
+// Many concurrent writes to one key must be replicated in batches. Afterwards, the key's commit log must be
+// empty, because all writes have been applied to the data.
 func TestBusyGroupBatchesSteps(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const writes = 200
@@ -76,9 +76,9 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 	})
 }
 
-// A write is acknowledged as soon as it is in the commit log, after one replication round trip, if every read
-// that must see it also checks that log. Otherwise it takes a second round trip, which applies it to the
-// data.
+// A write in a linearizable bucket takes two round trips: the first adds it to the commit log, and the second
+// applies it to the data. The client gets its reply after the first if all reads that must see the write
+// check the log. Otherwise the client waits for the second.
 func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
@@ -118,8 +118,9 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	}
 }
 
-// Reads of a busy key take the key's lock together, so the writes between them still share replication
-// rounds. Each read returns every write that was acknowledged before it began.
+// Reads mixed with writes to one busy key must not prevent the writes from being replicated in batches.
+// Waiting reads therefore take the key's lock as a group, and not one between every two writes. Each read
+// must return every write that was acknowledged before it began.
 func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const clients, latency = 100, 10 * time.Millisecond
@@ -151,9 +152,9 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	})
 }
 
-// One replication round both applies an atomic change to the data and commits the next change. The commit log
-// must keep the first change during that round, because a repair could spread a log without it before a
-// quorum has applied it.
+// A single replication round applies change A to the data and commits change B to the log. The new log must
+// still list A. Otherwise a repair could copy that log to other replicas before a quorum has applied A, and A
+// could be lost.
 func TestAppliedWritesStayListed(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -224,9 +225,10 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 	})
 }
 
-// A read must not show half of an atomic change of two fields. One replica replies before the change. Another
-// has missed the change, and replies after a repair has delivered one of the fields. Neither reply shows that
-// a change is in flight.
+// A read must not show half of an atomic change of two fields, even if merging its replies would. The read
+// gets two replies. The first is from before the change, and has both old fields. The second is from a
+// replica that missed the change, but then received one new field through a repair. Neither reply reveals
+// that a change has happened.
 func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -253,9 +255,9 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	})
 }
 
-// Two successive homes (leader replicas) have each left an uncommitted value on their own disk. Once a read
-// has returned the first home's value, the second home's must never replace it, although it has the higher
-// version.
+// Two successive homes (leader replicas) each fail with an uncommitted value on their own disk. Either value
+// may still take effect. Here the older value does, and a read returns it. The newer value must never appear
+// after that, despite its higher version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -285,9 +287,9 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A new home (leader replica) has missed a write, and is recovering from data loss while it compares its
-// collection items with the other replicas'. Its own reply therefore does not count in that comparison. It
-// must copy the missing items even if its recovery ends right after the comparison.
+// A new home (leader replica) has missed a write, and compares its data with the other replicas' to catch up.
+// It is also recovering from data loss, so its own data does not count toward the quorum of that comparison.
+// The recovery ends right after the comparison. The home must still notice and copy the missing items.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -303,7 +305,7 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		if err := owners[0].RaiseHomeEpoch(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
-		// end the node's recovery only after it has compared its Merkle leaves
+		// The new home's comparison with the other replicas takes 10 ms. End its recovery just after that.
 		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) })
 		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
@@ -472,8 +474,8 @@ func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, 
 func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	for name, c := range map[string]struct {
 		key    kv.Key
-		via    int  // the index of the replica that receives the other requests
-		avoids bool // the replica at the index via considers the leader failed
+		via    int  // index of the replica that receives the requests which arrive during the large change
+		avoids bool // that replica believes that the leader has failed
 	}{
 		"another key at the home":         {key: kv.Key{Bucket: cart.Bucket, Name: "other"}},
 		"the same key at another replica": {key: cart, via: 1},

@@ -21,10 +21,11 @@ import (
 // This file runs random clients against a cluster with random faults, records their results, and then checks
 // these properties of the history:
 //
-//   - A read that must overlap with an earlier acknowledged write returns that write, or a write that
-//     replaced it directly or indirectly.
-//   - A read returns a write at most once, and not together with a write that replaced it. The exception is
-//     that no node which knew the write's id was reachable at the time; see dotTracker.
+//   - If r + w > n, a read returns each earlier acknowledged write, or a write that replaced it directly or
+//     indirectly.
+//   - A read returns a write at most once.
+//   - A read does not return both a write and its replacement. This is excused if the first write's ID was
+//     known only to unreachable nodes when it was replaced; see dotTracker.
 //   - A write that was reported as not applied is never returned.
 //   - A client that reads with the context of its own writes sees them, with any r.
 
@@ -115,9 +116,9 @@ func anyFault(t *rapid.T, millis func(int, string) time.Duration) nodeFault {
 // writeInfo describes one write of a client across all its attempts.
 type writeInfo struct {
 	put        Put
-	mayCover   map[string]bool // the values that the write's context may cover
+	mayCover   map[string]bool // values that the context sent with put possibly covers
 	covers     map[string]bool // the values that the write's context certainly covers
-	own        []string        // the client's earlier writes, which a read with this write's context must reflect
+	own        []string        // the same client's earlier writes that are included in the context sent with put
 	overwrites bool            // the write is an overwrite, and may replace any value
 	acked      time.Time       // when the write was acknowledged; zero if it never was
 	n, w       int             // the n and w of the attempt that was acknowledged
@@ -130,7 +131,7 @@ func (w *writeInfo) name() string { return w.put.ContentType }
 type readInfo struct {
 	begun   time.Time
 	n, r    int
-	own     []string // the client's own writes whose context the read carried
+	own     []string // writes that the read must reflect, because the client made them and sent their context
 	values  []string
 	deleted bool
 }
@@ -156,9 +157,9 @@ type testClient struct {
 	h          *history
 	name       int
 	token      vclock.Token
-	mayCover   map[string]bool // the values that token may cover
-	covers     map[string]bool // the values that token certainly covers
-	own        []string        // the client's acknowledged writes that token includes
+	mayCover   map[string]bool // values that are possibly covered by the client's token
+	covers     map[string]bool // values that are certainly covered by the client's token
+	own        []string        // the client's own acknowledged writes that are covered by its token
 	failed     *writeInfo
 	writeCount int
 }
@@ -191,7 +192,7 @@ func (p *testClient) get(a clientOp) {
 	if a.context {
 		p.own = r.own
 	} else {
-		p.own = nil // the read carried no context, so its token does not cover the client's own writes
+		p.own = nil // the client read without its old token, so the new token need not cover its earlier writes
 	}
 	for _, v := range got.Values {
 		r.values = append(r.values, v.Value.ContentType)
@@ -203,8 +204,8 @@ func (p *testClient) get(a clientOp) {
 	p.h.reads = append(p.h.reads, r)
 }
 
-// newWrite creates and records a new write. The write's name is sent as the content type, which deletes have
-// too.
+// newWrite creates and records a new write. It stores the write's name in the content type, because a
+// tombstone has a content type but no value.
 func (p *testClient) newWrite(a clientOp) *writeInfo {
 	p.writeCount++
 	w := &writeInfo{mayCover: map[string]bool{}, covers: map[string]bool{}, unapplied: true}
@@ -280,8 +281,8 @@ func (h *history) check() []string {
 			if !mustReflect {
 				continue
 			}
-			// A concurrent write may drop a tombstone, so a read need not show a delete. The values that the
-			// delete removed must still be absent.
+			// Require only puts to be visible, not deletes: a concurrent put may discard a tombstone. The
+			// loop below still checks that deleted values stay absent.
 			if !w.put.Tombstone && !h.isReflected(name, r, map[string]bool{}) {
 				h.addViolationf("read %d (n=%d, r=%d, %v, deleted %v) does not reflect %s (n=%d, w=%d, shown %v), own %v",
 					i, r.n, r.r, r.values, r.deleted, name, w.n, w.w, slices.Sorted(maps.Keys(w.mayCover)), r.own)

@@ -27,10 +27,10 @@ type command uint8
 
 const (
 	addOne      command = iota // increments, and returns the new number
-	setNew                     // writes 100 if the key is empty, and returns 1 if it did
+	setNew                     // sets the counter to 100 if it does not exist, and returns 1 if it did so
 	removeValue                // removes the value, and returns 1 if there was one
 	addTen                     // a script that adds 10 and returns the new number
-	readOnly                   // a read-only script that returns the number
+	readOnly                   // a read-only script that returns the counter's value
 	getExact                   // an exact (linearizable) read that returns the number
 	addBatched                 // like addOne, but batched with an increment of another key
 	numCommands                // the number of commands
@@ -70,8 +70,9 @@ var counterModel = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " returns ", output) },
 }
 
-// addTenProcedures runs a batch of test scripts. Each adds ten to a counter, or only reads it if the script's
-// body is empty. The last quarter of the batch is left for the next call.
+// addTenProcedures runs a batch of fake scripts, one per element of bodies. An empty element reads a counter,
+// and any other adds ten to it. Only three quarters of the batch run, so the coordinator has to resubmit the
+// rest.
 func addTenProcedures(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error) {
 	got, _, err := openValue(ctx, t)
 	if err != nil {
@@ -487,9 +488,9 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
-// A quorum has a change of two fields in its commit log, but only the home (leader replica) has applied it to
-// the fields. The next home must apply it too, or a later read could show one changed field without the
-// other.
+// An atomic change of two hash fields is committed to the log on a quorum. The home (leader replica) applies
+// it to its own fields, and then fails. The next home must apply it too, or a later read could show only one
+// of the fields changed.
 func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	for next := 1; next <= 2; next++ {
 		runWorld(t, 3, func(w *world) {
@@ -506,7 +507,7 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 			if _, err := owners[0].Mutate(context.Background(), both); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(3 * time.Second) // wait until the replication that would apply the fields has failed
+			w.sleep(3 * time.Second) // let the second round trip, which copies the change from the log to the fields, time out
 			owners[0].setFault(nodeFault{refused: true, suspected: true})
 			owners[1].setFault(nodeFault{})
 			owners[2].setFault(nodeFault{})
@@ -523,9 +524,10 @@ func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	}
 }
 
-// A script writes two records: a field, and its own reply, which deduplicates retries. Both reach only one
-// replica, and a repair then copies just one of them. A retry must still take effect exactly once. Finding
-// only the reply could lose the change, and finding only the field could apply it twice.
+// A script changes a hash field, and also stores its reply so that a retry can be recognized. These are two
+// records. Both reach only one replica, and a repair then copies just one of them. A retry must still take
+// effect exactly once. With only the reply copied, it might skip the change. With only the field copied, it
+// might repeat it.
 func TestReplyAndItemAreAtomic(t *testing.T) {
 	field := Item{Kind: kv.ItemHash, Name: "a"}
 	for _, c := range []struct {
@@ -587,7 +589,7 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		w.sleep(time.Minute)
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], set(item("new"), ""))
-		w.sleep(5 * time.Second) // long enough to trim the write from the commit log, but it still counts as recently stored
+		w.sleep(5 * time.Second) // the write leaves the commit log, but stays among the replicas' most recently stored items
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})
@@ -601,8 +603,8 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	})
 }
 
-// A key's record stores replies to deduplicate retries. A large one is dropped after a while, even if the
-// requesting node was killed and so never reports that the request has ended.
+// The reply to a request is stored with the key, so that retries can be recognized. A large reply must be
+// dropped after a while, even if the requesting node was killed and never reports that the request has ended.
 func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -629,8 +631,9 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	})
 }
 
-// If two nodes both act as a key's home (leader replica) under load, one soon gives up. If every interrupted
-// request failed over to the next replica, three homes would depose each other for as long as the load lasts.
+// Two nodes both act as a key's home (leader replica) under load, and one of them must soon give up. The
+// danger is that interrupted requests fail over to the third replica and make it a home too. The three would
+// then depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -667,9 +670,9 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
-// A node has taken over as a key's home (leader) from a replica that is still alive and precedes it in the
-// preference list. If that replica takes the leadership back, the node must yield. Otherwise the two would
-// keep deposing each other, and other requests would fail over too.
+// A key's second replica has taken over as home (leader), although the first replica is alive. When the first
+// replica takes the leadership back, the second must yield. Otherwise the two would keep deposing each other,
+// and other requests would fail over too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -687,7 +690,8 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	})
 }
 
-// The records of fields stay small, however often the fields are changed together.
+// Changing two hash fields atomically many times must not accumulate version vector entries or siblings in
+// their records.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -747,8 +751,8 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	})
 }
 
-// A client retries a command after so many others that the key has dropped the stored reply. The command must
-// not be executed again.
+// Replicas keep only the latest replies for a key, to recognize retries. If a client retries a command whose
+// reply has been pushed out by newer ones, the command must still not run again.
 func TestRetryAfterReplyWasDropped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

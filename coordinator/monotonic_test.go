@@ -93,8 +93,8 @@ func TestMonotonicUnreached(t *testing.T) {
 	})
 }
 
-// A monotonic read with a larger n than the key was ever written with fails quickly if it needs more copies
-// than the key has replicas.
+// A key is stored on 2 replicas, and a monotonic read uses n=3. With r=1, the read would need its result on
+// all 3 replicas, so it must fail quickly. With r=quorum, 2 replicas suffice.
 func TestMonotonicWider(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -111,8 +111,9 @@ func TestMonotonicWider(t *testing.T) {
 	})
 }
 
-// If a replica knows a later round of tombstone garbage collection, it refuses the result that a monotonic
-// read writes back. The read must then learn of that round, and read the record again.
+// Tombstone garbage collection runs in numbered rounds, and replicas refuse records that were read before
+// their latest round. If a monotonic read's write-back is refused for this reason, the read must adopt the
+// newer round number and read the record again.
 func TestMonotonicAfterReap(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

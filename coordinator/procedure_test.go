@@ -229,8 +229,9 @@ func TestExclusiveProcedures(t *testing.T) {
 	}
 }
 
-// A script that set a value if absent is retried after its reply was lost. The retry may return the stored
-// reply only if the value has no older concurrent sibling.
+// A script acquires a lock by setting a value if none exists. Its reply is lost, so the client retries. The
+// retry may repeat the stored success only if no concurrent script set the value earlier. Otherwise two
+// clients would hold the lock.
 func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 	for _, rival := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
@@ -248,7 +249,7 @@ func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 				t.Fatalf("the first attempt: %q, %v", reply, err)
 			}
 			w.sleep(time.Second)
-			if rival { // simulate a first attempt that died before it noticed this competing value
+			if rival { // add another client's older value, which the script's first run did not see
 				older, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1}, nil, 1, func() vclock.Actor { return 99 }, time.Time{})
 				for _, n := range w.nodes {
 					slot := n.slot(cart, 0)

@@ -29,7 +29,7 @@ func (n *node) mustPut(p Put) PutResult {
 	return done
 }
 
-// putError runs a write through n that must fail, and returns its error.
+// putError sends a write to the node, expects the write to fail, and returns the error.
 func (n *node) putError(p Put) *kv.Error {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
@@ -321,8 +321,9 @@ func TestTokensChain(t *testing.T) {
 		}
 		w.nodes[0].mustPut(p)
 		w.nodes[0].checkRead("4")
-		// Passing each write's token to the next write also creates no siblings if the key has a tombstone
-		// that the client never saw. The token may cover that tombstone, because it has no data to lose.
+		// A client chains two writes by passing on the token, on a key with a tombstone that the client never
+		// saw. No sibling may remain. The token can safely cover an unseen tombstone, because replacing a
+		// tombstone loses no data.
 		other := kv.Key{Bucket: "b", Name: "other"}
 		w.nodes[0].mustPut(Put{Key: other, Tombstone: true})
 		one := w.nodes[1].mustPut(Put{Key: other, Value: []byte("1")})

@@ -14,8 +14,9 @@ import (
 // slowCommit is how long the replicas other than the home take to store a write in these tests.
 const slowCommit = 20 * time.Millisecond
 
-// startBusyKey returns the replicas of a key, home first, right after a write of the field a to 1 was
-// acknowledged. The group's log is still running then, and its read window is open.
+// startBusyKey sets the hash field "a" to "1", and returns the key's replicas with the home (leader) first.
+// It returns right after the acknowledgement. The home then still treats the key as busy, and serves reads
+// without locking the key.
 func startBusyKey(t *testing.T, w *world, key kv.Key) []*node {
 	t.Helper()
 	w.hasHomes = true
@@ -76,8 +77,9 @@ func TestReadsDoNotWaitForWritesInFlight(t *testing.T) {
 	}
 }
 
-// A key outside any group keeps its value in the log record, so the home's store shows that value before it is
-// committed. A linearizable read must not.
+// A key that is not grouped with other keys keeps its value and its commit log in the same record. The
+// leader's local store therefore holds a new value before a quorum has committed it. A linearizable read must
+// not return that value.
 func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := startBusyKey(t, w, cart)
@@ -91,8 +93,8 @@ func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 	})
 }
 
-// A new home has its predecessor's acknowledged writes only in the log record until its takeover has applied
-// them. A read must see them, whenever it arrives.
+// After a failover, some acknowledged writes exist only in the commit log, until the new leader applies them
+// to the data. A read must see these writes no matter when it arrives during the failover.
 func TestUnlockedReadWaitsForTakeover(t *testing.T) {
 	for delay := slowCommit / 2; delay < 8*slowCommit; delay += slowCommit {
 		runWorld(t, 3, func(w *world) {
@@ -131,8 +133,9 @@ func TestUnlockedReadDoesNotExpirePersistedKey(t *testing.T) {
 	})
 }
 
-// The other replicas do not store most versions of a busy list's head as data, because the log record lists a
-// newer one. They store enough of them for their watchers, and the last one once the list is idle.
+// While a list is busy, followers skip most updates of its head record, because the commit log already holds
+// a newer version. They must still apply some updates, so that clients of the change feed see progress. They
+// must apply the last update once the list is idle.
 func TestSupersededListRecordsAreSkipped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const pushes = 50

@@ -15,7 +15,8 @@ import (
 // in one transaction, while other writes wait.
 const clearBatchSize = 250
 
-// finishMutation clears the key's expiry if the mutation e has removed the last item.
+// finishMutation cleans up after a mutation. If the mutation left the key empty, finishMutation removes the
+// key's expiry, so that later data does not inherit it.
 func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done MutationResult, err error) (MutationResult, error) {
 	if err == nil && mayEmptyKey(e, done) {
 		err = c.clearExpiry(ctx, e, done.Expiry)
@@ -30,7 +31,8 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
-	// e itself was applied and only clearing the expiry failed, so do not report not_applied
+	// An error here comes from the cleanup. The client's mutation has succeeded, so the error must not say
+	// not_applied.
 	return message.WithOutcome(err, kv.Unknown)
 }
 

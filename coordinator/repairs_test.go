@@ -53,8 +53,8 @@ func TestMissed(t *testing.T) {
 	}
 }
 
-// A failed write also reports, for hinted handoff, the replicas that it did not reach, unless it was refused
-// before anything was stored.
+// Even a failed write must create hints for the replicas that it did not reach. A write that was rejected
+// before anything was stored must create none.
 func TestMissedByFailures(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -82,8 +82,8 @@ func TestMissedWhileDown(t *testing.T) {
 	})
 }
 
-// A missed write is reported only after the local commit, because the replica will fetch the write from this
-// node.
+// When a replica misses a write, the coordinator must not create the hint until its own commit is done. The
+// hint makes the replica fetch the write from the coordinator's store.
 func TestMissedAfterTheCommit(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -143,8 +143,9 @@ func (n *node) reapNumber() uint64 {
 	return number
 }
 
-// If a replica knows a later round of tombstone garbage collection, the coordinator advances to that round,
-// reads the record again and resends it.
+// Tombstone garbage collection runs in numbered rounds, and replicas refuse records that were read before
+// their latest round. After such a refusal, the coordinator must adopt the newer round number, reread its
+// record and resend it.
 func TestStoreAfterReap(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	runWorld(t, 3, func(w *world) {
@@ -167,8 +168,9 @@ func TestStoreAfterReap(t *testing.T) {
 	})
 }
 
-// A write fails if its record must be resent after a round of tombstone garbage collection, but has
-// disappeared from the coordinator.
+// The replicas refuse a write because they have garbage-collected tombstones since the coordinator read the
+// record. The coordinator rereads the record in order to resend it, but the record is gone. The write must
+// fail.
 func TestStoreReapedWrite(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -188,8 +190,9 @@ func TestStoreReapedWrite(t *testing.T) {
 	})
 }
 
-// A record that is resent after a round of tombstone garbage collection must be read after the local commit.
-// Otherwise it would lack the write.
+// When replicas refuse a record because they have just garbage-collected tombstones, the coordinator rereads
+// and resends it. The coordinator must first wait for its own commit, or it would resend the record without
+// the new value.
 func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -208,8 +211,9 @@ func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	})
 }
 
-// The read that precedes a conditional write merges only replies from the latest round of tombstone garbage
-// collection. Replicas that are behind learn of that round from the request.
+// A conditional write first reads from a quorum. It must not merge replies from replicas that have missed the
+// latest tombstone garbage collection. The read request carries that collection's number, so that such
+// replicas can catch up.
 func TestConditionAfterReap(t *testing.T) {
 	for _, missing := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
@@ -219,7 +223,7 @@ func TestConditionAfterReap(t *testing.T) {
 			synctest.Wait()
 			owners[0].setFault(nodeFault{})
 			owners[0].raiseReap(7)
-			if missing { // a replica that has lost data cannot advance to the garbage collection round, and is skipped
+			if missing { // a recovering replica keeps its old garbage collection number, so its reply is ignored
 				owners[1].setFault(nodeFault{recovering: true})
 			}
 			p := putOf("w")
@@ -234,8 +238,8 @@ func TestConditionAfterReap(t *testing.T) {
 	}
 }
 
-// A write whose context covers a value that the coordinator lacks still finds and replaces that value after a
-// round of garbage collection.
+// A write's context covers a value that the coordinator lacks, so the coordinator fetches it from other
+// replicas. This must work even if those replicas have missed the latest tombstone garbage collection.
 func TestSearchAfterReap(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -193,7 +193,7 @@ func TestEstimateMatchesWhatClientsSee(t *testing.T) {
 		{1, 1, 47 * time.Millisecond, 0.38},
 		{2, 1, 47 * time.Millisecond, 0.19},
 		{2, 2, 47 * time.Millisecond, 0},
-		{1, 1, time.Millisecond, 1}, // the slow replica lacks several writes; only the last is still unacknowledged
+		{1, 1, time.Millisecond, 1}, // frequent writes: the slow replica always lacks acknowledged writes, so every read is stale
 	} {
 		runWorld(t, 3, func(w *world) {
 			o := w.owners(key)

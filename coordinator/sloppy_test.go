@@ -10,8 +10,8 @@ import (
 
 func sloppyPut(s string, w Count) Put { return withOptions(putOf(s), Options{W: w, Sloppy: true}) }
 
-// A fallback node stores the record separately for the replica that it substitutes for, and a sloppy read
-// finds it there.
+// A fallback node stores a record under the ID of the unreachable replica, apart from its own data. A sloppy
+// read must find that record on the fallback node.
 func TestFallbackNode(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -104,8 +104,8 @@ func TestFallbackFails(t *testing.T) {
 	})
 }
 
-// Fallback nodes substitute only for the first n replicas. An unreachable replica that holds the key only
-// because of an earlier, larger n gets no fallback node.
+// Only the first n replicas get a fallback node. Here a key was once written with n=4, so a fourth replica
+// holds it too. A later write with n=3 must not use a fallback node for that fourth replica.
 func TestFallbackOnlyForFirstN(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

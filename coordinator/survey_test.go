@@ -80,8 +80,8 @@ func sortedNames(nodes ...*node) []string {
 	return nodeNames(nodes...)
 }
 
-// While one replica refuses connections, a monotonic read needs the other one to store its result, and keeps
-// retrying until that succeeds.
+// A monotonic read must copy the value that it returns to a second of three replicas. One candidate refuses
+// connections, and the other briefly has a full disk. The read must retry the latter until it succeeds.
 func TestMonotonicRetriesReachableReplica(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)

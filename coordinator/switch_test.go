@@ -22,9 +22,10 @@ func (w *world) turnHomesOn() {
 	w.hasHomes, w.switched = true, w.nodes[0].Clock.Now()
 }
 
-// incrementTwice has the first and the last replica each apply the same increments, without seeing the other's attempts.
-// Repairs then bring the counter to all replicas, and the first replica's receipts to the second. Only the last
-// replica has the receipts of its own attempts.
+// incrementTwice applies the same increments independently at replicas 0 and 2, as a client's retries could.
+// Each increment leaves a receipt, a record of its write ID that is used to detect duplicates. Simulated
+// repairs then copy the counter to all replicas, and replica 0's receipts to replica 1. Replica 2's receipts
+// are not copied.
 func incrementTwice(t *testing.T, owners []*node, counter Item, ids ...kv.WriteID) {
 	t.Helper()
 	stores := make([]map[kv.Slot]kv.Record, 0, 2)
@@ -54,8 +55,9 @@ func expectNext(t *testing.T, n *node, counter Item, want int64) {
 	}
 }
 
-// An increment that two replicas applied before the bucket had homes counts once, even if the home's quorum has only
-// one of the two receipts. That holds whether or not the quorum's Merkle leaves are equal.
+// Two replicas each apply the same increment, and each stores a receipt with its write ID. The bucket then
+// becomes linearizable. The new leader must count the increment once, even if the first quorum that it reads
+// has only one receipt. The test runs both with and without a difference between the replicas of that quorum.
 func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		for _, equalLeaves := range []bool{false, true} {
@@ -126,8 +128,9 @@ func TestHomeWithOldPropertiesReadsAllReceipts(t *testing.T) {
 	})
 }
 
-// The home reads every page of receipts, while clients keep incrementing the counter. Some increments
-// on each page are repeated, and the replicas' pages end at different names.
+// A bucket becomes linearizable while clients keep incrementing a counter. To find increments that were
+// applied twice, the new leader must read the stored write IDs (receipts) of all earlier increments. They
+// fill several pages. Every page has some duplicates, and the page boundaries differ between replicas.
 func TestBusyCounterWithManyReceipts(t *testing.T) {
 	const before, clients, each = 2*MaxOps + 100, 8, 5
 	runWorld(t, 3, func(w *world) {
@@ -148,7 +151,9 @@ func TestBusyCounterWithManyReceipts(t *testing.T) {
 			}
 		}
 		w.turnHomesOn()
-		owners[2].setFault(nodeFault{slow: 50 * time.Millisecond}) // the catch-up then outlasts the first requests
+		// Slow down one replica, so that the clients below start while the new leader is still reading
+		// receipts.
+		owners[2].setFault(nodeFault{slow: 50 * time.Millisecond})
 		var all sync.WaitGroup
 		for i := range clients {
 			all.Go(func() {
@@ -168,7 +173,8 @@ func TestBusyCounterWithManyReceipts(t *testing.T) {
 	})
 }
 
-// An increment that the home has applied is not applied again by a replica that has not learned of the homes.
+// A bucket becomes linearizable, and its leader applies an increment. The client retries at a replica that
+// still believes that the bucket is leaderless. That replica must not apply the increment again.
 func TestRetryAtReplicaWithoutHomes(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		runWorld(t, 3, func(w *world) {
@@ -195,8 +201,8 @@ func TestRetryAtReplicaWithoutHomes(t *testing.T) {
 	}
 }
 
-// addFieldPerRun makes each run of a procedure write another field, as a script that appends to a queue does. It
-// returns the number of runs that have stored their field.
+// addFieldPerRun installs a fake script that writes a new hash field each time it runs, so that duplicate
+// runs are visible. The returned function counts the fields that were stored.
 func addFieldPerRun(w *world) (stored func() int) {
 	runs := 0
 	w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
@@ -222,8 +228,10 @@ func addFieldPerRun(w *world) (stored func() int) {
 	}
 }
 
-// A procedure has run under a lease at one replica, which alone has its receipt. Another attempt must not run at the
-// home, even if the home has written the key since, or if that attempt is the first and was only delayed.
+// A script runs while its bucket is still leaderless, and only one replica has the record of that run. The
+// bucket then becomes linearizable, and a duplicate of the request reaches the new leader. The leader must
+// not run the script again, even if it has written the key since. The duplicate can be a retry, or the
+// original request arriving late.
 func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
@@ -263,8 +271,9 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 	}
 }
 
-// The first attempt at a procedure is delayed on its way to the home, and its sender turns to replicas that have not
-// learned of the homes. The procedure runs once, whether or not the sender has learned of them.
+// A bucket has just become linearizable. A script is delayed on its way to the leader, so the sending node
+// retries at replicas that still believe that the bucket is leaderless. The script must run once, whether or
+// not the sending node knows of the switch.
 func TestDelayedProcedureRunsOnce(t *testing.T) {
 	for _, senderLacksHomes := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {
@@ -281,7 +290,8 @@ func TestDelayedProcedureRunsOnce(t *testing.T) {
 	}
 }
 
-// A sender that knows of the homes retries a procedure at the next replica, even right after the bucket was changed.
+// A bucket has just become linearizable, and the leader does not reply. A node that knows of the switch must
+// retry its script at the next replica.
 func TestProcedureFailsOverAfterTurningHomesOn(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners, stored := w.owners(cart), addFieldPerRun(w)

@@ -34,7 +34,7 @@ func NewCalls[From, T any](p *Pool, capacity int) *Calls[From, T] {
 	return &Calls[From, T]{Pool: p, Results: make(chan Outcome[From, T], capacity)}
 }
 
-// Expect counts an asynchronous call, and returns the callback that delivers its result.
+// Expect registers an asynchronous call as outstanding, and returns the callback that delivers its result.
 func (c *Calls[From, T]) Expect(from From) func(T, error) {
 	c.Open++
 	return func(got T, err error) { c.Results <- Outcome[From, T]{from, got, err} }
@@ -90,7 +90,7 @@ func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{
 			t.MarkSilent(asked)
 			return nil
 		case <-ctx.Done():
-			if len(c.Results) == 0 { // results that arrived in time still count
+			if len(c.Results) == 0 { // give up only after handling the results that are already queued
 				t.MarkSilent(asked)
 				return nil
 			}
@@ -119,7 +119,7 @@ func CallAsync[R any](pl quorum.Plan, call func(message.Fence, func(R, error)), 
 }
 
 // StoreRecord stores a record on one replica. If the replica lacks large values that the record refers to,
-// StoreRecord gets them from the function value and sends them too.
+// StoreRecord loads them by calling value(dot), and sends them too.
 func (p *Pool) StoreRecord(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, value func(vclock.Dot) ([]byte, error),
 ) error {

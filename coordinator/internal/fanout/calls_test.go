@@ -14,8 +14,8 @@ var errConnLost = errors.New("connection lost")
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// If a node lacks part of the cluster view, Call sends it the whole view, once. If a node knows a newer view,
-// Call returns that node's error, so that the request can learn the view.
+// If a peer's cluster view is out of date, Call retries once and includes the full view. If the peer's view
+// is newer, Call returns the peer's error, from which the caller can update its own view.
 func TestCallResendsView(t *testing.T) {
 	old := coordtest.Layout(t, 1, nil, coordtest.Member(0))
 	behind, mine := coordtest.View(t, old), coordtest.View(t, old, coordtest.Layout(t, 2, old, coordtest.Member(0), coordtest.Member(1)))

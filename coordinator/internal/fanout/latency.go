@@ -15,7 +15,8 @@ import (
 // The parameters of hedging and of the latency estimates.
 const (
 	// HedgeFloor and HedgeCap bound how long a read waits before it hedges, that is, calls one more replica.
-	// The cap is fixed because a slow node raises its own latency percentile.
+	// Between the bounds, the delay follows the replica's measured latency. Without a fixed cap, reads would
+	// wait ever longer for a replica that is getting slower.
 	HedgeFloor = time.Millisecond
 	HedgeCap   = 25 * time.Millisecond
 	// initialEstimate is the latency estimate for a node that has never replied.
@@ -27,16 +28,21 @@ const (
 	// skipDecay is the fraction by which a node's latency estimate shrinks whenever a read prefers faster
 	// nodes, so that reads eventually try the node again.
 	skipDecay = 1.0 / 1024
-	// avoidThreshold is the count of late replies at which reads start to avoid a node. The count decays by
-	// 1/lateMemory with every reply that is on time. So a node is avoided after about avoidThreshold late
-	// replies in a row, or if one reply in ten is late over a long period. A healthy node stays near
-	// lateMemory / 50.
+	// avoidThreshold is the lateness score at which reads start to avoid a node. Each late reply adds 1 to
+	// the score, and each punctual reply shrinks it by the fraction 1/lateMemory.
+	//
+	// A healthy node is late for one reply in 50, and scores about 1.3. A node reaches the threshold after
+	// about five late replies in a row, or if one reply in ten is late over a long period.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery is how many reads skip a slow node between two probes of its latency. A probe is fast if it
-	// takes at most probeTolerance times the latency estimate of the nodes used instead. After
-	// ProbationProbes fast probes in a row, reads use the node again, and its count of late replies is set to
-	// lateAfterProbation. A node that loses one call in ten achieves such a run about once in 1500 probes.
+	// ProbeEvery and the next three constants decide when reads return to a node that they avoid as slow:
+	//
+	//   - One in ProbeEvery reads also sends the node a probe.
+	//   - A probe passes if it takes at most probeTolerance times as long as the nodes in use are expected
+	//     to.
+	//   - After ProbationProbes passes in a row, reads use the node again. This is hard to achieve by luck: a
+	//     node that loses one call in ten needs about 1500 probes.
+	//   - The node's lateness score then restarts at lateAfterProbation.
 	ProbeEvery         = 32
 	ProbationProbes    = 48
 	lateAfterProbation = 2.5
@@ -64,7 +70,7 @@ type estimate struct {
 	skips        int           // number of reads that have skipped the node since its last probe
 	probeLimit   time.Duration // time within which a probe must return to count as good
 	goodProbes   int           // number of consecutive probes that returned within probeLimit
-	slowestProbe time.Duration // latency of the slowest of the consecutive good probes
+	slowestProbe time.Duration // highest latency among the probes that goodProbes counts
 }
 
 const estimateStep = 1.0 / 16
@@ -107,9 +113,11 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has chosen other nodes over this one, and reports whether this one is due
-// for a latency probe. slowest is the highest latency estimate among the chosen nodes. The estimate of a node
-// that was skipped only for being in another zone does not decay.
+// noteSkipped records that a read has preferred other nodes to e's node, and reports whether a latency probe
+// is due. slowest is the highest latency estimate among the preferred nodes.
+//
+// A node that reads avoid as slow gets regular probes. Any other node's estimate shrinks a little, so that
+// reads eventually try it again. The estimate stays the same if the node lost only for being in another zone.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
@@ -128,8 +136,8 @@ func (e *estimate) noteSkipped(slowest float64, class int) bool {
 
 func newLatencies() *Latencies { return &Latencies{byNode: make(map[kv.NodeID]*estimate)} }
 
-// Observe records that the node id replied after d, or had not replied by then. A call without a reply counts only if d
-// exceeds the node's estimate or reaches [HedgeCap].
+// Observe updates a node's latency estimate with a call that took d. If replied is false, the caller stopped
+// waiting after d. Such a call is ignored unless d exceeds the current estimate or reaches [HedgeCap].
 func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -236,7 +244,8 @@ func newBudget() *Budget {
 	return b
 }
 
-// Earn adds ordinary calls to replicas to the budget, where they pay for later hedged reads.
+// Earn credits the budget for the given number of ordinary calls. Every CallsPerHedge calls pay for one
+// hedged read.
 func (b *Budget) Earn(calls int) {
 	for {
 		had := b.calls.Load()
@@ -261,10 +270,10 @@ func (b *Budget) Spend(hedges int) bool {
 	}
 }
 
-// nodeClasses records, for one cluster view, which members are new or in another zone than this node. Members
-// without a zone count as one zone.
+// nodeClasses caches which members reads should rank lower: those that are still joining the cluster, and
+// those in a different zone from this node. Members without a zone count as one zone.
 type nodeClasses struct {
-	view  uint64 // digest of the view for which the classes were computed
+	view  uint64 // digest of the cluster view from which the map below was computed
 	class map[kv.NodeID]int
 }
 
@@ -295,8 +304,8 @@ func (p *Pool) Locality(v ring.View) Locality {
 	return Locality{p, z}
 }
 
-// Class returns whether a node is this one, in the same zone, in another zone, new or dead, as a rank for
-// [Latencies.Sort].
+// Class returns a node's rank for [Latencies.Sort]. From best to worst, the ranks are: this node, same zone,
+// another zone, still joining the cluster, and dead.
 func (l Locality) Class(id kv.NodeID) int {
 	switch {
 	case id == l.Self:
@@ -315,9 +324,9 @@ func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
 	return owners
 }
 
-// DeferEarlierOwners moves the replicas that precede this node in the preference list, and unreachable ones,
-// to the end of order. This node acts as the key's home (leader) only because the earlier replicas have
-// failed, which their latency estimates may not show yet.
+// DeferEarlierOwners reorders replicas for a node that has taken over as a key's home (leader). The replicas
+// ahead of this node in the preference list must have failed, but their latency estimates may not show that
+// yet. So they move to the end of the slice, along with unreachable replicas.
 func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
 	layout := pl.View.Owners(pl.Partition, pl.N)
 	earlier := layout[:max(slices.Index(layout, p.Self), 0)]

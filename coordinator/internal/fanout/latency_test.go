@@ -74,7 +74,8 @@ func TestEstimateOfCancelledCalls(t *testing.T) {
 	}
 }
 
-// chooseNodes sorts ids for a read that calls the first k of them, and returns the node to probe, or zero.
+// chooseNodes simulates how a read picks k replicas: it sorts ids so that the best k come first. It returns a
+// skipped node that is due for a latency probe, or zero if there is none.
 func (l *Latencies) chooseNodes(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.Sort(ids, class)
 	return l.NoteSkipped(ids[k:], ids[:k], class)
@@ -110,9 +111,9 @@ func TestSlowNodeIsTriedAgain(t *testing.T) {
 	}
 }
 
-// simulateReads simulates reads that each call the faster of two replicas, and the probes that become due.
-// respond returns a node's latency and whether it replies. The results are the number of reads that called
-// node 1, and the number of probes.
+// simulateReads runs reads against two replicas. Each read calls the faster replica, and probes the other if
+// a probe is due. respond returns a node's latency and whether it replies. The results are the number of
+// reads that called node 1, and the number of probes.
 func simulateReads(l *Latencies, reads int, respond func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
 	class := func(kv.NodeID) int { return classNear }
 	for range reads {
@@ -167,15 +168,15 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 	}
 }
 
-// A node that loses one call in ten rarely passes enough probes in a row to be used again, and delays few
-// reads when it does.
+// Reads must keep avoiding a node that loses one call in ten. The node sometimes passes enough probes by luck
+// to be used again, but that must delay only a few reads.
 func TestLossyNodesAreAvoided(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	l := newLatencies()
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
-	if asked > 10_000 { // the node loses a tenth of its calls, so this limit allows one of 500 reads to be late
+	if asked > 10_000 { // 10,000 calls would include 1,000 lost ones, and so delay 1 in 500 reads
 		t.Errorf("%d of 500,000 reads called the node", asked)
 	}
 }
@@ -229,8 +230,8 @@ func TestReadsPreferTheirZone(t *testing.T) {
 	}
 }
 
-// A silent node is ranked last even if its latency estimate already exceeds the longest time that a read
-// waits for it.
+// A node that stops replying must drop to the last rank. The hard case is a node whose latency estimate is
+// already above HedgeCap: reads give up on it sooner than its estimate, which could make it look faster.
 func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 	l := newLatencies()
 	for range 1000 {

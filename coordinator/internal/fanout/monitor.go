@@ -19,7 +19,7 @@ import (
 
 const (
 	// WatchDelay is how long a request waits for a key's home (leader replica) before a [Monitor] starts to
-	// check that node for failure. A home waits equally long for its own store.
+	// check that node for failure. If the home is the local node, the monitor checks the local store.
 	WatchDelay = 100 * time.Millisecond
 	// SilenceLimit is how long a monitored node may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
@@ -31,14 +31,14 @@ const (
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor checks its node.
 	tickInterval = 25 * time.Millisecond
-	// AvoidTime is how long a replica that has failed as a key's home (leader) is tried only after the other
-	// replicas.
+	// AvoidTime is how long requests avoid a replica after it has failed as a key's home (leader). During
+	// that time they try the other replicas first.
 	AvoidTime = 5 * time.Second
 )
 
-// TickCredit returns how much time to add to a monitored node's silence after a tick that lasted took. A late
-// tick adds less than a punctual one, because it shows that this node is short of CPU. The monitored node
-// probably is too, and its reply may be waiting here unread.
+// TickCredit takes the real duration of a monitor's tick, and returns how much of it counts toward the
+// monitor's timeouts. A late tick counts less than a punctual one, because it shows that this node is short
+// of CPU. The monitored node probably is too, and its reply may be waiting here unread.
 func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
@@ -56,15 +56,18 @@ func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 	return 0, false
 }
 
-// liveness is a monitor's knowledge of the node that it watches. Its durations are sums of [TickCredit].
+// liveness is a monitor's knowledge of the node that it watches. Its durations advance more slowly than real
+// time while the local node is short of CPU; see [TickCredit].
 type liveness struct {
-	waiting    int           // number of requests that wait for the node
-	stuckLimit time.Duration // limit for the field stuck: a third of the longest timeout that a waiting request had left
-	probing    bool          // a probe is in flight
-	progress   uint64        // progress counter in the node's last reply to a probe
+	waiting int // number of requests that wait for the node
+	// stuckLimit is how long the monitored node may go without completing a request. Each waiting request
+	// raises it to at least a third of that request's remaining timeout.
+	stuckLimit time.Duration
+	probing    bool   // a probe is in flight
+	progress   uint64 // progress counter in the node's last reply to a probe
 
 	silent time.Duration // time since the node's last sign of life
-	stuck  time.Duration // time since the node last completed a request
+	stuck  time.Duration // time since the monitored node last completed a request
 	idle   time.Duration // time since a request last waited for the node
 }
 
@@ -78,8 +81,9 @@ const (
 	stopWatching
 )
 
-// tick advances the monitor's timers by credit, and returns its next action. A monitor keeps running briefly
-// after its last request has ended, so that it can detect a failure even if each request times out sooner.
+// tick adds the given time to the monitor's timers, and returns what the monitor should do next. The monitor
+// keeps running briefly when no request is waiting any more. It can therefore detect a failure even if each
+// single request times out first.
 func (l *liveness) tick(credit time.Duration) monitorAction {
 	l.silent, l.stuck, l.idle = l.silent+credit, l.stuck+credit, l.idle+credit
 	if l.waiting > 0 {
@@ -100,7 +104,7 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 	return keepWatching
 }
 
-// noteProgress records that the node has completed something.
+// noteProgress resets the failure timers, because the monitored node has completed a request or a write.
 func (l *liveness) noteProgress() { l.silent, l.stuck = 0, 0 }
 
 // noteProbe records the result of a probe. A node of release 0.3 refuses probes; its refusal shows that it is
@@ -116,9 +120,9 @@ func (l *liveness) noteProbe(progress uint64, err error) {
 	}
 }
 
-// Monitor detects the failure of one node on behalf of all requests that have waited for that node longer
-// than WatchDelay, so that more requests add no probes and no timers. It probes a remote node. For the local
-// node, it watches the store.
+// Monitor detects the failure of one node. Requests start to use it once they have waited for that node
+// longer than WatchDelay. They all share one Monitor, so the number of probes and timers does not grow with
+// the load. A Monitor probes a remote node. For the local node, it watches the store.
 type Monitor struct {
 	node   kv.NodeID
 	Failed chan struct{} // closed when the monitor declares the node failed
@@ -152,8 +156,8 @@ func (p *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 	return m
 }
 
-// Unwatch removes a waiting request from the monitor m, which may be nil. served says that the monitored node
-// has carried out the request.
+// Unwatch undoes [Pool.Watch] when a request stops waiting for a node. Pass served=true if the node carried
+// out the request, which proves that it is working. m may be nil.
 func (p *Pool) Unwatch(m *Monitor, served bool) {
 	if m == nil {
 		return
@@ -188,8 +192,8 @@ func (p *Pool) runMonitor(m *Monitor) {
 	}
 }
 
-// advanceMonitor counts a tick, and removes the monitor if the node has failed or no request waits for it any
-// more.
+// advanceMonitor updates m after one tick, and returns its next action. It unregisters m if the monitored
+// node has failed, or if requests have stopped waiting for that node.
 func (p *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
 	storeWorks := m.node == p.Self && p.StoreStall() < took
 	p.monitors.mu.Lock()
@@ -246,17 +250,21 @@ func HomeDelay(ctx context.Context) time.Duration {
 	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
 
-// LargeStepFlag is set in the result of [home.Sequencer.Progress] while the node works on a large step, an
-// atomic change of many records.
+// LargeStepFlag is a bit in the progress counter that a node reports; see [home.Sequencer.Progress]. The node
+// sets it while it commits an atomic change of many records. Monitors then wait longer before they declare
+// the node failed.
 const LargeStepFlag = 1 << 62
 
 // HomeDiskTimeout is how long the home (leader replica) of a key waits for its own disk after a quorum of
-// other replicas has stored a write. It is also how long a new home waits for optional replies.
+// other replicas has stored a write. It also limits a new home's comparison of Merkle leaves with other
+// replicas, which is only an optimization.
 const HomeDiskTimeout = 250 * time.Millisecond
 
-// OwnerDelay returns how long a script or command waits for the replica that runs it before the next replica
-// is tried too, in a bucket that is not linearizable. The delay is long because scripts on one key queue up,
-// and the next replica would have to wait for the key's lease anyway.
+// OwnerDelay is the failover delay for scripts and commands in a bucket that is not linearizable. If a
+// replica has not replied after this long, the request is also sent to the next replica.
+//
+// The delay is long, because a slow reply often means only that other scripts are queued for the same key.
+// The next replica would have to wait for that key's lock too.
 func OwnerDelay(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -265,7 +273,7 @@ func OwnerDelay(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-// Avoid makes requests choose the node id last as a key's home (leader replica), for [AvoidTime]. It is
+// Avoid makes a node the last choice for a key's home (leader replica), for the next [AvoidTime]. It is
 // called for a node that was silent or whose disk hangs.
 func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 

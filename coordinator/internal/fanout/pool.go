@@ -22,8 +22,9 @@ import (
 const (
 	// MaxRescueDelay is the upper bound of [RescueDelay].
 	MaxRescueDelay = 400 * time.Millisecond
-	// MaxRestarts bounds how often a request restarts because a replica has a different cluster view. Views
-	// only grow, so two restarts suffice unless the ring layout changes again.
+	// MaxRestarts bounds how often a request restarts because a replica has a different cluster view. Nodes
+	// merge each other's views and never go back to an older one, so they agree quickly. More than two
+	// restarts happen only if the ring layout changes again meanwhile.
 	MaxRestarts = 8
 )
 
@@ -70,7 +71,7 @@ type Pool struct {
 	Counters    Counters
 	Sampling    Sampling
 
-	classes atomic.Pointer[nodeClasses] // cache of which members are new or in another zone, for the latest cluster view
+	classes atomic.Pointer[nodeClasses] // cache of which members are still joining, and which are in another zone
 	// LargeSteps is the number of large atomic changes (of many records) that this node is committing as the
 	// leader of their keys.
 	LargeSteps atomic.Int32
@@ -82,7 +83,7 @@ type Pool struct {
 
 	Lifetime context.Context // canceled by Close; parent context of work that outlives its request
 	stop     context.CancelFunc
-	closing  sync.RWMutex // read-locked while work is registered, and write-locked by Close to stop registrations
+	closing  sync.RWMutex // held for reading around running.Add, and for writing by Close when it sets closed
 	closed   bool
 	running  sync.WaitGroup
 }
@@ -189,11 +190,11 @@ type Counters struct {
 // Stats counts events since the coordinator was started.
 type Stats struct {
 	Hedges         uint64 // extra replicas called because another was late, within the hedge budget
-	Probes         uint64 // calls that checked whether an avoided node is still slow, within the hedge budget
-	Rescues        uint64 // extra nodes called because another was silent for long; not limited by the hedge budget
+	Probes         uint64 // calls that tested whether a slow node has recovered; paid from the hedge budget
+	Rescues        uint64 // extra calls made after a node was silent for RescueDelay; not limited by the hedge budget
 	Forwards       uint64 // writes forwarded to a replica that coordinates them
 	Restarts       uint64 // requests restarted because a peer knew newer ring layouts
-	StaleReplies   uint64 // replies to reads that lacked data which other replicas hold
+	StaleReplies   uint64 // read replies in which a replica lacked data that other replicas hold
 	QuorumFailures uint64 // requests that timed out or did not reach r or w replicas
 	Siblings       uint64 // writes after which their key had at least SiblingsWarn siblings
 	Homes          uint64 // times that this node became the home (leader) of a partition
@@ -215,8 +216,8 @@ func (p *Pool) Stats() Stats {
 }
 
 // RescueDelay returns how long a request waits for a silent node before it also tries another, even if the
-// budget for hedged reads is empty. It measures the time left by the runtime's clock, because Config.Now may
-// jump or be wrong.
+// budget for hedged reads is empty. The delay is a quarter of the time until ctx's deadline, and at most
+// MaxRescueDelay. It does not use Config.Now, which may jump or be wrong.
 func RescueDelay(ctx context.Context) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok {
 		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
@@ -304,8 +305,8 @@ type Sampling struct {
 	Ledger        whatif.Ledger
 }
 
-// WhatIf returns this node's request samples by bucket, from which "starling whatif" estimates the effect of
-// another n, r or w.
+// WhatIf returns the measurements that this node has taken of a sample of its reads and writes, by bucket.
+// "starling whatif" uses them to estimate the effect of another n, r or w.
 func (p *Pool) WhatIf(period whatif.Period) whatif.Buckets {
 	return p.Sampling.Ledger.Buckets(period, p.Now())
 }

@@ -13,10 +13,10 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// asyncWrite is a mutation that runs at its key's home (leader replica) without a goroutine of its own. It is
-// a fast path for forwarded mutations that change a single record; two of three mutations are forwarded. The
-// connection's read loop submits the mutation, and the acknowledgement that completes the quorum sends the
-// reply. A goroutine takes over if anything fails, is late, or needs a second round trip.
+// asyncWrite is a fast path for a single-record mutation that another node has forwarded to the key's home
+// (leader replica). Such mutations are common, so they run without a goroutine of their own. The connection's
+// read loop submits the mutation, and the acknowledgement that completes the quorum sends the reply. A
+// goroutine takes over if anything fails, is late, or needs a second round trip.
 type asyncWrite struct {
 	homeRequest
 
@@ -100,7 +100,7 @@ func (w *asyncWrite) onProgress() {
 	w.Resume(w.awaitInGoroutine)
 }
 
-// awaitInGoroutine waits for the mutation in the same way as an ordinary request.
+// awaitInGoroutine is the slow path: it blocks until the mutation has finished, and then sends the reply.
 func (w *asyncWrite) awaitInGoroutine() {
 	w.write.Waited = time.Since(w.begun)
 	switch err := w.write.AwaitDot(); {
@@ -108,12 +108,12 @@ func (w *asyncWrite) awaitInGoroutine() {
 		w.sendReply(w.awaitOutcome(&w.ctx, &w.write))
 	case errors.Is(err, write.ErrSlowDisk):
 		w.sendReply(message.PutResult{}, err)
-	default: // nothing was written, so the ordinary path can retry
+	default: // nothing was written, so make sendReply rerun the mutation through ServeForward
 		w.sendReply(message.PutResult{}, write.ErrNeedsLock)
 	}
 }
 
-// sendReply sends the reply. If the mutation has done nothing and can be retried, it starts again on the ordinary path.
+// sendReply sends the reply. After a retryable error, it first reruns the mutation through ServeForward.
 func (w *asyncWrite) sendReply(done message.PutResult, err error) {
 	defer w.EndWork()
 	err = w.handleError(err)

@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a linearizable bucket, only the reply of the last attempt that may have run is final, because a deposed
-// leader may have replied with a result that its successor never saw.
+// In a linearizable bucket, a reply is not final if a later attempt may also have run. The reply could be
+// from a deposed leader, with a result that the new leader never saw.
 func TestFindFinalReply(t *testing.T) {
 	const notRun, inDoubt, open, replied = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
 	for _, test := range []struct {

@@ -36,9 +36,9 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
-// checkNoLargeStep is called before this node becomes the key's home (leader). It returns errBusyHome if the
-// key's commit log record lists a large atomic change and another replica is working on one. Taking over
-// would depose that replica, and the whole change would have to be redone.
+// checkNoLargeStep keeps this node from taking over as the key's home (leader) in the middle of a large
+// atomic change, which would then have to be redone. It returns errBusyHome if the key's commit log holds a
+// large unfinished change, and another replica reports that it is busy with a large change.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
@@ -64,8 +64,8 @@ func (sq *Sequencer) Progress() uint64 {
 // errUnresponsive ends the wait for a node that its monitor has declared failed.
 var errUnresponsive = errors.New("the home of the key does not respond")
 
-// receiveFrom waits for a result that depends on the node id. It fails if ctx ends, or with errUnresponsive
-// if the node's monitor declares it failed.
+// receiveFrom receives from the result channel while it watches the given node for failure. It returns
+// errUnresponsive if that node fails first, and an error if ctx ends.
 func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
 	timer := sq.AcquireTimer(fanout.HomeDelay(ctx))
 	defer sq.ReleaseTimer(timer)
@@ -120,8 +120,9 @@ func asBusy(err error) error {
 	return err
 }
 
-// markBusy adds busyPrefix to an overload error of this node, so that the sender does not fail over to
-// another replica. It leaves the error unchanged if the cause is a hanging disk.
+// markBusy marks an overload error as "busy but healthy", by adding busyPrefix. The requesting node then does
+// not fail over to another replica. An error caused by a hanging disk stays unmarked, because a failover
+// helps there.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.IsAvoided(sq.Self) {

@@ -16,12 +16,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A groupLog commits and applies the steps (atomic changes) of one group of keys that can change together;
-// see DESIGN.md. It exists while the group is busy, and one goroutine runs it.
+// A groupLog runs the commit log of one group of keys; see DESIGN.md. It exists while the group is busy, and
+// one goroutine runs it.
 //
-// A step is first committed in the group's log record, and then applied to the records that hold the data.
-// One replication round is in flight at a time. It commits the queued steps and applies those of the previous
-// round, so a busy group needs one round per batch of steps.
+// Each atomic change (a step) is replicated twice. First it is committed: a quorum stores it in the group's
+// log record. Then it is applied: a quorum stores it in the data records. The two phases are pipelined. Each
+// round trip to the replicas (a round) commits the queued steps and applies the previous ones. One round runs
+// at a time.
 type groupLog struct {
 	*Sequencer
 
@@ -30,14 +31,14 @@ type groupLog struct {
 	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
-	window readWindow // open while pending is not empty, and is applied to this node's store
+	window readWindow // allows reads without a lock while the local store already shows the pending writes
 
 	// Only the log's goroutine uses the remaining fields.
 	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
-	committed []*logStep        // committed changes whose replies wait until the writes in pending are applied
-	last      *logStep          // latest committed change; rounds without a change of their own use its request options
+	committed []*logStep        // steps that are committed, but whose requests still wait for them to be applied
+	last      *logStep          // latest committed step; its options (such as w) are reused for follow-up replication
 	untrimmed bool              // the commit log record still lists writes that a quorum has applied
-	applyNext bool              // the next replication round only applies committed writes, and commits no new changes
+	applyNext bool              // hold back the queued steps until the pending writes have had a round trip of their own
 	commits   int               // number of rounds that have committed changes
 }
 
@@ -45,18 +46,17 @@ type groupLog struct {
 type logStep struct {
 	home        *homeRequest
 	opts        message.Options
-	keys        []kv.Key // keys of the records that are passed to decide
+	keys        []kv.Key // keys of the records that the decide callback receives
 	size        int      // estimated size of the change, in bytes
 	onlyRemoves bool     // the change only removes data, so it is allowed on a full disk
-	isTakeover  bool     // the change recommits an earlier leader's log, so it skips the checks of size and log state
-	// decide returns the records that this atomic change modifies. The store calls it serially with other
-	// updates. If the result does not fit into the current replication round, decide is called again for a
-	// later one.
+	isTakeover  bool     // a new leader is repeating its predecessor's change, so the usual checks are skipped
+	// decide computes the step's new records from the current ones. The store calls it serially with other
+	// updates. It is called again later if its result is too large for the batch that is being built.
 	decide func(message.SlotState) ([]message.RecordChange, error)
 
-	mu       sync.Mutex // held during decide
+	mu       sync.Mutex // guards accepted and dropped; held while the decide callback runs
 	accepted bool       // the changes were added to the commit log record
-	dropped  bool       // the request has ended, so decide must not be called
+	dropped  bool       // the client's request has timed out or was canceled, so the step must not start
 
 	done chan struct{}    // closed once the fields below are set
 	acks *write.Broadcast // acknowledgements of the replicas that committed the change; nil if it modified nothing
@@ -68,8 +68,8 @@ func (s *logStep) finish(err error) {
 	close(s.done)
 }
 
-// markDropped cancels a queued change, so that no replication round takes it. It reports whether a round has
-// already accepted the change.
+// markDropped tries to cancel a queued step. It returns true if that is too late, because the step has
+// already been added to the commit log.
 func (s *logStep) markDropped() (accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -86,30 +86,32 @@ func (s *logStep) sharesRoundWith(o *logStep) bool {
 }
 
 const (
-	// roundBytes bounds the total size of the new changes that one replication round commits. The same bound
-	// applies separately to the earlier writes that the round applies.
+	// roundBytes bounds the size of the new changes that one round trip adds to the commit log. The same
+	// round trip may also copy this many bytes of earlier changes from the log to the data records.
 	roundBytes = 192 << 10
-	// applyBytes bounds the size of the committed writes that one replication round applies, because a
-	// replica stores a round in one transaction.
+	// applyBytes bounds how much one message copies from the commit log to the data records, because a
+	// replica stores each message in one transaction.
 	applyBytes = 512 << 10
 	// largeStepBytes is the size above which a step (an atomic change) counts as large: it needs many
 	// replication rounds, and may outlast its request.
 	largeStepBytes = 4 * applyBytes
-	// lingerTime is how long a [groupLog] waits for another change before it runs a replication round that
-	// only applies committed writes or trims them from the log. Waiting can save that round, because the
-	// round that commits a new change does this work too.
+	// lingerTime is how long a [groupLog] waits for a new change before it finishes the previous ones. If a
+	// change arrives in time, a single round trip commits it, applies the previous ones and trims the log.
+	// Otherwise, applying and trimming need round trips of their own.
 	lingerTime = 2 * time.Millisecond
-	// busyLingerTime replaces lingerTime once a log has committed several rounds, because more changes are
-	// then likely to follow. It spans the pauses between the commands of a job queue's worker.
+	// busyLingerTime is how long a [groupLog] waits for a new change once it has committed several batches.
+	// More are then likely to follow, so the wait is longer than lingerTime. It spans the pauses of a job
+	// queue's worker.
 	busyLingerTime = 10 * time.Millisecond
-	// fullApplyInterval is how often, in rounds, a busy log applies even the superseded writes that it could
-	// skip. Watchers at the other replicas would otherwise not see a busy list change.
+	// fullApplyInterval keeps the change feed moving on followers. Under load, they skip writes that the log
+	// already overwrites, so a busy list would seem frozen. In one of this many round trips, no write is
+	// skipped.
 	fullApplyInterval = 16
 )
 
-// scaleTimeout lengthens the timeout of a call that is part of a large atomic change of stepBytes bytes. If
-// one such call fails, the next leader starts the whole change again. A timeout that is too short for slow
-// nodes would therefore block the affected keys for as long as the nodes are slow.
+// scaleTimeout lengthens the timeout of a call that is part of a large atomic change of stepBytes bytes.
+// After a failed call, this node gives up leadership, and the next leader starts the change again. With too
+// short a timeout, slow nodes would repeat this forever, and the affected keys would stay blocked.
 func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
 	return max(timeout, min(timeout*time.Duration(1+stepBytes/largeStepBytes), message.MaxTimeout))
 }
@@ -124,12 +126,12 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	}
 	select {
 	case <-s.done:
-		hr.noteResume() // all changes of a batch wake at the same instant; let the simulation order them
+		hr.noteResume() // the requests of a batch all wake at once; let the simulation fix their order
 		return s.err
 	case <-ctx.Done():
 	}
-	// A large change may outlast any request, so keep waiting. If this node gave up leadership now, the next
-	// leader would apply the change from the start, and time out too. Each replication round has its own
+	// Ignore ctx and let a large change finish. Abandoning it would end this node's leadership, and the next
+	// leader would start over and time out too. The wait is bounded, because each round trip has its own
 	// deadline.
 	if s.size > largeStepBytes {
 		<-s.done
@@ -138,7 +140,8 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	// the request releases its locks while its change is still in flight, so give up leadership
+	// The change may still commit after its locks are released. End the term, so that the next request first
+	// catches up.
 	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
@@ -207,8 +210,8 @@ func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
 	return steps, false
 }
 
-// awaitStep waits briefly for another change to be queued, and reports whether one was. It does not wait if
-// that would delay a reply or a change that is already queued.
+// awaitStep waits briefly for a new step, and reports whether one arrived. It returns false immediately if
+// there is already work to do: a request awaits its reply, or a step is queued.
 func (l *groupLog) awaitStep() bool {
 	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
 		return false
@@ -274,7 +277,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 
 // applyPending runs a replication round that applies as many committed writes as fit into one transaction.
 func (l *groupLog) applyPending() {
-	l.window.setOpen(false) // once the writes are trimmed, a change of the log record itself can bypass this log
+	l.window.setOpen(false) // readers must lock again: once the log is empty, a request can write the log record directly
 	n, size := 1, storedBytes(l.pending[:1])
 	for ; n < min(len(l.pending), 2*message.MaxOps); n++ {
 		if size += storedBytes(l.pending[n : n+1]); size > applyBytes {
@@ -314,12 +317,13 @@ func (l *groupLog) applyPending() {
 	}
 }
 
-// finishRound waits until this node has stored the replication round rep too. Then it replies to the first n
-// committed changes, which that round has applied on a quorum.
+// finishRound completes a round trip that a quorum has acknowledged. It waits for the local commit too, and
+// then reports success for the n oldest steps in l.committed.
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		// this node must store the writes before the log drops them, since later changes read its store
+		// Later steps read the local store, so it must have these writes before they are trimmed from the
+		// commit log.
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
@@ -327,7 +331,8 @@ func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	}
 }
 
-// replyToSteps reports success for the first n committed changes, which wakes their requests.
+// replyToSteps removes the n oldest steps from l.committed, and reports success to the requests that wait for
+// them.
 func (l *groupLog) replyToSteps(n int) {
 	for _, st := range l.committed[:n] {
 		st.finish(nil)
@@ -335,16 +340,16 @@ func (l *groupLog) replyToSteps(n int) {
 	l.committed = slices.Delete(l.committed, 0, n)
 }
 
-// mayReplyEarly reports whether the committed changes may be acknowledged before they are applied, while a
-// quorum has them only in the commit log record. That is safe if every read that must see the changes also
-// reads that record.
+// mayReplyEarly reports whether clients may get their replies now, one round trip early. At this point a
+// quorum has their changes in the commit log, but not yet in the data records. Replying is safe if every read
+// that must see the changes also checks the log.
 func (l *groupLog) mayReplyEarly() bool {
 	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
 		return false
 	}
-	// Only majority reads check the commit log record. If w is above a majority, or n is even, a read of
-	// fewer replicas also overlaps the write and must see it. The reply must then wait until the write is
-	// applied.
+	// A read of fewer than a majority of replicas does not check the commit log. Yet r + w > n can hold for
+	// such a read, if w is above a majority or n is even. In that case, the client must wait until the data
+	// records have the write.
 	pl := &l.last.home.pl
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false
@@ -354,9 +359,9 @@ func (l *groupLog) mayReplyEarly() bool {
 	return !takesOver && !unlisted && l.allUpgraded()
 }
 
-// applyLocally applies the committed writes to this node's store, where the next request for their keys reads
-// them, and reports whether that has succeeded. It needs no sync, because the writes stay in the commit log
-// record until a later replication round has stored them durably.
+// applyLocally copies the committed writes from the log to this node's data records, where the next request
+// reads them. It reports whether that succeeded. It does not sync the disk, because the log keeps the writes
+// until a later round trip has stored them durably.
 func (l *groupLog) applyLocally() bool {
 	pl, writes := l.last.home.pl, l.pending
 	slots := make([]kv.Slot, len(writes))
@@ -389,19 +394,20 @@ func (l *groupLog) applyLocally() bool {
 	return false
 }
 
-// upgradeCheck remembers whether all members run release 0.4 or later, whose reads also find committed writes
-// that are not yet applied.
+// upgradeCheck remembers whether all members run release 0.4 or later. Older nodes do not check the commit
+// log when they read, so they would miss a write that is acknowledged while it is only in the log.
 type upgradeCheck struct {
 	passed atomic.Bool
 	mu     sync.Mutex
-	next   time.Time // the earliest time to ask the members for their releases again
+	next   time.Time // earliest time of the next check of the members' software versions
 }
 
 // upgradeCheckInterval is how often the members are asked for their releases while one of them runs release
 // 0.3 or is down.
 const upgradeCheckInterval = 5 * time.Second
 
-// allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
+// allUpgraded reports whether all members are known to run release 0.4 or later. If not, it rechecks in the
+// background.
 func (sq *Sequencer) allUpgraded() bool {
 	u := &sq.homes.upgrade
 	if sq.RequireUpgrade == nil || u.passed.Load() {
@@ -422,9 +428,9 @@ func (sq *Sequencer) allUpgraded() bool {
 	return false
 }
 
-// trimLog removes the applied writes from the commit log record. If this update is lost, the next leader
-// applies the writes once more. That is cheap for a small change, so trimLog waits for the replicas only
-// after a large one.
+// trimLog removes the applied writes from the commit log. A lost trim is harmless: the next leader applies
+// the writes again. That is expensive only for a large change, so only then does trimLog wait for the
+// replicas.
 func (l *groupLog) trimLog() {
 	l.untrimmed = false
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
@@ -434,15 +440,15 @@ func (l *groupLog) trimLog() {
 	switch {
 	case err != nil || len(rep.Changes) == 0:
 	case l.last.size > largeStepBytes:
-		_ = r.awaitQuorum(ctx, rep) // the change is already applied, so a failed trim does no harm
+		_ = r.awaitQuorum(ctx, rep) // ignore errors: the data records have the change, even if the log still lists it
 	default:
 		rep.Detach()
 	}
 }
 
-// failCommitted fails the waiting changes with an unknown outcome. It also ends this node's term as the home
-// (leader), because the node no longer knows what a quorum holds. The next home finishes the changes that
-// were committed.
+// failCommitted returns an error with the outcome "unknown" to each request in l.committed. It also ends this
+// node's term as the home (leader), because the node no longer knows what a quorum holds. The next home
+// finishes the changes that were committed.
 func (l *groupLog) failCommitted(cause error) {
 	l.window.setOpen(false)
 	l.homes.endTerm(l.term.partition, l.term.epoch)
