@@ -15,11 +15,13 @@ import (
 // receiver then caches.
 
 const (
-	// procBySHA names a request whose script sources were cut out. Its arguments alternate between the
-	// remaining pieces of the encoded request and the SHAs of the removed sources.
+	// procBySHA is the name of a request that carries SHAs in place of script sources. The sender splits the
+	// encoded request at each source. The arguments then alternate: a fragment of the request, a SHA, the
+	// next fragment, and so on.
 	procBySHA = "\x00sha"
-	// MinShortenedSource is the minimum length, in bytes, of a script source that is replaced by its SHA. For
-	// a shorter one, the saving is not worth the risk of a second round trip.
+	// MinShortenedSource is the minimum size, in bytes, of a script that is forwarded to another node as a
+	// SHA. If that node has not cached the script, the request must be sent again with the source. Shorter
+	// scripts are not worth that risk.
 	MinShortenedSource = 512
 	// MaxShortenedScripts limits the number of different scripts whose sources are replaced by SHAs in one
 	// request.
@@ -82,7 +84,8 @@ func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 // ScriptSender forwards requests that may contain Lua scripts, with SHAs in place of the sources where
 // possible. The zero value is ready to use, and safe for concurrent use.
 type ScriptSender struct {
-	metOldHome atomic.Pointer[time.Time] // last time that a node on an older release rejected a request with SHAs
+	// metOldHome is the last time that a receiver rejected script SHAs because it runs an older release.
+	metOldHome atomic.Pointer[time.Time]
 }
 
 // Send sends an encoded request by calling the function run, and returns the reply. It first tries with SHAs

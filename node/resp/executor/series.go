@@ -52,12 +52,13 @@ func decodeInSeries(arg, previous []byte) (Procedure, error) {
 	return p, nil
 }
 
-// errNextStep defers pipelined commands to the next commit, because the current one is full or has taken too
-// long.
+// errNextStep reports that a pipelined command must wait for the next commit. The commit being built is full,
+// or has taken too long.
 var errNextStep = errors.New("the series does not fit into the current commit")
 
-// runSeries runs as many commands as fit into the current commit. It stops before a command that fails. The
-// client's node then runs that command on its own, in several writes if it is too large for one.
+// runSeries runs a client's pipelined commands in order, as many as fit into one commit. If a command fails,
+// runSeries returns only the replies before it. The node that the client is connected to then retries the
+// failed command separately, in several writes if it is too large for one.
 func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies []byte, err error) {
 	var second []byte
 	for i, body := range commands {
@@ -82,14 +83,14 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies [
 	return replies, nil
 }
 
-// runSeriesCommand runs one of a series of pipelined commands. The argument before is the total size of the
-// earlier replies, in bytes.
+// runSeriesCommand runs one command of a pipeline. The replies to the earlier commands total "before" bytes.
 func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before int) (reply []byte, failed bool, err error) {
 	if reply, failed, err = e.runCommand(ctx, p); failed || err != nil {
 		return nil, true, err
 	}
-	// Stop the series if its replies grow too long. Long replies cannot be stored to answer a retry after a
-	// failover, and the client's node has reserved no memory for them.
+	// Stop running pipelined commands once their replies grow too long. Replies are stored so that a retry
+	// after a failover can return them, and long ones do not fit. The node that forwarded the commands has
+	// also reserved no memory for long replies.
 	if before+len(reply) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
 		return nil, true, nil
 	}

@@ -80,7 +80,8 @@ type expiryFilter struct {
 
 const expiriesPerGeneration = 64 << 10
 
-// shouldReport records the expiry of a key at the given time, and reports whether it is new.
+// shouldReport reports whether an expiry event (a key and its expiry time) still needs a notification. It
+// remembers the event in order to suppress duplicates.
 func (f *expiryFilter) shouldReport(key string, at int64) bool {
 	id := xxhash.Sum64String(key) + uint64(at)
 	_, recent := f.reported[0][id]

@@ -180,7 +180,8 @@ func readFloat(s string) (f float64, n int) {
 		}
 	}
 	if digitCount == 0 {
-		if exponent == 'p' { // "0x" without digits is the number 0
+		// Only hexadecimal numbers use the exponent letter 'p'. Parse a bare "0x" prefix as 0.
+		if exponent == 'p' {
 			return 0, n + 1
 		}
 		return 0, 0

@@ -17,10 +17,12 @@ import (
 // cannot refer to the guards, because they are local variables whose names are not valid identifiers.
 const (
 	nameConcat = "(concat)" // guard for the .. operator; concatenates all its arguments
-	nameSet    = "(set)"    // guard for t[k] = v; takes the table, key and value
-	nameTable  = "(table)"  // guard for table constructors; takes the table, its number of named fields, and key-value pairs
-	// nameNumber converts an operand of a numeric for loop to a number, because the interpreter does not
-	// accept strings there.
+	// nameSet names the function that replaces t[k] = v and charges for the table's growth. It takes t, k and
+	// v.
+	nameSet   = "(set)"
+	nameTable = "(table)" // guard for table constructors; takes the table, its number of named fields, and key-value pairs
+	// nameNumber names the function that converts the bounds and step of a numeric for loop to numbers. The
+	// interpreter does not accept strings there.
 	nameNumber = "(number)"
 )
 
@@ -36,8 +38,8 @@ const (
 	// linearly each time a constant is used. The value is the number of comparisons for 15,000 distinct
 	// constants.
 	maxConstantSearch = 15_000 * 15_000 / 2
-	// pairsPerCall limits how many key-value pairs of a table constructor are passed in one call to the
-	// function that charges for the table's memory.
+	// pairsPerCall is the maximum number of key-value pairs in one generated call. A table constructor with
+	// more computed keys is rewritten as several calls.
 	pairsPerCall = 32
 )
 
@@ -75,8 +77,8 @@ type rewriter struct {
 	comparisons int         // estimated number of comparisons that the compiler needs to find constants
 }
 
-// countConstant adds the comparisons that the compiler needs to look up the constant in e, if e may contain
-// one.
+// countConstant updates the estimate of the script's compile time. If e may contain a constant, the compiler
+// will search its list of constants for it, so countConstant adds the cost of that search to g.comparisons.
 func (g *rewriter) countConstant(e ast.Expr) {
 	var constant any
 	switch e := e.(type) {
@@ -84,11 +86,11 @@ func (g *rewriter) countConstant(e ast.Expr) {
 		constant = e.Value
 	case *ast.StringExpr:
 		constant = e.Value
-	case *ast.IdentExpr: // may be a global variable, whose name is a constant
+	case *ast.IdentExpr: // the compiler stores the name of a global variable as a string constant
 		constant = e.Value
 	case *ast.FuncCallExpr:
 		constant = e.Method
-	case *ast.ArithmeticOpExpr: // may be folded into a new numeric constant
+	case *ast.ArithmeticOpExpr: // the compiler may fold an expression such as 1+2 into a new constant
 		constant = e
 	default:
 		return
@@ -241,8 +243,9 @@ func (g *rewriter) rewriteConcat(e *ast.StringConcatOpExpr) ast.Expr {
 	return newGuardCall(nameConcat, e, append(parts, singleValued(g.rewriteExpr(last)))...)
 }
 
-// rewriteTable wraps a table constructor in calls of the (table) guard, which charges for the table. Fields
-// with computed keys are moved out of the constructor, so that the guard can set them one by one.
+// rewriteTable wraps a table constructor in calls to a function that counts the table's memory against the
+// script's limit. Fields with computed keys become arguments of those calls, so that the function can set
+// them one by one.
 func (g *rewriter) rewriteTable(e *ast.TableExpr) ast.Expr {
 	var computed []ast.Expr
 	var rest []*ast.Field
@@ -385,7 +388,7 @@ func isStringOrNumber(v glua.LValue) bool {
 	return v.Type() == glua.LTString || v.Type() == glua.LTNumber
 }
 
-// joinArgs concatenates the Lua arguments at the indexes [first, last], and then the value end.
+// joinArgs concatenates the Lua arguments at the indexes [first, last]. It appends end as the final operand.
 func (r *execution) joinArgs(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
 	parts, size := make([]string, 0, last-first+2), 0
 	for i := first; i <= last; i++ {

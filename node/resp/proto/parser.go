@@ -141,13 +141,13 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 // rejectf records why the current command is rejected. The parser then skips the rest of the command.
 func (p *Parser) rejectf(format string, args ...any) {
 	if p.Rejection == nil {
-		// forget the argument positions, which Shift would needlessly keep updating
+		// A rejected command never runs, so drop its argument positions. Shift then need not update them.
 		p.Rejection, p.Spans = Errorf(format, args...), p.Spans[:0]
 	}
 }
 
-// skipArgument skips as much of the current argument and its CRLF as the buffer holds. The argument is
-// finished when argLength reaches -2.
+// skipArgument discards the buffered part of the current argument, and reports whether the whole argument is
+// now skipped. It counts argLength down past 0 to -2, because a two-byte CRLF follows the argument.
 func (p *Parser) skipArgument(b []byte) (bool, error) {
 	n := min(len(b)-p.Pos, p.argLength+2)
 	p.Pos += n

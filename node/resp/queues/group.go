@@ -21,8 +21,8 @@ import (
 const (
 	groupsPrefix = "group"
 	maxGroupName = 1000
-	// maxDelivered limits the entries that one command delivers, so that their pending entries fit into one
-	// atomic write.
+	// maxDelivered is the maximum number of stream entries that one command delivers to a consumer. Each
+	// delivery must be recorded as pending, and all of these must fit into one atomic write.
 	maxDelivered = 10_000
 	// maxConsumerBytes limits the encoded list of a consumer group's members, so that the group's record
 	// always has room to store an acknowledgement.
@@ -36,7 +36,8 @@ const (
 // a prefix of another's.
 func GroupPrefix(name string) string { return groupsPrefix + hex.EncodeToString([]byte(name)) + ":" }
 
-// consumerGroup is an open consumer group. Its chunk list holds the pending entries.
+// consumerGroup is a Redis stream's consumer group, loaded for one command. The embedded list holds the
+// entries that were delivered but not yet acknowledged.
 type consumerGroup struct {
 	*storedList
 
@@ -92,7 +93,9 @@ func (s *stream) openGroup(name string) (*consumerGroup, error) {
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
 	got, err := s.call.Read(coordinator.Query{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
-	if err != nil || !got.Items[0].Exists { // the group may be missing: a DEL that takes several commits removes groups first
+	// The stream may list a group that no longer exists. A DEL of a large stream takes several commits, and
+	// deletes the groups before the stream.
+	if err != nil || !got.Items[0].Exists {
 		return nil, err
 	}
 	g, err := s.newGroup(name, got.Items[0].Data)
@@ -133,7 +136,9 @@ func (g *consumerGroup) findConsumer(name string) (int, *consumer) {
 
 // consumerOf returns the consumer that owns a pending entry.
 func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
-	if g.searched && g.byNumber == nil { // most commands look up one entry, and are faster without the index
+	// Build the byNumber map only on the second lookup. Most commands need one lookup, for which a linear
+	// search is faster.
+	if g.searched && g.byNumber == nil {
 		g.byNumber = make(map[uint64]*consumer, len(g.consumers))
 		for _, member := range g.consumers {
 			g.byNumber[member.number] = member

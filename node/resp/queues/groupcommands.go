@@ -97,8 +97,8 @@ func requireGroup(c *command.Call) (*consumerGroup, error) {
 	return g, err
 }
 
-// requireSubcommandGroup opens the consumer group of a command of the form "COMMAND SUBCOMMAND key group". It
-// returns noKey if the stream does not exist.
+// requireSubcommandGroup loads the consumer group that a command such as "XGROUP SETID key group" names. The
+// caller supplies noKey, the error to return if the stream does not exist.
 func requireSubcommandGroup(c *command.Call, noKey error) (*consumerGroup, error) {
 	s, g, err := openStreamAndGroup(c, 2)
 	switch {
@@ -203,8 +203,8 @@ func moveGroup(c *command.Call, g *consumerGroup, entriesRead int64) (err error)
 	return g.saveGroup()
 }
 
-// handleXGroupDestroy removes as many of the group's records as one atomic write allows. The remaining chunks
-// are unreachable, and are removed with the key.
+// handleXGroupDestroy implements XGROUP DESTROY. A large group may have more records than one atomic write
+// can delete. The leftover records are unreachable, and are deleted together with the stream.
 func handleXGroupDestroy(c *command.Call) error {
 	s, g, err := openStreamAndGroup(c, 2)
 	if err == nil && !s.exists() {

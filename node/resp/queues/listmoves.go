@@ -78,7 +78,7 @@ func moveElement(c *command.Call, from, to chunklist.End) error {
 	return err
 }
 
-// lmpopHandler returns the handler of LMPOP or BLMPOP. Argument i is the number of keys.
+// lmpopHandler returns the handler of LMPOP or BLMPOP. i is the position of numkeys in the Redis command.
 func lmpopHandler(i int) func(*command.Call) error {
 	return func(c *command.Call) error {
 		m, err := c.ParseMultiPop(i, "LEFT", "RIGHT")

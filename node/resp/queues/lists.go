@@ -15,8 +15,9 @@ import (
 const (
 	readFlags  = command.Reads | command.RunsAtHome | command.NeedsHome
 	writeFlags = command.Writes | command.RunsAtHome | command.NeedsHome
-	pushFlags  = command.Writes | command.Fast | command.NeedsHome // no RunsAtHome: pushInParts forwards the command itself
-
+	// Push commands omit RunsAtHome, the flag that forwards a command automatically to the replica that
+	// orders the key's writes. pushInParts forwards them itself.
+	pushFlags = command.Writes | command.Fast | command.NeedsHome
 )
 
 // ListCommands are the commands on a single list.

@@ -28,8 +28,8 @@ type storedList struct {
 	key     kv.Key
 	kind    kv.ItemKind
 	hasHead bool // the head record existed when the list was opened
-	// prefix starts the names of all records of the list. It is empty except for the consumer groups of a
-	// stream.
+	// prefix is prepended to the name of each record of the list. Only a list that belongs to a consumer
+	// group has a nonempty prefix.
 	prefix string
 }
 
@@ -49,7 +49,9 @@ func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, 
 		return nil, err
 	}
 	head := got.Items[0]
-	if !head.Exists && slices.Contains(got.Kinds, kind) { // a non-atomic delete left chunks but no head record
+	// An unfinished delete can remove a list's metadata record (its head) and leave elements behind. Delete
+	// them now.
+	if !head.Exists && slices.Contains(got.Kinds, kind) {
 		if _, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kind); err != nil {
 			return nil, err
 		}

@@ -216,8 +216,9 @@ func openStreamRead(c *command.Call, opts *xreadOptions, i int) (n streamRead, e
 	return n, err
 }
 
-// prepareStreamRead opens the stream whose key is at position i and parses the corresponding ID. The map
-// opened caches streams by name, so that a stream that is named twice sees its earlier deliveries.
+// prepareStreamRead opens the stream named by argument i of the command, and parses the ID to read after.
+// Open streams are cached in opened. If a command names a stream twice, the second read therefore sees what
+// the first has delivered.
 func prepareStreamRead(c *command.Call, opts *xreadOptions, i int, opened map[string]streamRead) (n streamRead, err error) {
 	n, again := opened[c.Text(i)]
 	if !again {

@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 )
 
-// readWhileWriting repeats the read commands while another client repeats the write commands. The map reads
-// lists the allowed replies for each read command, and any other reply fails the test. All writes run once
+// readWhileWriting repeats read commands while another client repeats write commands. Each key of reads is a
+// read command, and its value lists the allowed replies. Any other reply fails the test. All writes run once
 // before any read starts.
 func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
 	t.Helper()
@@ -224,8 +224,9 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
-// A database whose bucket was created by Starling 0.3 keeps that bucket, and with it that release's rule for
-// which keys can change together atomically.
+// Each Redis database is stored in a bucket. If Starling 0.3 created that bucket, the database must keep
+// using it. The stricter rule of 0.3 then still applies: for example, "name" and "x:{name}" cannot change
+// together atomically.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 7") // select the database before its bucket exists

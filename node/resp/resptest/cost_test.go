@@ -46,8 +46,8 @@ var repeatingCommands = []string{
 	"CONFIG GET <*a#*>", "CONFIG SET <hash-max-listpack-value #>", "INFO <clients>",
 }
 
-// costFixture creates data whose size grows with n, like the number of arguments. A command whose cost is the
-// product of the two then shows quadratic growth.
+// costFixture is a list of commands that create test data of size n. The command under test also gets n
+// arguments. If it processes all the data once per argument, its cost grows as n², which the test detects.
 const costFixture = "SETRANGE KEYbits {256n} x ; HSET KEYhash <m# v> ; SADD KEYset <m#> ; ZADD KEYzset <# m#> ; RPUSH KEYlist <e#> ; " +
 	"MULTI <; XADD KEYstream 1-# f v> ; EXEC ; XGROUP CREATE KEYstream g 0 ; XREADGROUP GROUP g c STREAMS KEYstream {>} ; " +
 	"XGROUP CREATE KEYempty g 0 MKSTREAM ; SCRIPT LOAD return#ARGV"
@@ -106,7 +106,8 @@ func allocatedBy(do func()) uint64 {
 	return after.TotalAlloc - before.TotalAlloc
 }
 
-// TestEveryRepeatingCommandHasAnExample walks the node's command table, so that TestAllocationsAreLinear covers new commands.
+// TestEveryRepeatingCommandHasAnExample checks that TestAllocationsAreLinear has an example for every command
+// that takes a variable number of arguments. A new command therefore cannot go untested.
 func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
 	docs := connect(t).doLine("COMMAND DOCS")
 	entries := regexp.MustCompile(`"([a-z_|-]+)" \["summary"`).FindAllStringSubmatchIndex(docs, -1)
@@ -249,8 +250,9 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// A blocking XREAD whose reply would exceed the memory limit returns only the streams that fit, if their hash
-// tags differ. If all have the same hash tag, the read is atomic, so it is rejected instead.
+// The reply to a blocking XREAD must stay within the memory limit. If the keys have different hash tags, the
+// reply includes only the streams that fit. If they share a hash tag, the read must be atomic, so it is
+// rejected.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	skipIfShort(t)
 	c, key := connect(t), uniqueTag()

@@ -15,12 +15,10 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// referenceRedis is the address of a real Redis server whose replies TestGoRedis records as the expected
-// output:
+// referenceRedis is the address of a real Redis server. If it is set, TestGoRedis empties the last database
+// of that server and records the server's replies as the expected output. For example:
 //
 //	go test -run TestGoRedis -single 127.0.0.1:6379
-//
-// The test empties the last database of that server.
 var referenceRedis = flag.String("single", "", "record the expected replies from the Redis server at this address")
 
 const (

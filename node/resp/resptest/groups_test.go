@@ -120,7 +120,8 @@ func TestRefusalsNameDatabase8(t *testing.T) {
 	}
 }
 
-// Pipelined scripts are stored as a batch, but each gets the same reply as if it had been sent separately.
+// The writes of pipelined scripts are committed together. Each script must still get the same reply as if it
+// had been sent separately.
 func TestPipelinedScripts(t *testing.T) {
 	const count = "return redis.call('incr', KEYS[1])"
 	fill := func(items int) string {

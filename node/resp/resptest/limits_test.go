@@ -95,7 +95,8 @@ func TestLongMembersKeepRedisOrder(t *testing.T) {
 	})
 }
 
-// A script sees the long members that it has added in the right order among the existing members.
+// A script adds members with very long names to a sorted set, and then reads the set. The new and the
+// existing members must appear in the correct order.
 func TestScriptSeesItsLongMembers(t *testing.T) {
 	c, names := checker{conn: connect(t), t: t}, longNames()
 	var added []string

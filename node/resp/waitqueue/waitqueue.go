@@ -47,10 +47,12 @@ const (
 )
 
 type queue struct {
-	key       kv.Key
-	waiters   []*waiter
-	woken     int
-	available int // upper bound on the number of stored items for which no client has been woken yet
+	key     kv.Key
+	waiters []*waiter
+	woken   int
+	// available is how many more clients may be woken. It is an upper bound on the elements under the key,
+	// minus those for which a client has already been woken.
+	available int
 }
 
 type waiter struct {
@@ -65,12 +67,13 @@ type waiter struct {
 type state uint8
 
 const (
-	stateAttempting state = iota // the client is trying its command without having been woken
+	stateAttempting state = iota // the client is trying a blocking command, such as BLPOP, without a wakeup
 	stateWaiting
 	stateWoken
 )
 
-// visit is an uninterrupted period during which a node has blocked clients in the queues.
+// visit tracks one node's clients in the wait queues. It begins when the first client joins a queue, and ends
+// when the last one leaves.
 type visit struct {
 	number  kv.HLC
 	tickets int
@@ -80,10 +83,12 @@ func (p *waiter) compare(o *waiter) int {
 	return cmp.Or(cmp.Compare(p.since, o.since), cmp.Compare(p.Node, o.Node), cmp.Compare(p.Number, o.Number))
 }
 
-// BeginAttempt records that a blocked client is about to try its command. It returns the number of clients
-// ahead in the queue, which have priority for the available items, or 0 if this client was woken. Queues are
-// ordered by since, the time at which a client began to wait. ok is false if the queues are full. The
-// argument now must increase with every call.
+// BeginAttempt records that a blocked client is about to try its command, and queues the client if it is new.
+// since is the time at which the client began to wait, and determines its place in the queue. now is the
+// current time, and must increase with every call.
+//
+// ahead is the number of earlier clients, which must be served first. It is 0 for a client that has been
+// woken. ok is false if the queues are full.
 func (l *Queues) BeginAttempt(t Ticket, at kv.Key, since, now kv.HLC) (ahead int, ok bool) {
 	p := l.waiters[t]
 	if p == nil {
@@ -129,8 +134,9 @@ func (l *queue) indexOf(p *waiter) (int, bool) {
 	return slices.BinarySearchFunc(l.waiters, p, (*waiter).compare)
 }
 
-// Wait puts a blocked client back to sleep after an attempt that got nothing. itemsLeft reports that items
-// are available for the clients ahead of it.
+// Wait puts a blocked client back to sleep after its command found nothing to take. Set itemsLeft if the key
+// has items that were left for clients earlier in the queue. Wait then makes sure that a client is woken to
+// take them.
 func (l *Queues) Wait(t Ticket, itemsLeft bool) {
 	p := l.waiters[t]
 	if p == nil {
@@ -170,8 +176,9 @@ func (l *Queues) removeUnserved(p *waiter) {
 	}
 }
 
-// AckWakeup records that a blocked client's node has replied to a wakeup. If the client has not retried its
-// command since that wakeup, it has stopped waiting in this queue, and is removed.
+// AckWakeup handles a node's reply to a wakeup for one of its clients. A client that is still waiting retries
+// its command before that reply. If no retry has arrived, the client has stopped waiting, so AckWakeup
+// removes it from the queue.
 func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.waiters[c.Ticket]; p != nil && p.state == stateWoken && p.wakeSeq == c.Seq {
 		l.Leave(c.Ticket)
@@ -221,9 +228,9 @@ func (l *Queues) removeQueue(empty *queue) {
 	}
 }
 
-// Visit returns a number that identifies the current uninterrupted period in which a node has had clients
-// queued here, or 0 if it has none. Later periods have higher numbers, which lets the node notice that its
-// clients were dropped.
+// Visit lets a node detect that its blocked clients were dropped from the queues. The result stays the same
+// for as long as the node has at least one client queued, and is 0 while it has none. When the node queues a
+// client again, the result is higher than before.
 func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	if v := l.visits[node]; v != nil {
 		return v.number
@@ -242,8 +249,7 @@ func (l *Queues) ItemStored(at kv.Key) {
 	}
 }
 
-// LengthChanged records that the collection at a key now has n items, and wakes up to that many blocked
-// clients.
+// LengthChanged records that the collection at a key now has n items. It wakes at most n blocked clients.
 func (l *Queues) LengthChanged(at kv.Key, n int) {
 	if q := l.byKey[at]; q != nil {
 		q.available = max(0, n-q.woken)
@@ -266,7 +272,8 @@ func (l *Queues) StreamChanged(at kv.Key) {
 	}
 }
 
-// noteItemsLeft makes sure that a blocked client will be woken if items are left and no client is awake.
+// noteItemsLeft keeps clients from sleeping while the key still has items. If itemsLeft is set and no woken
+// client is about to take an item, it lets wakeNext wake at least one client.
 func (l *queue) noteItemsLeft(itemsLeft bool) {
 	if itemsLeft && l.woken == 0 {
 		l.available = max(l.available, 1)

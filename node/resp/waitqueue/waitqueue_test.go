@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestQueues runs scenarios in which clients wait at one key. Each step is a verb and a number, usually that
-// of a client's ticket (its place in the queue). The tickets that the step must wake follow a colon. A
-// ticket's node is its number divided by 10.
+// TestQueues runs scenarios in which numbered clients wait for one key. Each step is an action, optionally
+// followed by a colon and the clients that it must wake. For example, "leave 1: 2" means that client 1 leaves
+// the queue, which must wake client 2. Clients 0 to 9 are on node 0, clients 10 to 19 on node 1, and so on.
 func TestQueues(t *testing.T) {
 	for name, steps := range map[string][]string{
 		"the earliest client is woken first": {
@@ -128,7 +128,9 @@ func TestStreamWakesOnePerGroup(t *testing.T) {
 		l.Wait(ticket, false)
 	}
 	l.StreamChanged(jobs)
-	l.StreamChanged(jobs) // the next consumer sleeps until the first has made its attempt
+	// A second change wakes no further consumer, because each group's first consumer has not retried its read
+	// yet.
+	l.StreamChanged(jobs)
 	called := make([]uint64, 0, 4)
 	for _, c := range l.TakeWakeups() {
 		called = append(called, c.Number)
@@ -158,7 +160,8 @@ func TestBeginAttempt(t *testing.T) {
 	l.Wait(Ticket{1, 6}, false)
 	l.ItemStored(jobs)
 	l.ItemStored(jobs)
-	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) { // ticket 6 was woken, so no ticket has priority over it
+	// Client 6 has been woken, so it counts 0 clients ahead of it. Client 7 has not, and counts both 5 and 6.
+	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) {
 		t.Error(got)
 	}
 }
