@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// appendHashes appends the Bloom filter hashes for a record: the hash of its storage key and, if the record
-// is a collection item, the hash of the key under which the collection's item count is stored.
+// appendHashes appends the hashes that represent a record in a Bloom filter. The first is the hash of the
+// record's storage key. A collection item gets a second hash, which stands for the collection as a whole.
 func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	hashes = append(hashes, xxhash.Sum64(at.Bytes()))
 	if at.Slot.Key.Kind != 0 {
@@ -22,8 +22,8 @@ func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	return hashes
 }
 
-// newKey is an update for the Bloom filter of a Merkle leaf. It holds the hash of a new record's storage key.
-// If the field unknown is set, the update instead makes the filter match every key.
+// newKey holds the hash of a new record's storage key, to be added to the Bloom filter of its Merkle leaf. If
+// unknown is set, there is no hash, and the filter must match every key from then on.
 type newKey struct {
 	partition uint16
 	leaf      uint8
@@ -77,8 +77,8 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	return n
 }
 
-// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. It does nothing if the
-// leaf has changed since those keys were read, that is, if its state differs from the argument was.
+// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The caller passes the
+// leaf's state when it read the keys as "was". If the leaf has changed since, setLeafKeys does nothing.
 func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -145,10 +145,10 @@ func (s *Store) MayHold(slot kv.Slot) bool {
 	return may
 }
 
-// loadSlotChecked is like loadSlot, for callers that may write the record. If it finds no record, it checks
-// the key's Merkle leaf in case the disk lost one. A write over an unnoticed loss would produce a record that
-// looks complete but lacks the lost versions. A large leaf is too slow to check here, so it is reported to
-// [Options.OnSuspect] instead.
+// loadSlotChecked is loadSlot for callers that may write the record. A missing record may have been lost by
+// the disk, and writing a new one would hide that loss. So if the record is missing, loadSlotChecked verifies
+// the key's Merkle leaf against the stored records. A large leaf would take too long to verify, and is
+// reported to [Options.OnSuspect] instead.
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {

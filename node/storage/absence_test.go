@@ -90,8 +90,8 @@ func TestWriteOfALostKey(t *testing.T) {
 	}
 }
 
-// The Bloom filters must recognize nearly all new keys as new, so that a write need not scan the key's Merkle
-// leaf for lost records.
+// When a write finds no record, the store checks whether the disk has lost it, which takes a scan. Bloom
+// filters of the stored keys must avoid that scan for nearly all new keys.
 func TestFiltersExcludeNewKeys(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	missed := 0
@@ -111,8 +111,9 @@ func TestFiltersExcludeNewKeys(t *testing.T) {
 	}
 }
 
-// When a write finds no record in a large Merkle leaf, it must not scan the leaf for lost records. It must
-// report the leaf through OnSuspect instead.
+// If a write finds no record but the Bloom filter matches its key, the disk may have lost the record.
+// Checking that takes a scan of the key's Merkle leaf. If the leaf is large, the write must call OnSuspect
+// instead of scanning.
 func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	var found suspicions
 	disk, o, slots := memory.New(), options(1), slotsInOneLeaf(1100)
@@ -140,8 +141,8 @@ func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	}
 }
 
-// A damaged Merkle leaf that no other replica can repair must be rebuilt only once, even if RebuildLeaf is
-// called repeatedly.
+// RebuildLeaf recomputes a Merkle leaf from the records that are still readable. Repeated calls for the same
+// damaged record must recompute the leaf only once.
 func TestLeafIsRebuiltOnce(t *testing.T) {
 	disk, slots := memory.New(), slotsInOneLeaf(40)
 	s, mint := open(t, disk, options(1)), minter()
@@ -163,8 +164,7 @@ func TestLeafIsRebuiltOnce(t *testing.T) {
 	}
 }
 
-// A record must remain readable even if it is missing from the Merkle trees because the disk lost their
-// checkpoint.
+// If the disk loses the saved Merkle trees, the records that the trees covered must remain readable.
 func TestLostPagesHideNothing(t *testing.T) {
 	disk, slots := memory.New(), slotsInOneLeaf(3)
 	s, mint := open(t, disk, options(1)), minter()

@@ -183,7 +183,8 @@ func TestCacheAfterAFailedCommit(t *testing.T) {
 	disk.FailSync(1, errors.New("input/output error"))
 	wantError(t, "update", submit(s, at, true, put(mint, []byte("two"), replaceAll)), storage.ErrFailed)
 	before := s.Stats().CacheMiss
-	mustGet(t, s, at) // the read may return the old or the new value, but must not use the cache
+	// After the failed sync, the disk may hold either value, so this read must miss the cache.
+	mustGet(t, s, at)
 	if s.Stats().CacheMiss == before {
 		t.Error("the record is still cached after a commit with an unknown outcome")
 	}

@@ -32,17 +32,17 @@ type changeTracker struct {
 	mu      sync.RWMutex
 	newest  [][]kv.Moment         // by partition and Merkle leaf, the sequence number of the last change; 0 if unknown
 	floor   kv.Moment             // record removals are tracked only from this sequence number on
-	removed map[uint16]kv.Moment  // by partition, the highest sequence number that any record had when it was removed
+	removed map[uint16]kv.Moment  // by partition, the sequence number of the newest record that was deleted
 	logs    map[string]*changeLog // recent changes of each watched bucket
 	hasLogs atomic.Bool           // whether any bucket has been watched since Open
 }
 
-// floorAddress is where the store saves its floor: the sequence number since which it has tracked the removal
-// of records.
+// floorAddress is where the store saves [Store.Floor], the sequence number at which it began to track
+// deletions.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
-// removedPrefix begins the names of per-partition metadata entries. Each holds the highest change sequence
-// number that any record of the partition had when it was removed.
+// removedPrefix begins the name of one metadata entry per partition. Every record carries the sequence number
+// of its last change, and the entry holds the highest such number among the partition's deleted records.
 const removedPrefix = "forgot/"
 
 func removedAddress(partition uint16) keys.Address {
@@ -97,8 +97,8 @@ func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load
 // watch a bucket. Only the first call blocks, until the setting is committed.
 func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
-// raiseFloor advances the sequence number of changes to the given value, and makes that value the floor: the
-// number from which removals of records are tracked.
+// raiseFloor restarts the tracking of deleted records at the sequence number "to". It saves that number as
+// [Store.Floor], and later changes get higher numbers.
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {
@@ -119,9 +119,9 @@ func (r *round) nextSeq() kv.Moment {
 	return t.assigned
 }
 
-// assignSeq assigns a sequence number to a record change, so that clients watching the bucket can find it. If
-// the change is invisible to clients ([Change.Quiet]), the record keeps its old number. If it deletes the
-// record, the partition's removal history is updated.
+// assignSeq gives a changed record the next sequence number, so that clients watching the bucket can find the
+// change. If clients cannot observe the change ([Change.Quiet]), the record keeps its old number. A deleted
+// record cannot carry a number, so recordRemoval notes the deletion instead.
 func (r *round) assignSeq(x *stagedSlot) {
 	if x.slot.Target != 0 || !r.s.HasSchema(kv.SchemaTimes) {
 		return
@@ -138,8 +138,8 @@ func (r *round) assignSeq(x *stagedSlot) {
 	}
 }
 
-// recordRemoval notes that a record was deleted. It raises the highest sequence number of any removed record
-// in the partition to the argument "was", the sequence number of this record's last change.
+// recordRemoval notes the deletion of a record whose last change had the sequence number "was". The store
+// keeps only the highest such number for each partition.
 func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
@@ -202,7 +202,7 @@ func (t *changeTracker) newestSlot(partition uint16, leaf uint8) *kv.Moment {
 	return &t.newest[partition][leaf]
 }
 
-// Floor returns the sequence number before which the store has not tracked the removal of records.
+// Floor returns the sequence number at which the store began to track deleted records.
 func (s *Store) Floor() kv.Moment {
 	s.changes.mu.RLock()
 	defer s.changes.mu.RUnlock()
@@ -247,9 +247,9 @@ func (t *changeTracker) newestOf(partition uint16, leaf uint8) kv.Moment {
 	return t.newest[partition][leaf]
 }
 
-// ScanChanges calls fn for each record of a Merkle leaf that has changed after the given sequence number. It
-// visits only the keys in bucket that begin with prefix. A record without a sequence number counts as changed
-// at [Store.Floor].
+// ScanChanges scans a Merkle leaf and calls fn for each record whose sequence number is greater than since.
+// It visits only the keys in bucket that begin with prefix. A record without a sequence number is treated as
+// having the number that [Store.Floor] returns.
 func (s *Store) ScanChanges(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
 	t := &s.changes
 	t.mu.RLock()
@@ -367,7 +367,8 @@ func (t *changeTracker) changesAfter(
 		return nil, known, false, nil
 	}
 	r.lastRead = now
-	if *since >= known { // the caller is up to date, so skip any sequence numbers that were assigned but never committed
+	// The caller has seen every committed change, so it misses nothing by jumping to the start of the log.
+	if *since >= known {
 		*since = max(*since, r.from)
 	}
 	if *since < r.from {

@@ -23,8 +23,8 @@ func changedSince(t *testing.T, s *storage.Store, since kv.Moment) (names string
 	return names
 }
 
-// The sequence numbers of changes must keep increasing across restarts. A change that clients cannot observe
-// (Quiet) must keep the record's old number.
+// Each record carries the sequence number of its last change. These numbers must keep increasing across
+// restarts. A change that is invisible to clients must not give the record a new number.
 func TestSequenceNumbers(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))

@@ -395,7 +395,7 @@ func runUntilFailure(t *testing.T, s *storage.Store, random *rand.Rand, mint fun
 	syncs := []int{0, 5, 30}[random.IntN(3)]
 	type result struct {
 		key    string
-		synced vclock.Clock // clock of the update; nil unless it was acknowledged as synced
+		synced vclock.Clock // vector clock written to key; nil unless the store confirmed a sync of the write
 	}
 	results := make(chan result, updates)
 	for i := range uint64(updates) {

@@ -19,9 +19,9 @@ func (s *Store) tryRepair(err error, from, to []byte) bool {
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
 
-// CheckFiles verifies the checksums of some of the engine's files, if the engine supports that. One goroutine
-// must call it once a second; each file is then read once per given interval. It calls the callback "lost"
-// for each Merkle leaf that has lost records, even if the engine found the loss outside this call.
+// CheckFiles does one step of a continuous scrub of the engine's files, if the engine supports that. One
+// goroutine must call it once a second. The steps are paced so that a full pass takes the duration "every".
+// CheckFiles calls lost for each Merkle leaf that has lost records, however the engine discovered the loss.
 func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error {
 	c, ok := s.engine.(engine.Checker)
 	if !ok {
@@ -77,9 +77,9 @@ func (s *Store) leavesIn(r engine.Range) []leafID {
 	return ids
 }
 
-// markLostLeaves durably marks Merkle leaves as damaged if the engine lost some of their records before the
-// store was opened. If part of the Merkle trees was lost too, there is nothing to compare the records with,
-// so it marks every leaf in the lost key ranges.
+// markLostLeaves handles the key ranges that the engine found destroyed at startup. It durably marks each
+// Merkle leaf in those ranges as damaged if the leaf no longer matches its records. If the saved trees were
+// damaged too, that comparison is impossible, so it marks every leaf in the ranges.
 func (s *Store) markLostLeaves(lost []engine.Range) error {
 	treesToo := overlapsTrees(lost)
 	var b engine.Batch
@@ -125,9 +125,9 @@ func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 	return false
 }
 
-// damagedPrefix begins the names of the metadata entries that mark a Merkle leaf as damaged. It is followed
-// by: partition u16, leaf u8. The mark is written in the commit that rebuilds the leaf. A rebuilt leaf
-// matches its records again, so only the mark shows that versions may have been lost.
+// damagedPrefix begins the name of a metadata entry that marks a Merkle leaf as damaged. The partition (2
+// bytes) and the leaf (1 byte) complete the name. Rebuilding a leaf from the surviving records erases the
+// evidence that records were lost, so the same commit writes this mark.
 const damagedPrefix = "damaged/"
 
 func damagedAddress(partition uint16, leaf uint8) keys.Address {

@@ -21,14 +21,14 @@ var (
 	_ hints.FallbackStore = (*Store)(nil)
 )
 
-// SubmitMissed queues a task, without a disk sync, that stores the hints in add and then deletes those in
-// remove. A hint notes that another replica missed a write.
+// SubmitMissed queues an update of the stored hints, which note writes that other replicas have missed. The
+// update first stores every element of add, then deletes every element of remove. It does not sync the disk.
 //
-// Each added hint gets a new random Edition and overwrites any existing hint for that key and replica,
-// without the cost of reading it. A hint is deleted only if its Edition is unchanged.
+// A new hint overwrites any old hint for the same key and replica without reading it, and gets a random
+// version tag (Edition). A deletion is skipped if the stored tag differs, so it never removes a newer hint.
 //
-// done receives, for each element of remove, whether that hint was deleted. If done receives an error, the
-// outcome is unknown. Otherwise done and the returned error behave as in [Store.Submit].
+// In the call of done, removed[i] reports whether remove[i] was deleted. If done receives an error, the
+// update may or may not be stored. In all other respects, SubmitMissed behaves like [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
 		if err := keys.CheckKey(m.Key); err != nil {
@@ -54,8 +54,8 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 // missedBytes estimates how many bytes of the write queue one hint ([Missed]) takes.
 const missedBytes = 128
 
-// applyMissed stores the hints in add and deletes those in remove, as part of the current batch. The result
-// removed tells which elements of remove were deleted.
+// applyMissed does the work of [Store.SubmitMissed] in the current batch: it stores some hints and deletes
+// others. removed[i] reports whether remove[i] was deleted.
 func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, err error) {
 	for _, m := range add {
 		m.Edition = r.s.opts.Random()

@@ -123,7 +123,7 @@ func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	}})
 }
 
-// addIndexChange adds the key index updates for replacing the record old with next.
+// addIndexChange adds the index updates that are needed when the record in slot changes.
 func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 	was, is := !old.record.Absent(), !next.record.Absent()
 	switch {

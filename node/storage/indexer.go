@@ -86,7 +86,7 @@ type indexer struct {
 
 	// Only the commit goroutine uses the following fields.
 	mark    indexMark
-	unsaved bool   // the index state in the field mark has changed, and the next transaction must store it
+	unsaved bool   // x.mark has changed, and the next transaction must save it
 	wiped   []byte // last storage key deleted from the stale index
 	steps   int
 }
@@ -99,9 +99,9 @@ func (x *indexer) readyError() error {
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// loadMark reads the stored state of the key index. It treats the index as stale unless the store maintained
-// it the last time it was open. It returns an operation that saves the state together with "starts", the
-// current count of Open calls.
+// loadMark reads the saved state of the key index. starts is the number of times that the store has been
+// opened, including now. Unless the state was saved under the previous number, the index may have missed
+// writes, and is treated as stale. The returned operation saves the state under the current number.
 func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
@@ -374,9 +374,9 @@ func (r *round) setItemCount(x itemCount) {
 	r.addItemCount(&x)
 }
 
-// journalLeaf adds slot's Merkle leaf to the next [journal] entry without changing the leaf's digest, so that
-// crash recovery reindexes the leaf. Otherwise a crash could keep new key index entries but lose the unsynced
-// records from which they were built.
+// journalLeaf makes crash recovery reindex the Merkle leaf that contains slot. It does so by adding an empty
+// change for the leaf to the [journal]. This is needed because the index may be built from unsynced records,
+// and a crash could lose those records but keep their index entries.
 func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {

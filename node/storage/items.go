@@ -47,9 +47,9 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	return decodeItems(payload)
 }
 
-// KindsOf filters a list of collection types (set, hash and so on) down to those in which the key in the slot
-// "own" may have items. For most keys the result is empty. It does not read the disk. While the key index is
-// being built, the error is an [IndexError].
+// KindsOf reports which types of collection (set, hash and so on) may exist under the key own.Key. It checks
+// only the types listed in kinds, and for most keys it finds none. It does not read the disk. While the key
+// index is being built, it returns an [IndexError].
 func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, err error) {
 	if err := s.index.readyError(); err != nil {
 		return nil, err
@@ -75,8 +75,8 @@ type itemsChange struct {
 	delta kv.Items
 }
 
-// appendItems appends to dst the change in a collection's item counts that results from replacing the item in
-// slot.
+// appendItems records in dst how a collection's item counts change when one item is written. old and next are
+// what the item contributes to the counts before and after the write.
 func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsChange {
 	slot = keys.ItemsAddress(slot).Slot
 	by := kv.Replaced(old, next)
@@ -101,10 +101,10 @@ type itemCount struct {
 // excluding their keys.
 const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItemsBytes
 
-// itemsSize returns an upper bound of the bytes that the item counts for changes add to a batch.
+// itemsSize returns the maximum number of bytes needed to write the item counts of the changed collections.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		// count the key three times: once for the item count entry, and twice for the escaped index entry
+		// The key appears in the count entry and in the index entry, where escaping can double its size.
 		n += itemCountBytes + 3*c.slot.Key.Size()
 	}
 	return n
@@ -138,7 +138,7 @@ func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	if err == nil {
 		x.Items, err = decodeItems(payload)
 	}
-	if err != nil { // an unreadable count invalidates the index but does not fail the write
+	if err != nil { // if the item count is unreadable, let the write proceed and mark the key index as stale
 		r.s.index.invalidate()
 	}
 	x.stored = payload != nil || err != nil
@@ -243,21 +243,21 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 // index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // Count returns 0 if any item has expired; all items are then treated as removed
+	shown, _ := items.Count(since) // 0 if the count is unknown because of expiry, which favors building the index
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
-// LiveItems returns up to limit item names of a collection in sorted order, starting with the smallest name
-// that is >= first. It omits removed items, and items last written before the time "since". It reads an
-// in-memory index. If ok is false, the caller must use [Store.ScanItems]: either too few items are removed to
-// justify an index, or there is no memory for one.
+// LiveItems returns up to limit item names of a collection in sorted order, starting at first. It omits
+// removed items, and items last written before since. It uses an in-memory index, which avoids scanning past
+// many tombstones. ok is false if the collection has too few tombstones to need that index, or if there is no
+// memory for it. The caller must then use [Store.ScanItems].
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
 	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *liveindex.Index) { names = x.Names(first, limit) })
 	return names, ok
 }
 
-// AnyLiveItem is like [Store.AnyItem], but in a large collection it skips removed items and items last
-// written before the given cutoff time.
+// AnyLiveItem picks a random item of a collection. For a large collection it uses an in-memory index, which
+// omits removed items and those last written before since. Otherwise it falls back to [Store.AnyItem].
 func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
 	choose := func(x *liveindex.Index) { name = x.PickName(random) }
 	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {

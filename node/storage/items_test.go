@@ -54,7 +54,9 @@ func TestSmallCollection(t *testing.T) {
 			}
 		}
 	}
-	if kept > 60 { // a change invalidates the cached copy, so only empty collections should be returned without a scan
+	// kept counts the results returned without a scan right after a write. A write invalidates the cache, so
+	// this should happen only rarely, when the collection is empty.
+	if kept > 60 {
 		t.Errorf("a stale cached collection was returned: %d results without a scan", kept)
 	}
 }

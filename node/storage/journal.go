@@ -11,15 +11,15 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// journal makes the in-memory Merkle trees recoverable. Each transaction that writes local records includes
-// one journal entry with the tree deltas of exactly these records, so a crash loses both or neither. Entries
-// are numbered consecutively. From time to time a [checkpoint] writes the trees as pages and deletes the
-// entries that the pages cover. Open replays the remaining entries onto the pages.
+// journal logs changes to the in-memory Merkle trees, so that Open can restore the trees after a crash. Each
+// transaction that writes local records also writes one numbered journal entry with the resulting tree
+// changes. A crash therefore loses both or neither. From time to time a [checkpoint] saves the whole trees
+// and deletes the old entries. Open loads the saved trees and replays the remaining entries.
 //
-// A crash may lose any of the unsynced transactions. Deltas commute, but if a record was written twice and
-// only the first write is lost, the second delta starts from a digest that the tree never contained. So if
-// the entry numbers have a gap, Open rebuilds from their records the leaves that the entries after the gap
-// touch. For this to work, an entry lists the leaf of every record written, even if its digest is unchanged.
+// A crash may lose any unsynced transaction, which leaves a gap in the entry numbers. Entries after a gap are
+// unsafe to replay, because they may build on a lost write. Open instead recomputes every leaf that those
+// entries mention from the stored records. For that reason an entry lists the leaf of every written record,
+// even if the record's digest is unchanged.
 //
 // Only the commit goroutine uses the journal.
 type journal struct {
@@ -29,15 +29,16 @@ type journal struct {
 	damagedKeys    [][]byte // storage keys of damaged entries, which the next checkpoint deletes
 }
 
-// checkpoint is a running job that writes the changed Merkle trees as pages. It does not block writes: each
-// round commits a part of it, and its syncs run in the background.
+// checkpoint is a running job that saves the changed Merkle trees to disk, so that old [journal] entries can
+// be deleted. It does not block writes: it adds a little work to each commit, and syncs in the background.
 //
-// The pages hold the trees as of the start of the checkpoint. They are written only after all journal entries
-// up to that point are durable, so a page never contains a write that a crash can lose. Once the pages are
-// synced, the journal mark is advanced and the entries up to it are deleted.
+// It takes a snapshot of the trees, and then proceeds in three steps:
 //
-// The trees can be recovered after a crash at any stage, because each page names the last entry that it
-// covers, and no entry is deleted until all pages are durable.
+//  1. Sync the journal, so that the snapshot contains no write that a crash can lose.
+//  2. Write and sync the trees. Each saved tree (a page) names the last journal entry that it includes.
+//  3. Record the number of that entry, and delete the entries up to it.
+//
+// A crash at any step is safe, because no entry is deleted until all trees are durable.
 type checkpoint struct {
 	lastEntry uint64 // number of the last journal entry that the checkpointed trees include
 	trees     []frozenTree
@@ -62,9 +63,9 @@ const (
 	checkpointDeletes = 64
 )
 
-// pageBudget returns how many bytes of checkpoint data (pages, one per Merkle tree) may be added to a batch
-// of writes of the given size. The budget grows with the batch, up to half of limit, the maximum transaction
-// size. The last page added may exceed the budget.
+// pageBudget returns how many bytes of Merkle trees a checkpoint may write along with a batch of the given
+// size. A larger batch gets a larger budget, but at most half of the transaction size limit. The last tree
+// written may exceed the budget.
 func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
 // maxEntryDeltas limits the number of Merkle tree changes in one journal entry. The changes of one atomic
@@ -204,8 +205,8 @@ func (r *round) advanceCheckpoint() {
 	}
 }
 
-// addPages adds writes for some of the checkpoint's Merkle trees (pages) to the batch. The caller must call
-// done once they are committed.
+// addPages adds the checkpoint's next few Merkle trees to the batch. Each tree is saved as one entry, called
+// a page. The caller must call done once the batch is committed.
 func (r *round) addPages(c *checkpoint) (done func()) {
 	var pages []engine.Op
 	for n, limit := 0, pageBudget(r.batch.Size(), r.s.engine.MaxBatch()); n < limit && len(pages) < len(c.trees); {
@@ -221,9 +222,9 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 	}
 }
 
-// deleteEntries adds to the batch the deletion of some journal entries that the checkpoint has made obsolete.
-// It also stores the number of the last such entry, so that recovery knows where to begin. The caller must
-// call done once the batch is committed.
+// deleteEntries deletes the next few journal entries that the checkpoint has made obsolete, as part of the
+// batch. It also saves c.lastEntry, so that recovery replays only later entries. The caller must call done
+// once the batch is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// The Merkle trees that a checkpoint adds to a batch of writes must fit into one transaction, whatever the
-// size of that batch.
+// A checkpoint saves a few Merkle trees with each commit. The trees for one commit must never exceed the
+// engine's transaction size limit.
 func TestPagesFit(t *testing.T) {
 	full := new(merkle.Tree)
 	for i := range full {

@@ -188,7 +188,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	if err != nil {
 		return err
 	}
-	// the damage is new, or has grown since the leaf was marked
+	// Records were newly lost if the leaf was not known to be damaged, or no longer matches the disk.
 	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf))
 	if lost {
 		// The caches may still hold records that the disk has lost.
@@ -284,8 +284,8 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 	var r leafScan
 	ended := make(chan struct{})
 	err := s.runTask(task{run: func(*round) (bool, error) {
-		// The Merkle trees match the engine only between two commits. A scan sees the engine as of its start,
-		// so it is enough to block the commit goroutine until the scan has started.
+		// This task runs in the commit goroutine, so no commit is in progress and the trees match the disk.
+		// The scan reads a snapshot, so commits can resume as soon as the scan has started.
 		r.want = s.trees.beginLeafScan(partition, leaf)
 		begun := make(chan struct{})
 		begin := sync.OnceFunc(func() { close(begun) })

@@ -20,9 +20,9 @@ type Change struct {
 	// Encoded optionally holds the result of [kv.AppendRecord] for Record, which saves encoding it again. The
 	// store does not retain the slice.
 	Encoded []byte
-	// Blobs holds the large, separately stored values that Record refers to and the old record did not. It
-	// may also hold values that are already stored; these are rewritten, which repairs any damage. Blobs that
-	// Record does not refer to are ignored.
+	// Blobs holds the contents of large values, which are stored outside the record. It must include every
+	// large value that is new in Record. Including an already stored value rewrites it, which repairs any
+	// damage. A blob that Record does not refer to is ignored.
 	Blobs []kv.Blob
 	// Quiet marks a change that clients cannot observe. Watchers are not notified of it.
 	Quiet bool
@@ -51,8 +51,8 @@ type writePlan struct {
 	// pieces holds the operations that write large values and large entries, split into immutable pieces. The
 	// pieces must become durable no later than the records that refer to them.
 	pieces []engine.Op
-	// entry holds the operations that write the records themselves, and that delete the pieces of large
-	// values which the records have dropped.
+	// entry holds the operations that write the records. It also holds the deletions of large values that the
+	// records no longer refer to.
 	entry []engine.Op
 	// reusesPieces is set if a record refers to large values that earlier commits wrote.
 	reusesPieces bool

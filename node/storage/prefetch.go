@@ -10,17 +10,18 @@ const (
 	// diskReadTime is the duration above which an engine lookup has probably waited for the disk. In memory it
 	// takes about 10 µs.
 	diskReadTime = 50 * time.Microsecond
-	// prefetchLookups is for how many fast lookups a slow one keeps prefetching turned on.
+	// prefetchLookups is the number of fast lookups that it takes to cancel out one slow lookup.
 	prefetchLookups = 8
-	// maxPrefetchCredit limits how long prefetching stays on after the slow lookups have ended, in lookups.
+	// maxPrefetchCredit caps prefetcher.credit, so that prefetching stops soon after lookups become fast.
+	// Prefetching is on while the credit is at least half of this value.
 	maxPrefetchCredit = 256
 )
 
-// prefetcher reads the old records of a batch of tasks concurrently, before the commit goroutine needs them
-// one after another. That pays only while lookups wait for the disk, so it measures them. It is safe for
-// concurrent use.
+// prefetcher loads the records that a batch will update, concurrently, so that the commit goroutine need not
+// wait for each in turn. Prefetching helps only if lookups wait for the disk, so the prefetcher times them
+// and is active only while they are slow. It is safe for concurrent use.
 type prefetcher struct {
-	credit atomic.Int32 // rises with slow lookups and falls with fast ones; a lost update does no harm
+	credit atomic.Int32 // measures how slow recent lookups were; races between its updates are harmless
 }
 
 // observeLookup records how long the engine took to look up a record.

@@ -76,7 +76,8 @@ func openSlowStore(t *testing.T, disk *memory.Disk, prefetchers int) *storage.St
 	return s
 }
 
-// submitSibling submits a step that announces its record, and calls done when the step has finished.
+// submitSibling submits an update of the record in the given slot. It sets Step.Reads, so that the store can
+// prefetch the record. It calls done when the update has finished.
 func submitSibling(t *testing.T, s *storage.Store, at kv.Slot, fn apply, done func()) {
 	t.Helper()
 	run := func(tx *storage.Tx) error {

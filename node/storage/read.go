@@ -68,8 +68,8 @@ func (s *Store) GetUncached(slot kv.Slot) (kv.Record, error) {
 	return r, err
 }
 
-// getRecord returns the record at an address, its stored encoding, and the reference to its parts, if any.
-// key must be the address's storage key. Local records are read through the cache.
+// getRecord returns the record at an address, and its encoding. If the record is stored in pieces because of
+// its size, the Reference locates them. key must be at.Bytes(). Local records are read through the cache.
 func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.Reference, error) {
 	if at.Space != keys.SpaceRecord {
 		return s.readRecord(at, key)
@@ -272,8 +272,8 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 	return d, err
 }
 
-// decodeEntry parses the key and unseals the envelope of an entry that a scan found. The payload is nil if
-// the entry has been removed since.
+// decodeEntry decodes a key-value pair from a scan: it parses the key, verifies the value's checksum, and
+// returns the payload. The payload is nil if a concurrent write has deleted the entry.
 func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) {
 	at, err := keys.ParseAddress(key)
 	if err != nil {
@@ -282,12 +282,12 @@ func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) 
 	}
 	payload, _, err := keys.UnsealEntry(s.engine, key, envelope)
 	switch {
-	case errors.Is(err, ErrNotFound): // the entry's parts were replaced after the scan began
+	case errors.Is(err, ErrNotFound): // the entry is stored in pieces, and a concurrent write has deleted them
 		payload, _, err = s.loadPayload(at, key)
 		return at, payload, err
 	case errors.Is(err, ErrCorrupt): // read the entry again with loadPayload, which asks the engine to repair it
 		reloaded, _, reloadErr := s.loadPayload(at, key)
-		if reloaded == nil && reloadErr == nil { // no entry has this key after the repair, so the key itself was damaged
+		if reloaded == nil && reloadErr == nil { // the key vanished in the repair, so the scan had returned a corrupt key
 			return at, nil, s.wrapReadError(at, err)
 		}
 		return at, reloaded, reloadErr

@@ -38,8 +38,8 @@ func (s *Store) loadTrees(lost bool) error {
 	default:
 		return nil
 	}
-	// Checkpoint the rebuilt Merkle leaves. Otherwise the next startup would find the same gap in the journal
-	// and rebuild even more leaves. On a full disk that cannot be avoided.
+	// Save the rebuilt Merkle trees now. Until they are saved, every startup finds the journal incomplete and
+	// must rebuild leaves again, more each time. If the disk is too full to save them, start anyway.
 	err := s.checkpointAll()
 	if err == nil {
 		r := round{s: s}
@@ -117,8 +117,8 @@ func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) e
 	})
 }
 
-// noteDamage records that the checkpointed Merkle tree or journal entry under key failed its checksum. The
-// next checkpoint overwrites a damaged tree, and deletes anything else. The key itself may be damaged too.
+// noteDamage records that a saved Merkle tree or a journal entry failed its checksum. If key parses as the
+// key of a tree, the next checkpoint overwrites the tree. Otherwise the checkpoint deletes key.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
 	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {
@@ -172,8 +172,8 @@ func (l *treeLoader) rebuildAll() error {
 	return err
 }
 
-// rebuildSuspect recomputes, from their records, the Merkle leaves that may be wrong because a crash lost a
-// journal entry. These are the leaves that later entries touch.
+// rebuildSuspect recomputes Merkle leaves from their records after a crash has left a gap in the journal. The
+// entries after the gap cannot be replayed safely, so it recomputes every leaf that they mention.
 func (l *treeLoader) rebuildSuspect() error {
 	ids := slices.SortedFunc(maps.Keys(l.suspect), leafID.compare)
 	for len(ids) > 0 {

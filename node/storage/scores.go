@@ -11,15 +11,16 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Each member of a sorted set has an entry in the score index, keyed by its score. The entry holds the
-// timestamp of the member's latest value, and is written by the transaction that changes the score or the
-// timestamp. A crash may leave an entry at a member's old score, so readers must also look up the member's
+// The score index lets readers list a sorted set in score order. It has one entry per member, keyed by score,
+// which holds the time of the member's last write. The transaction that changes the score or that time also
+// writes the entry. A crash may leave an entry at an old score, so readers must also check the member's
 // record.
 
-// Scores returns the page of a sorted set that q selects, and reports whether more members follow. The slot
-// "own" holds the set's key. It omits removed members and members last written before the time "since". A
-// crash can leave stale entries in the score index; if exact is set, they do not count toward the offset
-// q.Skip.
+// Scores returns the members that q selects from the sorted set at own.Key, and reports whether more follow.
+// It omits removed members, and members last written before since.
+//
+// A crash can leave stale entries in the score index, which distort the offset q.Skip. Set exact to avoid
+// that.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||

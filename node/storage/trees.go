@@ -81,9 +81,9 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	return merkle.Tree{}
 }
 
-// Tree returns one Merkle tree over those records of a partition whose largest replication factor is >=
-// least. It combines the trees of the individual factors atomically, so a record whose factor changes is
-// never missed. It does not read the disk.
+// Tree returns a Merkle tree over the records of a partition that have NMax >= least. NMax is the highest
+// replication factor that a record was ever written with, and the store keeps one tree per NMax. Tree merges
+// these atomically, so it never misses a record whose NMax is changing. It does not read the disk.
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -103,7 +103,7 @@ func (ts *trees) mergeTrees(partition uint16, least uint8) (all merkle.Tree) {
 // summary caches the last result of [Store.Summary] for a partition. Anti-entropy compares all partitions
 // repeatedly, and few of them change between two comparisons.
 type summary struct {
-	first uint8 // smallest replication factor among the trees that are included
+	first uint8 // the summary covers the records whose replication factor (NMax) is at least this
 	inner merkle.Summary
 	count uint64
 }
@@ -128,8 +128,8 @@ func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, co
 	return now.inner, now.count
 }
 
-// CountBelow returns the number of a partition's records whose largest replication factor is less than nmax.
-// It does not read the disk.
+// CountBelow returns how many records of a partition have only ever been written with replication factors
+// below nmax. It does not read the disk.
 func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -150,7 +150,7 @@ func (ts *trees) ofPartition(partition uint16) []tree {
 	return ts.partitions[partition]
 }
 
-// getLeaf returns one leaf of each Merkle tree of a partition.
+// getLeaf returns the leaf with the given index from a partition's Merkle trees, one per replication factor.
 func (ts *trees) getLeaf(partition uint16, leaf uint8) leafSet {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()

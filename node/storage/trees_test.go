@@ -235,7 +235,7 @@ func runTrees(t *testing.T, l workload, disk *memory.Disk) {
 	}
 }
 
-// run submits a random number of changes through touch, during which the disk may fail.
+// run calls touch a random number of times to submit changes. It sometimes injects disk failures first.
 func (l workload) run(t *testing.T, disk *memory.Disk, touch func(results chan<- error) error) {
 	t.Helper()
 	if l.random.IntN(3) == 0 {
@@ -552,7 +552,8 @@ func TestRepairWithoutChange(t *testing.T) {
 	}
 }
 
-// CheckLeaf detects a record that has silently disappeared, until the leaf is rebuilt.
+// When a record silently disappears from the disk, CheckLeaf must report it. The reports must stop once the
+// Merkle leaf has been rebuilt.
 func TestVanishedRecordIsNoticed(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")

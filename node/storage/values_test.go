@@ -177,7 +177,8 @@ func TestCheckValues(t *testing.T) {
 	check(leaf, 3)
 	check(leaf+1, 0)
 	disk.Flip("v", 0, 500)
-	disk.Flip("v", 5, 9999) // the second piece of the third value
+	// Damage the third value. Each value is stored in two pieces, so piece 5 is its second half.
+	disk.Flip("v", 5, 9999)
 	check(leaf, 3, live[0].Dot, live[2].Dot)
 	deleteNth(t, eng, "v", 2)
 	check(leaf, 3, live[0].Dot, live[1].Dot, live[2].Dot)

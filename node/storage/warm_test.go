@@ -84,7 +84,7 @@ func TestWarmCacheIsBounded(t *testing.T) {
 type racingEngine struct {
 	engine.Engine
 
-	store atomic.Pointer[storage.Store] // store to write to; while nil, scans cause no writes
+	store atomic.Pointer[storage.Store] // store that Scan passes to write; if nil, Scan injects no writes
 	write func(*storage.Store)
 }
 
@@ -117,7 +117,8 @@ func TestWarmCacheIsNeverStale(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		e.store.Store(s) // the warmer pauses before its first scan, so this is set in time for that scan
+		// Cache warming starts after a delay, so its first scan will already see the store.
+		e.store.Store(s)
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 5 {
 			t.Errorf("only %d records were cached", n)

@@ -182,8 +182,9 @@ func TestReadersKeepBlobs(t *testing.T) {
 	d.expectBlobSpace(t, 0)
 }
 
-// A crash leaves garbage that the engine no longer knows about: deleted values, values whose pointers were
-// never committed, and a torn last blob. The simulated kill also fills the holes with zeros.
+// After a crash, the engine must find and free all unused blobs: deleted values, values whose pointers were
+// never committed, and a partly written last blob. It must also free the zeros that the simulated crash
+// writes into the holes of the sparse files.
 func TestGarbageIsFoundAfterACrash(t *testing.T) {
 	d := newBlobDisk(t)
 	e := d.Open(t)
@@ -206,7 +207,8 @@ func TestGarbageIsFoundAfterACrash(t *testing.T) {
 	}
 }
 
-// A flipped bit in a table can hide a pointer. The walk must not take its blob for garbage.
+// A flipped bit in a badger table can make a lookup miss the pointer to a blob. Garbage collection must not
+// free that blob.
 func TestHiddenPointerKeepsItsBlob(t *testing.T) {
 	d := newBlobDisk(t)
 	e := d.Open(t)
@@ -229,8 +231,8 @@ func TestHiddenPointerKeepsItsBlob(t *testing.T) {
 	expectBlob(t, e, 7, 0)
 }
 
-// A read repairs any single flipped bit of a blob on the disk, and a walk never frees a damaged blob that is
-// still in use.
+// A read must repair any single flipped bit in a blob file. Garbage collection must never free a damaged blob
+// that is still in use.
 func TestFlippedBitInABlob(t *testing.T) {
 	d := newBlobDisk(t)
 	e := d.Open(t)
@@ -257,7 +259,9 @@ func TestFlippedBitInABlob(t *testing.T) {
 			t.Fatalf("after %d flips, %d repairs are counted", flips, d.live.Damage().Repaired)
 		}
 		if bit < end-40 && bit+20011 >= end {
-			bit = end - 40 - 20011 // do not skip the checksum
+			// Shorten the last stride, so that the loop also flips a bit near the blob's end, where the
+			// checksum is.
+			bit = end - 40 - 20011
 		}
 	}
 	expectBlob(t, e, 0, 0)
@@ -306,8 +310,9 @@ func TestDestroyedBlobIsRepaired(t *testing.T) {
 	}
 }
 
-// Until the store has the schema that release 0.3 refuses, large values stay in the tables. Afterwards both
-// kinds are readable, also after a restart.
+// Release 0.3 cannot read blob files, so large values must stay in badger's tables until the store's schema
+// version is raised. After that, values in tables and in blob files must all be readable, even after a
+// restart.
 func TestBlobFilesNeedTheirSchema(t *testing.T) {
 	d := newBlobDisk(t)
 	d.blobs = false
@@ -364,8 +369,8 @@ func TestValueOfManyBlobs(t *testing.T) {
 	}
 }
 
-// Under any sequence of batches, patrols, kills and restarts, the engine behaves like a map and keeps no
-// garbage.
+// Under any sequence of commits, garbage collections, crashes and restarts, the engine must behave like a map
+// and free all unused blobs.
 func TestBlobsLikeAMap(t *testing.T) {
 	d := newBlobDisk(t)
 	e, want, revision := d.Open(t), map[int]int{}, 0

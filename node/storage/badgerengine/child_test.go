@@ -94,8 +94,8 @@ func childAsync(s *storage.Store) error {
 	}
 }
 
-// overwrittenKeys are keys for which revisionValue is large enough for a blob file, and for which
-// writeRevision does not sync.
+// overwrittenKeys are the keys that childOverwrite writes repeatedly. They are chosen so that their test
+// values are large enough for a blob file, and are written without a sync.
 var overwrittenKeys = []uint64{17, 62, 107, 152, 377}
 
 // childOverwrite durably stores large values, and then overwrites them forever without syncing. Now and then it

@@ -105,8 +105,8 @@ func compactorsRunning() bool {
 	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("runCompactor"))
 }
 
-// Options.Compacting returns a function, which must be called when the compaction ends. A node adds threads
-// while a compaction runs, and would otherwise never remove them.
+// The engine must report both the start and the end of every compaction through Options.Compacting. The node
+// runs extra threads during a compaction, and relies on the second report to release them.
 func TestCompactionsAreAnnounced(t *testing.T) {
 	var begun, ended atomic.Int64
 	o := smallOptions
@@ -138,7 +138,7 @@ func TestPauseDurations(t *testing.T) {
 	p, now := newThrottle(), time.Unix(1, 0)
 	steps := []struct{ after, took, want time.Duration }{
 		{0, 50 * time.Millisecond, 150 * time.Millisecond},
-		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // concurrent with the previous step, so the pauses add up
+		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // a second pause at the same instant is added to the first
 		{300 * time.Millisecond, 10 * time.Millisecond, 30 * time.Millisecond},
 		{0, time.Minute, maxPause},
 		// the previous pause was capped at maxPause, and its excess does not lengthen this one
@@ -300,7 +300,8 @@ func TestCompactionInputs(t *testing.T) {
 	}
 }
 
-// Badger's first compactor is ended before it reads anything, and the others go on.
+// The engine must stop badger's compactor 0 before it starts work, because it can use too much memory. The
+// other compactors must keep running.
 func TestFirstCompactorIsEnded(t *testing.T) {
 	for id := range numCompactors {
 		continued := make(chan bool, 1)

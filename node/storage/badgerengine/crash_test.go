@@ -146,7 +146,9 @@ func (l loopDisk) remountDisk(t *testing.T) {
 	if text, _ := os.ReadFile(control); string(text) == unsyncedText {
 		t.Fatal("the power cut did not drop unsynced data")
 	}
-	_ = os.Remove(control) // it may not exist; rewriting an existing file would make ext4 flush it
+	// Remove the file if it exists, so that the next power cut starts with a new one. ext4 would flush a
+	// rewritten file, which must stay unsynced.
+	_ = os.Remove(control)
 }
 
 func newLoopDisk(t *testing.T) loopDisk {
@@ -216,7 +218,7 @@ func TestPowerCutKeepsBlobs(t *testing.T) {
 		waitChild(t, child, lines)
 		l.remountDisk(t)
 		s := openStore(t, d)
-		for range 2 { // before and after the walk that frees the garbage
+		for range 2 { // check the values both before and after garbage collection
 			checkLargeValues(t, s)
 			d.patrolAll(t)
 		}

@@ -113,7 +113,8 @@ func TestBlobOnAFullDisk(t *testing.T) {
 	}
 	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
 	commitOps(t, e, deleteBlob(0))
-	d.expectBlobSpace(t, 19) // there is now room for one blob, so the next commit is written in part
+	// The delete freed one of the 20 blobs. The next commit needs room for two, so it fails halfway.
+	d.expectBlobSpace(t, 19)
 	var b engine.Batch
 	b.Add(setBlob(1, 1), setBlob(2, 1), deleteBlob(3))
 	if err := e.Commit(&b, true); !errors.Is(err, engine.ErrDiskFull) {

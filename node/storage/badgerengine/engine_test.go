@@ -103,7 +103,9 @@ func TestCloseOnAFailingDisk(t *testing.T) {
 	if err := os.Rename(moved, inside); err != nil {
 		t.Fatal(err)
 	}
-	waitForLock(t, inside) // badger is still open, and holds its lock until its flush succeeds
+	// The failed Close left badger running. It releases the directory lock once it has managed to flush its
+	// memtable.
+	waitForLock(t, inside)
 	s = openStore(t, d)
 	verifyWrites(t, s, 100)
 	closeStore(t, s)

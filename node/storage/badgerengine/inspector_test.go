@@ -39,9 +39,8 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {
-				// interrupt, if set, is called whenever the engine logs that it has repaired a flipped bit.
-				// Every table here has one, so this lets the test act just after the first table has been
-				// checked.
+				// interrupt, if set, is called once, when the engine next logs a repair. The test damages
+				// every table, so the call comes just after the engine has checked the first table.
 				var interrupt atomic.Pointer[func()]
 				core, logs := observer.New(zap.WarnLevel)
 				e, paths := openCopy(t, original, zap.New(core, zap.Hooks(func(zapcore.Entry) error {
@@ -127,5 +126,6 @@ func flipIndexChecksum(t *testing.T, path string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	flipBit(t, path, int(info.Size()-5)*8) // the last four bytes hold the checksum's length
+	// A table ends with the index checksum and then a 4-byte length. Flip a bit in the checksum's last byte.
+	flipBit(t, path, int(info.Size()-5)*8)
 }

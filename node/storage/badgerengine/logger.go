@@ -14,13 +14,10 @@ import (
 // logger forwards badger's log messages to zap. Info messages become debug messages, because they are of no
 // use to an operator.
 //
-// The logger also acts on events that badger reports only in its log:
-//
-//   - A flush or compaction has failed. Badger retries it forever, which can block a commit forever, so the
-//     logger raises the alarm.
-//   - A memtable is full, and the write-ahead log is about to be rotated. The logger notes this in the
-//     alarm's fields.
-//   - A compaction has finished an output table. The logger lets the throttle pause the compaction.
+// Badger reports three important events only in its log, so the logger also reacts to them. When a flush or
+// compaction fails, the logger stops all writes, because badger would retry forever and could block a commit.
+// When a memtable fills up, the logger tells the engine that a new write-ahead log is about to begin. When a
+// compaction finishes an output table, the logger may pause the compaction to limit its rate.
 type logger struct {
 	log       *zap.SugaredLogger
 	alarm     *alarm

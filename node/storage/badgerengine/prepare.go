@@ -146,9 +146,12 @@ func flushOversizedLogs(dir string, o Options) error {
 	return closeBadger(db, alarm)
 }
 
-// hasOversizedLog reports whether a write-ahead log in dir may not fit into a memtable of the given size. It
-// judges by file size. Badger creates a log file at twice its memtable size, so a file of exactly 2*size
-// fits. Replaying a log truncates the file to its entries, which need up to a third more space in a memtable.
+// hasOversizedLog reports whether dir has a write-ahead log that may be too large to replay into a memtable
+// of the given size.
+//
+// Two file sizes are safe. A file of exactly 2*size was preallocated by badger for a memtable of this size. A
+// file of at most size bytes is small enough in any case. Any other file may be too large: an earlier replay
+// may have truncated it to its entries, and those need up to a third more space in a memtable.
 func hasOversizedLog(dir string, size int64) (bool, error) {
 	logs, err := filesWithSuffix(dir, logSuffix)
 	if err != nil {
@@ -247,8 +250,9 @@ func writeClosed(dir string) error {
 	return datadir.ReplaceFile(filepath.Join(dir, closedName), []byte(text))
 }
 
-// checkClosed returns an error if the manifest has changed since writeClosed ran. After an unclean shutdown
-// there is no record to compare with, and it returns nil.
+// checkClosed returns an error if badger's manifest has changed since the last clean shutdown. It compares
+// the manifest with the description that writeClosed saved. After a crash that description is missing, and
+// checkClosed returns nil.
 func checkClosed(dir string) error {
 	want, err := os.ReadFile(filepath.Join(dir, closedName))
 	if errors.Is(err, fs.ErrNotExist) {

@@ -16,31 +16,32 @@ import (
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
-// readAhead controls the kernel's read-ahead in badger's memory maps of the tables. A lookup needs one block,
-// but with read-ahead each page fault reads hundreds of kilobytes. That fills the page cache quickly while the
-// tables fit into it, and otherwise only evicts other blocks. So in a large store read-ahead is off, except in
-// the tables that a compaction is reading. Long scans request their blocks themselves; see [scanPrefetcher].
+// readAhead turns the kernel's read-ahead on or off for badger's memory-mapped tables. A lookup needs one
+// block, but with read-ahead each page fault reads hundreds of kilobytes. If all tables fit into the page
+// cache, this helps, because it warms the cache quickly. If they do not, it only evicts useful blocks. So a
+// large store turns read-ahead off, except for the tables that a compaction is reading. Long scans do their
+// own prefetching; see [scanPrefetcher].
 type readAhead struct {
 	dir        string
 	largeBytes uint64      // size of all tables above which the store counts as large
-	isOff      atomic.Bool // whether the store has become large since the engine was opened
+	isOff      atomic.Bool // read-ahead is off, because the tables have exceeded largeBytes since startup
 
 	mu      sync.Mutex
-	settled map[uint64]bool // ids of the tables whose read-ahead has the right setting
+	settled map[uint64]bool // ids of the tables for which read-ahead has already been turned on or off
 }
 
 // estimatePageCache returns how many bytes of tables the page cache can probably hold: half of the memory of the
 // process's cgroup, or of the machine.
 func estimatePageCache() uint64 {
-	memory, _ := memlimit.FromSystem() // 0 after an error, so that every store counts as large
+	memory, _ := memlimit.FromSystem() // on error this is 0, which turns read-ahead off to be safe
 	if limit, err := memlimit.FromCgroup(); err == nil {
 		memory = min(memory, limit)
 	}
 	return memory / 2
 }
 
-// turnOffInNew turns read-ahead off in those of the database's tables that have not had it set yet, if the store
-// is large. size is the total size of the tables.
+// turnOffInNew disables read-ahead for the tables that are not configured yet. It does nothing until size,
+// the total size of the tables, has exceeded r.largeBytes.
 func (r *readAhead) turnOffInNew(all []tableInfo, size uint64) {
 	if size <= r.largeBytes && !r.isOff.Load() {
 		return
@@ -58,8 +59,9 @@ func (r *readAhead) turnOffInNew(all []tableInfo, size uint64) {
 	r.setInTables(fresh, false)
 }
 
-// turnOnIn turns read-ahead on in the input tables of a compaction. The returned function must be called when
-// the compaction ends, so that turnOffInNew restores the setting of any table that still exists.
+// turnOnIn enables read-ahead for the input tables of a compaction. Call the returned function when the
+// compaction ends. If any of the tables still exist, the next call of turnOffInNew then disables read-ahead
+// for them again.
 func (r *readAhead) turnOnIn(inputs []tableInfo) (ended func()) {
 	if !r.isOff.Load() {
 		return func() {}
@@ -101,8 +103,10 @@ const (
 // scanPrefetcher decides when an ascending scan should ask the kernel for the blocks ahead of it. Without
 // that, the scan would wait for the disk once per block. The zero value suits a new scan.
 type scanPrefetcher struct {
-	faults int64 // the process's count of major page faults at the previous slow step, plus 1; 0 before the first
-	window int   // bytes per table of the last prefetch
+	// faults is 1 plus the process's major page fault count at the last call of observeSlowStep, or 0 before
+	// any call.
+	faults int64
+	window int // how many bytes were last prefetched from each table
 }
 
 // observeSlowStep returns how many bytes of each table to prefetch after a step of the scan has taken
@@ -117,9 +121,9 @@ func (p *scanPrefetcher) observeSlowStep(majorFaults int64) (window int) {
 	return p.window
 }
 
-// prefetchRange starts reading the first blocks of a key range into the page cache, up to window bytes from
-// each table that holds the range's first key. It skips level 0, whose tables are recent and have few blocks in
-// any one range. Errors are ignored, because the scan itself will report them.
+// prefetchRange starts loading the beginning of a key range into the page cache. It reads from each table
+// that spans r.From, and window limits the bytes read per table. It skips level 0, whose tables are recent
+// and have few blocks in any one range. Errors are ignored, because the scan itself will report them.
 func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
 	if window == 0 {
 		return

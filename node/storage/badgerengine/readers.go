@@ -6,13 +6,13 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// readTracker tracks the visible version of the database and the reads in progress. It ensures that a commit
-// becomes visible only when it has finished, that compactions keep the versions that reads still need, and
-// that the database unmaps its files only after the last read.
+// readTracker tracks the reads in progress and the database version that new reads see. It guarantees three
+// things. A commit becomes visible only when it has finished. Compactions keep the versions that reads still
+// need. The database unmaps its files only after the last read.
 //
-// A version is a badger timestamp, which here counts commits. The engine manages versions itself, because
-// badger would make every new read wait for the commit in progress, and thus for a stalled disk (txn.go,
-// readTs).
+// A version is a badger timestamp, which here counts commits. Badger can manage timestamps itself, but then
+// every new read waits for the commit in progress (see readTs in its txn.go). A stalled disk would block all
+// reads.
 type readTracker struct {
 	mu      sync.Mutex
 	visible uint64             // version of the last finished commit, which new reads use

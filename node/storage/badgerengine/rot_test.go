@@ -94,7 +94,9 @@ func newUsedDirs(t *testing.T) []dirContents {
 	for n := range uint64(4) {
 		s := openStore(t, d)
 		for key := range uint64(rotKeys) {
-			if n == 0 || key%4 >= n { // leave the latest revision of some keys in older tables
+			// Rewrite fewer keys in each round, so that the current values end up spread over old and new
+			// tables.
+			if n == 0 || key%4 >= n {
 				if err := writeRevision(s, key, n); err != nil {
 					t.Fatal(err)
 				}

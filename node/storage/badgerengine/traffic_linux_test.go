@@ -25,8 +25,8 @@ func diskTraffic(t *testing.T) (read, written int64) {
 	return usage.Inblock * 512, usage.Oublock * 512
 }
 
-// A small synced commit writes little more than one page, however much the log already holds, and also in the
-// logs that follow the first one.
+// A small synced commit must write little more than one page to the disk. This must hold however full the
+// write-ahead log is, and after the engine has switched to a new log.
 func TestSyncWritesLittle(t *testing.T) {
 	enginetest.SkipIfEmulated(t)
 	d := newDisk(t)
@@ -56,8 +56,8 @@ func TestSyncWritesLittle(t *testing.T) {
 	}
 }
 
-// newColdEngine returns an engine whose tables hold values of 1,000 bytes below level 0, and are not in the
-// page cache.
+// newColdEngine returns an engine that holds the given number of 1,000-byte values. The values have been
+// compacted out of level 0, and are not in the page cache.
 func newColdEngine(t *testing.T, values int) *badgerEngine {
 	t.Helper()
 	enginetest.SkipIfEmulated(t)
@@ -129,7 +129,7 @@ func TestLookupReadsLittle(t *testing.T) {
 	}
 }
 
-// Prefetching a key range reads that range from the disk, up to the window, and nothing else.
+// prefetchRange must read only the requested key range from the disk, and must stop at the given byte limit.
 func TestPrefetchReadsItsRange(t *testing.T) {
 	e := newColdEngine(t, 24_000)
 	for _, c := range []struct{ from, to, window, want int }{{100, 300, 1 << 20, 200_000}, {600, 20_000, 256 << 10, 256 << 10}} {

@@ -48,8 +48,8 @@ type walSyncer struct {
 	dirDirty   bool       // whether the newest log's directory entry still needs a sync
 	dirtyBytes int        // approximate bytes written to the log since it was last synced or its writeback was started
 
-	// These are positions in the newest log: an estimate of its end, and how far its blocks have been written
-	// to the disk in advance.
+	// These are offsets in the newest log. end estimates where its entries end. initialized is where the
+	// zero-filled blocks that initializeAhead has prepared end.
 	end, initialized int64
 
 	syncer  *fileio.Syncer
@@ -149,7 +149,7 @@ func (l *walSyncer) closeDeleted() error {
 // noteWrite records that b was written to the log, and whether it is about to be synced. Once writebackBytes of
 // unsynced transactions have accumulated, it starts writing them to disk without waiting.
 func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
-	size := b.PayloadSize() + (b.Len()+2)*logEntryOverhead // the entry that ends the transaction counts as two
+	size := b.PayloadSize() + (b.Len()+2)*logEntryOverhead // +2 allows for badger's end-of-transaction entry
 	l.end += int64(size)
 	if sync && size < initializeBytes/4 {
 		l.initializeAhead()
@@ -160,12 +160,14 @@ func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
 	}
 }
 
-// initializeBytes is how much of the log is written to the disk in advance at a time.
+// initializeBytes is how many bytes of zeros initializeAhead writes past the end of the log at a time.
 const initializeBytes = 256 << 10
 
-// initializeAhead makes the next sync also write the zeros that follow the end of the log, if few such blocks
-// are left. The first write to a block changes the file's metadata, which a sync must then write too, and that
-// can double the duration of a sync. Writing many blocks at once pays that price only once.
+// initializeAhead speeds up later syncs by writing the log's unused, zero-filled blocks before they are
+// needed. The first write to a block changes the file's metadata, which can double the duration of a sync.
+// Writing many blocks together pays that cost only once.
+//
+// It does nothing while enough written blocks remain. Otherwise it marks more blocks dirty for the next sync.
 func (l *walSyncer) initializeAhead() {
 	if l.end+initializeBytes/4 < l.initialized {
 		return
@@ -237,8 +239,9 @@ var txnEndKey = []byte("!badger!txn")
 
 const txnEndKeyOffset = 5
 
-// repairLogs repairs the write-ahead logs that a killed process left behind. Badger treats the first damaged
-// entry as the end of a log. So if more than one bit of an entry is damaged, all later entries are lost.
+// repairLogs corrects single flipped bits in the write-ahead logs that a killed process left behind. An entry
+// with worse damage cannot be corrected. Badger treats such an entry as the end of the log, so all later
+// entries are lost.
 func (in *inspector) repairLogs() error {
 	logs, err := filesWithSuffix(in.dir, logSuffix)
 	for _, path := range logs {
@@ -341,9 +344,9 @@ func isPartlyWritten(log []byte, at int) bool {
 		return false // invalid meta bytes, so the entry is damaged
 	}
 	if log[at] == 0 {
-		// A complete entry begins with a nonzero transaction flag, so this one was only partly written. A
-		// memory copy may write its first bytes last, so a kill can leave them zero although later bytes are
-		// set.
+		// The first byte of a complete entry is never zero, so the write of this entry was interrupted. Later
+		// bytes may be set nonetheless, because a copy into the memory-mapped log can write its first bytes
+		// last.
 		return true
 	}
 	size := logChecksumOffset(log[at:]) + checksum

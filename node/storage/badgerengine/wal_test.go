@@ -90,7 +90,7 @@ func TestLogState(t *testing.T) {
 			t.Errorf("%s: log state %d, want %d", c.what, got, c.want)
 		}
 	}
-	for at := 512; at < used; at += 512 { // a killed process typically stops at a page boundary
+	for at := 512; at < used; at += 512 { // simulate a kill that cuts the log short at each multiple of 512 bytes
 		log := bytes.Clone(text)
 		clear(log[at:])
 		if _, got := repairLog(log); got != engine.LogIntact {

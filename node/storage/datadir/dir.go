@@ -54,8 +54,10 @@ type Identity struct {
 	Cluster [16]byte // id of the cluster; zero until [Dir.BindCluster]
 	Emptied bool     // this directory replaces the node's lost disk; set by [Dir.TakeOver], reset by [Dir.ClearPending]
 
-	Former  kv.NodeID // node id before the last [Dir.Renew], or 0
-	Renewed bool      // the data belongs to the Former id and must not be served; see [Dir.Renew], [Dir.ClearPending]
+	Former kv.NodeID // node id before the last [Dir.Renew], or 0
+	// Renewed is set if the node has a new id but still holds data from its old id, which it must not serve.
+	// [Dir.Renew] sets it, and [Dir.ClearPending] resets it.
+	Renewed bool
 }
 
 // Open opens the data directory of the node called name, and locks it until Close is called or the process
@@ -153,8 +155,8 @@ func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	if m.Node == name {
 		return nil
 	}
-	// The directory has a new node id, and another node may have taken its old node name. So store the name
-	// that was passed to Open.
+	// The names differ, which is allowed after Renew has given the directory a new node id. Another node may
+	// have taken the old name by now, so adopt the caller's name.
 	return d.updateMarker(func(m *marker) error {
 		m.Node = name
 		return nil
@@ -274,8 +276,8 @@ func (d *Dir) Renew(random func() uint64) error {
 	})
 }
 
-// ClearPending resets [Identity.Emptied] and [Identity.Renewed]. Call it once the node has durably recorded
-// elsewhere what they report: that its previous disk was lost, or that its data belongs to a former node id.
+// ClearPending resets the flags [Identity.Emptied] and [Identity.Renewed]. Both flags warn that the node
+// cannot rely on its data. Call ClearPending only after the node has durably recorded that warning elsewhere.
 func (d *Dir) ClearPending() error {
 	return d.updateMarker(func(m *marker) error {
 		m.Emptied, m.Renewed = false, false

@@ -33,9 +33,9 @@ type marker struct {
 	// Emptied says that this directory replaces the node's lost disk. It is cleared once the node has
 	// recorded the data loss elsewhere.
 	Emptied bool `json:"emptied,omitzero"`
-	// Former is the directory's previous node id, which has permanently left the cluster. Renewed means that
-	// the stored data belongs to that id and must not be served. Renewed is cleared once the node has
-	// recorded that fact elsewhere.
+	// These two fields are set when the directory gets a new node id. Former is the old id, which has
+	// permanently left the cluster. Renewed means that the stored data dates from the old id and must not be
+	// served. [Dir.ClearPending] resets Renewed.
 	Former  kv.NodeID `json:"former,omitzero"`
 	Renewed bool      `json:"renewed,omitzero"`
 }

@@ -41,8 +41,8 @@ const (
 	// SpaceHint holds records for hinted handoff to other nodes. The key is the id of the target node (u64),
 	// followed by the same fields as in SpaceRecord, so the records for one node are contiguous.
 	SpaceHint Space = 'h'
-	// SpaceMissed holds hints that another node missed a write to a key. The storage key is the id of that
-	// node (u64), followed by the same fields as in SpaceRecord.
+	// SpaceMissed holds hints. Each hint says that another node has missed a write to one record. Its key is
+	// the id of that node (u64), followed by the same fields as in SpaceRecord.
 	SpaceMissed Space = 'n'
 	// SpaceValue holds the pieces of large values, which are stored outside their records. The key is:
 	// partition u16, actor u64, counter u64, piece u16. Actor and counter form the dot, the unique id of the
@@ -58,15 +58,16 @@ const (
 	// SpaceJournal holds each transaction's changes to the Merkle trees, for crash recovery. The key is the
 	// number of the journal entry (u64).
 	SpaceJournal Space = 'd'
-	// SpacePage holds checkpointed Merkle trees, one per entry. The key is: partition u16, n_max u8. A tree
-	// covers the records whose largest replication factor is n_max.
+	// SpacePage holds the Merkle trees that a checkpoint has saved, one per entry. A partition has a separate
+	// tree for each replication factor ([kv.Record.NMax]). The key is the partition (u16) and that factor
+	// (u8).
 	SpacePage Space = 't'
 	// SpaceIndex holds the key index. An entry says that the node has a record for a key, or items of one
 	// kind under it. The key is: bucket length u8, bucket, name, the bytes 0 0, partition u16, item kind u8.
 	// A zero byte in the name is escaped as 0 255, so that names sort bytewise.
 	SpaceIndex Space = 'b'
-	// SpaceItems holds the number of items in each collection. The key has the layout of an item in
-	// SpaceRecord, without the item name.
+	// SpaceItems holds the number of items in each collection. Its storage keys are encoded like those of the
+	// collection's items in SpaceRecord, but omit the item name.
 	SpaceItems Space = 'c'
 	// SpaceScore holds the members of sorted sets in score order. The key has the layout of a member in
 	// SpaceRecord, with the score u64 inserted before the member's name.
@@ -93,12 +94,12 @@ const maxMetaName = 1 << 10
 // Address is a parsed storage key. Its space determines which fields are used; the others are zero.
 type Address struct {
 	Space Space
-	// Slot holds the partition, key and target node of a record or hint. Its key is empty in the address of a
-	// large value, and its item name is empty in the address of a key index entry.
+	// Slot holds the partition, key and target node of a record or hint. Some spaces use only part of it. The
+	// address of a large value has no Slot.Key, and the address of a key index entry has no Slot.Key.Item.
 	Slot  kv.Slot
 	Dot   vclock.Dot // id of the write that created a large value
 	ID    uint64     // id of a large entry that is split into parts, or number of a journal entry
-	NMax  uint8      // replication factor that a Merkle tree covers; its partition is in Slot
+	NMax  uint8      // for a saved Merkle tree, the replication factor of the records in the tree
 	Piece uint16     // index of the piece, if a large value or entry is split into several
 	Name  string     // name of a metadata entry
 	Score float64    // score of a sorted set member
@@ -147,8 +148,8 @@ func (a Address) withPiece(i int) Address {
 	return a
 }
 
-// PiecesEnd returns a storage key that sorts just after all pieces of the large value or entry at this
-// address. It serves as the upper bound of a scan.
+// PiecesEnd returns the upper bound for a scan over data that is stored in pieces at this address. The bound
+// sorts just after the last possible piece.
 func (a Address) PiecesEnd() []byte { return Successor(a.withPiece(MaxPieces - 1).Bytes()) }
 
 // Bytes encodes the address as a storage key.
@@ -333,7 +334,8 @@ func IndexAddress(slot kv.Slot) Address {
 	return Address{Space: SpaceIndex, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
-// ItemsAddress returns the address of the item count of the collection that slot belongs to.
+// ItemsAddress returns the address where a collection's item count is stored. slot may identify any item of
+// the collection.
 func ItemsAddress(slot kv.Slot) Address {
 	return Address{Space: SpaceItems, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }

@@ -96,8 +96,8 @@ func TestAddressesHaveDistinctKeys(t *testing.T) {
 	})
 }
 
-// Records sort by partition, leaf, item kind, bucket length, bucket and name. Items sort by name length
-// before name, and then by item name. Hint records and missed writes sort by target first.
+// Storage keys must sort by these fields, in order: target node (hints only), partition, Merkle leaf, item
+// kind, bucket length, bucket, length of the key name (collection items only), key name, and item name.
 func TestAddressOrder(t *testing.T) {
 	order := func(a, b Address) int {
 		return cmp.Or(

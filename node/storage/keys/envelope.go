@@ -39,8 +39,9 @@ func NewEnvelope(size int) []byte { return make([]byte, EnvelopeBytes, EnvelopeB
 // Seal fills in the header of an envelope that holds a whole payload and will be stored under key. It returns the envelope.
 func Seal(key, envelope []byte) []byte { return sealAs(kindWhole, key, envelope) }
 
-// Unseal verifies an envelope that was found under key and returns its payload, which shares the envelope's memory.
-// It does not follow a reference to parts. The error matches [engine.ErrCorrupt] or [engine.ErrFormat].
+// Unseal verifies the checksum of envelope, a value that was read from the engine under key. It returns the
+// payload after the header, without copying it. For data that is stored in pieces, the payload is only the
+// [Reference] to them. The error matches [engine.ErrCorrupt] or [engine.ErrFormat].
 func Unseal(key, envelope []byte) ([]byte, error) {
 	_, payload, err := openEnvelope(key, envelope)
 	return payload, err

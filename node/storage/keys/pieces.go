@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Data that is too large for one entry is stored in pieces of pieceBytes; the last piece may be shorter. The
-// pieces of a large value are keyed by its dot (the id of the write). The pieces of a large record or
-// metadata value are called parts, and are keyed by a random id that the entry refers to.
+// Data that is too large for one key-value pair in the engine is split into pieces of pieceBytes. The last
+// piece may be shorter. There are two cases. A large client value is split into pieces keyed by its dot (the
+// id of the write). A large record or metadata value is split into pieces keyed by a random id, and these
+// pieces are called parts.
 //
-// Pieces are immutable. They are written no later than the entry that refers to them, and deleted by the
-// commit that drops the reference. So if a reader finds a piece missing, a writer has replaced the entry in
-// the meantime.
+// Pieces are immutable. They are written no later than the reference to them, and deleted by the commit that
+// drops the reference. So if a reader finds a piece missing, a writer has replaced the data in the meantime.
 const (
 	pieceBytes = 256 << 10
 	// minLargePieceBytes is the size from which a piece may be kept in a blob file. A blob wastes half a disk
@@ -94,7 +94,8 @@ func viewPieces(e engine.Viewer, first Address, length uint64, data []byte) []by
 	prefix := first.withPiece(0).Bytes()
 	prefix = prefix[:len(prefix)-2] // strip the piece number
 	e.View(prefix, func(envelope []byte) bool {
-		// The checksum covers the storage key, so this also fails if a piece was skipped.
+		// Verify the piece against the key of the piece expected next. The checksum includes the key, so a
+		// missing piece causes a mismatch.
 		_, piece, err := openEnvelope(first.withPiece(len(data)/pieceBytes).Bytes(), envelope)
 		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), pieceBytes) {
 			return false
@@ -140,10 +141,12 @@ func parseReference(b []byte) (Reference, error) {
 	return ref, nil
 }
 
-// SealEntry adds the checksum to an envelope from [NewEnvelope], and returns the operations that store it
-// under key. A small payload is stored by the single operation "entry". A large payload is split and stored
-// by the operations "parts", under an id obtained from the function id. In that case "entry" stores only ref,
-// a reference to the parts.
+// SealEntry returns the engine operations that store a payload under key, with a checksum. envelope is a
+// buffer from [NewEnvelope] with the payload appended.
+//
+// A small payload needs only one operation, entry. A large payload is split: the operations in parts store
+// the pieces, and entry stores only ref, which locates them. SealEntry calls id to get a unique id for the
+// pieces.
 func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry engine.Op, ref Reference) {
 	payload := envelope[EnvelopeBytes:]
 	if len(payload) <= pieceBytes {

@@ -40,13 +40,13 @@ func MetaRange(prefix string) (from, to []byte) {
 	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
 }
 
-// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and are
-// greater than the argument after.
+// IndexRange returns the range of the key index that lists a bucket's keys. The range includes a key name if
+// strings.HasPrefix(name, prefix) and name > after.
 func IndexRange(bucket, prefix, after string) (from, to []byte) {
 	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
 	if after != "" && after >= prefix {
-		// Names in index keys end with the bytes 0 0. Appending 0 1 skips the name "after" itself, but not
-		// longer names that begin with it.
+		// Start just past the entries for after. A name is terminated by the bytes 0 0, so the suffix 0 1
+		// sorts behind those entries but before any longer name.
 		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1)
 	}
 	return from, to

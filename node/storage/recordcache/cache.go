@@ -73,13 +73,13 @@ func (c *Cache) Set(key, value []byte) {
 	}
 }
 
-// enlargeEvery is the number of insertions into full shards after which one more part of the cache's memory
-// is converted to a huge page. Conversions are spread out because each blocks commits for 0.7 ms, or for
-// several milliseconds in a virtual machine.
+// enlargeEvery paces the conversion of the cache's memory to huge pages. Once the cache is full, one huge
+// page is converted per enlargeEvery insertions. Each conversion blocks commits for 0.7 ms, or for several
+// milliseconds in a virtual machine.
 const enlargeEvery = 1024
 
-// enlargePages counts an insertion into a full shard. After every enlargeEvery of these, it converts the next
-// part of the cache's memory to a huge page.
+// enlargePages gradually converts the cache's memory to huge pages. It is called for each insertion into a
+// full shard, and converts one huge page on every enlargeEvery-th call.
 func (c *Cache) enlargePages() {
 	n := c.fullSets.Add(1)
 	if at := n / enlargeEvery * hugepage.Size; n%enlargeEvery == 0 && at < int64(len(c.memory)) {

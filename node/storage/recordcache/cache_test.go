@@ -21,9 +21,9 @@ func newCache(tb testing.TB, size int) *Cache {
 	return c
 }
 
-// TestLikeAMap compares a shard with a map: a lookup must miss or return the latest value. A few keys with
-// large values make the ring wrap many times. The tags are chosen to collide, so that probes wrap around the
-// end of the index and slots get shifted.
+// TestLikeAMap compares a cache shard with a map: a lookup must miss or return the latest value. Large values
+// make the shard's ring buffer wrap around many times. The keys get colliding hashes (tags), which exercises
+// wraparound and deletion in the shard's open-addressing hash table.
 func TestLikeAMap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &shard{memory: make([]byte, shardSize)}
@@ -107,7 +107,7 @@ func TestUpdatesTakeNoRoom(t *testing.T) {
 // The new values still fit, so the gaps left by the old ones must not cause evictions.
 func TestGrownValuesStay(t *testing.T) {
 	c := newCache(t, 16<<20)
-	const keys = 65_000 // at their final 216 bytes, these fill nine tenths of the cache
+	const keys = 65_000 // with the largest values below, each entry takes 216 bytes and the cache is 90% full
 	random, missed := rand.New(rand.NewPCG(1, 2)), 0
 	for round, size := range []int{170, 182, 194} {
 		for _, i := range random.Perm(keys) {
@@ -141,7 +141,7 @@ func TestBounds(t *testing.T) {
 	if _, ok := c.HasGet(nil, []byte("k")); ok {
 		t.Error("the old value is still cached after Set with an oversized value")
 	}
-	// With many tiny entries, the index fills up before the ring does.
+	// With many tiny entries, a shard runs out of hash table slots before it runs out of buffer space.
 	for i := range 3 * numSlots {
 		c.Set(fmt.Appendf(nil, "%d", i), nil)
 	}

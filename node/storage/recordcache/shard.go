@@ -24,9 +24,10 @@ const (
 	// empty key.
 	headerSize = 8
 
-	// manyGaps is a threshold for the bytes that deleted entries (gaps) take up in a shard. Above it, the
-	// shard makes room by moving live entries to close the gaps, rather than by evicting live entries. With
-	// evenly spread gaps, closing one takes 16 moves, which costs less than one lookup in the engine.
+	// manyGaps is the number of bytes in deleted entries above which a shard compacts instead of evicting.
+	// The shard then makes room by moving live entries over the gaps. At this threshold 1/16 of the buffer is
+	// gaps, so reclaiming one gap takes about 16 moves. That is cheaper than rereading an evicted entry from
+	// the engine.
 	manyGaps = (shardSize - ringStart) / 16
 	maxMoves = 32 // maximum number of entries moved to make room for one insertion
 
@@ -45,12 +46,14 @@ type shard struct {
 	used        int // number of occupied index slots
 }
 
-// resetRing marks the ring as empty. The index must already be zeroed.
+// resetRing empties the shard's ring buffer of entries. The caller must already have zeroed the hash table
+// that points into the buffer.
 func (s *shard) resetRing() {
 	s.first, s.next, s.free, s.gaps, s.used = ringStart, ringStart, shardSize-ringStart, 0, 0
 }
 
-// entry is a slice of the ring that begins with an entry's header. It may extend beyond the entry.
+// entry gives access to one cached key-value pair in a shard's ring buffer. The slice starts at the pair's
+// header, and may extend past the end of its value.
 type entry []byte
 
 func (e entry) size() int     { return int(binary.LittleEndian.Uint16(e)) * unit }
@@ -190,7 +193,8 @@ func (s *shard) findEntry(tag uint16, key []byte) (slot int, e entry, ok bool) {
 	}
 }
 
-// slotOf returns the index slot that points to the entry at offset. That entry must not be deleted.
+// slotOf returns the hash table slot that points to the entry at offset. The entry must be live, because a
+// deleted entry has no slot.
 func (s *shard) slotOf(tag uint16, offset int) int {
 	i, want := homeSlot(tag), slotValue(tag, offset)
 	for s.slotAt(i) != want {

@@ -29,7 +29,7 @@ const (
 // and stays full until free space reaches high.
 type gauge struct {
 	low, high uint64
-	meta      uint64 // free space below which metadata writes are refused too
+	meta      uint64 // free space below which all writes are refused, even those of metadata
 	free      uint64
 	full      bool
 }
@@ -74,9 +74,9 @@ func DefaultLow(total, reserve uint64) uint64 {
 	return max(MinLow(reserve), 256<<20, min(total/50, 8<<30))
 }
 
-// High returns the high watermark: the free space at which a full disk accepts writes again. It is 10% above
-// the low watermark, but at most a quarter of total-low above it. Without that cap a small disk might never
-// reach it, because some engine files cannot be freed even by a compaction.
+// High returns the high watermark: the free space at which a full disk accepts writes again. The result is
+// the low watermark plus a margin of 10%, and the margin is capped at (total-low)/4. Without the cap, a small
+// disk might never free enough space, because even a compaction cannot free some engine files.
 func High(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
 // Config configures a [Guard].
@@ -90,7 +90,8 @@ type Config struct {
 	Bytes    int
 	// Record writes are refused once free space falls below Low, until it reaches High. Metadata writes are refused below Meta.
 	Low, High, Meta uint64
-	// Shortage, if set, returns the reason why the engine is holding back writes, or nil if it is not.
+	// Shortage, if set, returns an error while the engine lacks a resource such as file descriptors. The
+	// guard then refuses all writes except those of metadata.
 	Shortage func() error
 }
 
@@ -110,9 +111,9 @@ type Guard struct {
 	written    int // bytes written since free space was last measured
 }
 
-// Admit returns nil if a write for the given purpose may proceed. It returns [engine.ErrDiskFull] if there is
-// too little space. While the engine reports a shortage, it returns that error for all writes except
-// metadata.
+// Admit returns nil if a write for the given purpose may proceed. If [Config.Shortage] returns an error,
+// Admit returns the same error, except for metadata writes. If there is too little disk space, Admit returns
+// [engine.ErrDiskFull].
 func (g *Guard) Admit(purpose Purpose) error {
 	if purpose != ForMetadata && g.cfg.Shortage != nil {
 		if err := g.cfg.Shortage(); err != nil {

@@ -43,9 +43,11 @@ func Find(b []byte) (bit int, ok bool) {
 	return Locate(difference, (len(b)-ChecksumBytes)*8)
 }
 
-// Locate returns the position of the bit, in a message of size bits, whose flip would XOR the message's
-// CRC-32C with difference. Flipping the last bit changes the CRC by the polynomial. For each earlier bit, that
-// change passes through one more step of the CRC's shift register.
+// Locate finds a single flipped bit in a message of size bits. difference is the XOR of the expected and the
+// actual CRC-32C. ok is false if no single bit explains the difference.
+//
+// Locate tries each bit, starting from the last. Flipping the last bit gives a difference equal to the CRC
+// polynomial. Each earlier bit advances that difference by one step of the CRC's shift register.
 func Locate(difference uint32, size int) (bit int, ok bool) {
 	change := uint32(crc32.Castagnoli)
 	for bit := size - 1; bit >= 0; bit-- {

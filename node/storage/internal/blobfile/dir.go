@@ -65,7 +65,7 @@ type Dir struct {
 // fileState is what a Dir remembers about one file.
 type fileState struct {
 	bytes      int64     // disk space in use, which excludes holes
-	lastWalked time.Time // zero for a file from an earlier process, whose garbage is unknown
+	lastWalked time.Time // time of the last scan for garbage; zero if a scan is due, as after a restart
 }
 
 // Open returns the blob files in the folder at path. The folder is created when the first file is needed.
@@ -129,7 +129,7 @@ func (d *Dir) Prepare() error {
 	if err != nil {
 		return markDiskFull(err)
 	}
-	_ = d.Close() // the previous file is synced, so closing it cannot lose data
+	_ = d.Close() // closes only the previous file, which is already synced, so an error loses no data
 	d.active, d.end = f, 0
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -258,8 +258,8 @@ func (d *Dir) Free(extents []Extent) error {
 	return errors.Join(errs...)
 }
 
-// appendMerged appends x to extents of the same file that begin no later, or extends the last one if x
-// touches it.
+// appendMerged appends x to extents, or merges it into the last extent if the two touch. All extents must be
+// in the same file, and must be added in order of offset.
 func appendMerged(extents []Extent, x Extent) []Extent {
 	if n := len(extents); n > 0 && x.Offset <= extents[n-1].paddedEnd() {
 		last := &extents[n-1]
@@ -285,7 +285,9 @@ func (d *Dir) freeInFile(id uint64, extents []Extent) error {
 	defer f.Close() //nolint:errcheck // holes need not be durable: the walk after a restart finds the garbage again
 	for _, x := range extents {
 		err := fileio.PunchHole(f, int64(x.Offset), int64(x.paddedEnd()-x.Offset))
-		if err != nil && !errors.Is(err, errors.ErrUnsupported) { // the files may have been copied to another file system
+		// Tolerate a file system that cannot punch holes. The files may have been copied there from one that
+		// can.
+		if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 			return fmt.Errorf("free space in %s: %w", f.Name(), err)
 		}
 	}
@@ -308,13 +310,15 @@ func (d *Dir) forgetFile(id uint64) {
 	delete(d.files, id)
 }
 
-// ScheduleWalk makes [Dir.TakeOverdue] return a file soon, because it holds garbage that was not freed.
+// ScheduleWalk marks the file with the given id as due for a garbage scan, so that [Dir.TakeOverdue] returns
+// it soon. Call it when the file holds unused blobs that were not freed.
 func (d *Dir) ScheduleWalk(id uint64) {
 	d.updateState(id, func(f *fileState) { f.lastWalked = time.Time{} })
 }
 
-// TakeOverdue returns the file that has gone longest without a walk, if that is more than the given interval,
-// and records that it is being walked now. It never returns the file that receives new blobs.
+// TakeOverdue picks the next file to scan for garbage with [Dir.Walk], and marks it as scanned now. It picks
+// the file whose last scan is oldest, provided that at least the given interval has passed. It never picks
+// the file that receives new blobs.
 func (d *Dir) TakeOverdue(every time.Duration) (id uint64, ok bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -331,11 +335,12 @@ func (d *Dir) TakeOverdue(every time.Duration) (id uint64, ok bool) {
 	return id, ok
 }
 
-// Walk calls fn with the key and extent of every blob in a file from [Dir.TakeOverdue]. It reads only the
-// headers, and skips a blob whose header is damaged. The key is valid only during the call.
+// Walk calls fn with the key and extent of every blob in a file. id must come from [Dir.TakeOverdue]. Walk
+// reads only the headers, and skips a blob whose header is damaged. The key is valid only during the call.
 //
-// Walk also frees the blocks between blobs that hold only zeros. They appear when a file is copied without its
-// holes, and on file systems whose blocks are too large for a hole to replace one blob.
+// Walk also frees the disk space of zero-filled blocks between blobs. Such blocks appear when a copy of a
+// sparse file fills its holes with zeros. They also appear if the file system's blocks are too large to free
+// a single blob.
 func (d *Dir) Walk(id uint64, fn func(key []byte, x Extent) error) error {
 	f, err := os.Open(d.filePath(id))
 	if errors.Is(err, fs.ErrNotExist) {

@@ -10,18 +10,22 @@ import (
 )
 
 // A blob file is a sequence of blobs. Each begins at a multiple of blockBytes, so that its disk space can be
-// freed without touching its neighbors. Integers are big-endian:
+// freed without touching its neighbors. A blob has these fields, with big-endian integers:
 //
-//	header hash u64, key length u16, value length u32, key, value, CRC-32C u32, zeros up to the next block
+//   - header hash (8 bytes);
+//   - key length (2 bytes) and value length (4 bytes);
+//   - key and value;
+//   - CRC-32C of all preceding fields (4 bytes);
+//   - zero padding up to the next block.
 //
-// The CRC covers everything before it. The header hash is an xxhash64 of the lengths and the key, seeded with
-// the file's id plus the blob's offset. It shows where blobs begin. A value cannot imitate a header, because
-// clients do not know the random id.
+// The header hash lets a scan tell the start of a blob from other data. It is an xxhash64 of the lengths and
+// the key, seeded with the file's id plus the blob's offset. Clients do not know the random id, so they
+// cannot store a value that looks like a header.
 const (
 	blockBytes      = 4096
 	headerHashBytes = 8
 	fixedBytes      = headerHashBytes + 2 + 4
-	// maxKeyBytes is the length of the longest key, which lets a header fit into one block.
+	// maxKeyBytes limits the length of a key so that a blob's header and key fit into one block.
 	maxKeyBytes = blockBytes - fixedBytes
 )
 
@@ -87,8 +91,8 @@ func parseHeader(b []byte, file uint64, offset uint32) (key []byte, x Extent, ok
 	return b[fixedBytes:end], Extent{File: file, Offset: offset, Length: length}, true
 }
 
-// parseValue returns the value in blob, which holds the bytes of the extent x. It returns false unless these
-// are the blob that was written there for key.
+// parseValue extracts the value from blob, the bytes that were read from the extent x. It returns false if
+// the blob's header is invalid, or does not match x and key.
 func parseValue(blob []byte, x Extent, key []byte) (value []byte, ok bool) {
 	stored, found, ok := parseHeader(blob, x.File, x.Offset)
 	if !ok || found != x || !bytes.Equal(stored, key) {

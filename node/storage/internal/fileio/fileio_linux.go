@@ -35,14 +35,16 @@ func Preallocate(f *os.File, bytes int64) {
 	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, 0, bytes)
 }
 
-// MarkDirty makes the next sync of f write a part of it, without changing its contents. offset must be a
-// multiple of the page size. It does nothing before Linux 5.14.
+// MarkDirty marks a byte range of f as dirty without changing its contents, so that the next sync writes the
+// range to disk. offset must be a multiple of the page size. MarkDirty does nothing before Linux 5.14.
 func MarkDirty(f *os.File, offset int64, length int) {
 	memory, err := unix.Mmap(int(f.Fd()), offset, length, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return
 	}
-	if unix.Madvise(memory, unix.MADV_RANDOM) == nil { // read-ahead would load the part in large units
+	// Disable read-ahead first. It would cache the range in multi-page units, and a small write would later
+	// dirty a whole unit.
+	if unix.Madvise(memory, unix.MADV_RANDOM) == nil {
 		_ = unix.Madvise(memory, unix.MADV_POPULATE_WRITE)
 	}
 	_ = unix.Munmap(memory)
@@ -79,7 +81,9 @@ func MajorFaults() int64 {
 
 // Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.
 func Prefetch(f *os.File, offset, length int64) {
-	const step = 128 << 10 // the kernel shortens a request to the disk's read-ahead, which is usually at least this
+	// Prefetch in steps, because the kernel truncates each request to the disk's read-ahead size. That size
+	// is usually 128 KiB or more.
+	const step = 128 << 10
 	for end := offset + length; offset < end; offset += step {
 		_ = unix.Fadvise(int(f.Fd()), offset, min(step, end-offset), unix.FADV_WILLNEED)
 	}

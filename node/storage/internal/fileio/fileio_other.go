@@ -36,7 +36,7 @@ func MarkDirty(*os.File, int64, int) {}
 // PunchHole returns [errors.ErrUnsupported] on this platform.
 func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 
-// SkipHole returns offset, which treats the holes of a file as zeros.
+// SkipHole returns offset unchanged on this platform. The caller then reads any hole as zeros.
 func SkipHole(_ *os.File, offset int64) (int64, error) { return offset, nil }
 
 // MajorFaults returns 0 on this platform.

@@ -18,13 +18,13 @@ import (
 type Syncer struct {
 	context uintptr         // the kernel's handle for asynchronous I/O; 0 if that is unavailable
 	events  *os.File        // an eventfd that the kernel signals when a sync has finished
-	poller  syscall.RawConn // waits for events to be signaled
+	poller  syscall.RawConn // used to wait on the eventfd through Go's network poller
 	request aioRequest
 }
 
 // aioRequest is struct iocb of linux/aio_abi.h.
 type aioRequest struct {
-	_       [2]uint64 // user data, key, read and write flags
+	_       [2]uint64 // unused C fields aio_data, aio_key and aio_rw_flags
 	opcode  uint16
 	_       int16 // priority
 	file    uint32
@@ -35,7 +35,7 @@ type aioRequest struct {
 
 // aioResult is struct io_event of linux/aio_abi.h.
 type aioResult struct {
-	_      [2]uint64 // user data, request
+	_      [2]uint64 // unused C fields data and obj
 	result int64     // 0, or a negated error number
 	_      int64
 }

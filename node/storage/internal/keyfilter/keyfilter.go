@@ -70,7 +70,7 @@ func NewFilters(fresh bool) *Filters {
 const (
 	numProbes       = 8
 	firstFilterKeys = 6  // capacity of a leaf's first filter, in keys
-	bitsPerKey      = 16 // size per key of the filters that are added as a leaf grows
+	bitsPerKey      = 16 // Bloom filter bits per key, once a leaf has outgrown its first filter
 	// LargeLeaf is the number of records above which a Merkle leaf is slow to scan. A Bloom filter false
 	// positive causes a scan, so such a leaf gets larger filters (bitsPerKeyLarge).
 	LargeLeaf       = 1024

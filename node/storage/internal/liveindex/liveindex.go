@@ -35,9 +35,9 @@ const (
 	indexOverhead = 1 << 10
 )
 
-// Index lists the live items of one collection, such as the members of a set. An item is live if it has a
-// value that was written at or after the expiry cutoff in the field since. The methods may be called only
-// within the callback of [Registry.Read].
+// Index is an in-memory list of the live items of one collection, such as the members of a set. An item is
+// live if it has a value that has not expired. Values written before Index.since count as expired. The
+// methods may be called only within the callback of [Registry.Read].
 type Index struct {
 	prefix string // common prefix of the items' storage keys
 	kind   kv.ItemKind
@@ -146,7 +146,8 @@ func (x *Index) Places(q *kv.Scores) (places []kv.Place, more bool) {
 	return places, n < left
 }
 
-// Registry holds the live indexes of a store. The zero value is ready to use, and safe for concurrent use.
+// Registry holds a store's in-memory indexes, at most one [Index] per collection, and keeps them up to date
+// as writes are committed. The zero value is ready to use, and safe for concurrent use.
 type Registry struct {
 	inUse atomic.Bool // whether byPrefix has any entries
 
@@ -231,8 +232,8 @@ func (l *Registry) Reset() {
 	}
 }
 
-// BeginCommit makes readers of the indexes that ops change wait for EndCommit. It must be called before ops
-// are passed to the engine.
+// BeginCommit finds the indexes that ops will change, and blocks their readers until EndCommit. It must be
+// called before ops are passed to the engine.
 func (l *Registry) BeginCommit(ops []engine.Op) {
 	if !l.inUse.Load() {
 		return
@@ -296,9 +297,9 @@ func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 	l.accountGrowth(x, x.sizeOf(c.Name))
 }
 
-// mayBuild reports whether the index x may be built. If the collection has no index yet, there must be enough
-// memory. An existing index may be replaced only if it is idle, or is complete but uses a different expiry
-// cutoff. l.mu must be held.
+// mayBuild reports whether a new index x may be built for a collection. If the collection has no index yet,
+// there must be enough memory. If it has one, x may replace it in two cases: the old index has not been read
+// recently, or it is fully built but for a different expiry time (since). l.mu must be held.
 func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
 		return old.state == stateReady && old.since != x.since || old.isIdle()
@@ -309,8 +310,9 @@ func (l *Registry) mayBuild(x *Index) bool {
 	return l.bytes+indexOverhead <= maxBytes
 }
 
-// registerBuild adds x to the registry, so that later commits save their changes for it. It reports whether x
-// should be built. It must be called while no commit is in progress.
+// registerBuild registers a new, empty index, and reports whether the caller should go on to build it. During
+// the build, commits append their changes to x.backlog. registerBuild must be called while no commit is in
+// progress.
 func (l *Registry) registerBuild(x *Index) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -22,11 +22,12 @@ const MaxRecordBytes = 16 << 10
 // Coherent keeps an [engine.Cache] consistent with the engine. A commit replaces cached records as soon as
 // the engine shows the new ones.
 //
-// After a miss, a reader caches the record that it read from the engine. But if a commit touched the key's
-// lock stripe during the read, that record is not cached, because it might be stale. The reader then prefers
-// the cached record, if there is one, so that no later read returns an older record than this one.
+// After a miss, a reader loads the record from the engine and caches it. A concurrent commit can make that
+// record stale, so commits are counted per stripe (a group of keys that share a lock). If the count changed
+// during the load, the reader does not cache its record. It also returns the cached record instead, if there
+// is one. This keeps successive reads from going back in time.
 //
-// Records that are stored in parts are not cached, and neither is the absence of a record.
+// Records that are split because of their size are not cached, and neither is the absence of a record.
 type Coherent struct {
 	Backend engine.Cache // nil if caching is off
 	stripes [numStripes]stripe
@@ -114,8 +115,9 @@ func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref 
 	return true
 }
 
-// GetIfNewer returns the cached payload of key, but only if a commit may have changed the key since the call
-// of BeginRead. The argument commits is the result of that call.
+// GetIfNewer is called after a read from the engine, which may have raced with a commit. If a commit may have
+// changed key during the read, GetIfNewer returns the cached payload, which the caller should prefer.
+// Otherwise, or if key is not cached, ok is false. commits is the result of BeginRead before the read.
 func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
 	if c.Backend == nil {
 		return nil, false
@@ -174,8 +176,9 @@ func lastOpByKey(ops []engine.Op) map[string]int {
 	return last
 }
 
-// applyOp updates the cache for one committed operation. If replaced is set, a later operation of the same
-// commit overwrites the key, so applyOp updates only the counters of the key's lock stripe.
+// applyOp updates the cache for one committed operation, and counts the operation as finished so that
+// concurrent readers notice it. If replaced is set, a later operation of the same commit overwrites the key,
+// so the cached value is left alone.
 func (c *Coherent) applyOp(op engine.Op, replaced bool, err error) {
 	s := c.stripeFor(op.Key)
 	s.mu.Lock()
