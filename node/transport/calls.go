@@ -78,7 +78,9 @@ func (k *link) sendRequest(
 	switch {
 	case err == nil:
 		c.end.Store(end)
-	case k.calls.remove(id) != nil: // the call is no longer in the table only if the link has ended and already called done
+	// The request could not be queued. Return the error, unless the link has closed concurrently: it has then
+	// already removed the call and reported the failure through done.
+	case k.calls.remove(id) != nil:
 		return 0, notRun(k.remote.ID, k.queueError(err))
 	}
 	return id, nil
@@ -97,7 +99,8 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
-		if c := k.calls.remove(id); c != nil { // remove returns nil if the call has just completed, in which case its result is used
+		// Abandon the call if it is still pending. If it has just completed, its result arrives on answered.
+		if c := k.calls.remove(id); c != nil {
 			k.abandonCall(id, c, ctx.Err())
 		}
 		err = <-answered

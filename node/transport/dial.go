@@ -304,8 +304,8 @@ func (r backoff) checkDelay(now time.Time, addr string) error {
 }
 
 // checkRefused returns the last dial error if addr refused a connection within the last refusalMemory, and
-// nil otherwise. It replaces checkDelay for callers that must know whether the node is reachable now, and so
-// cannot wait out the backoff.
+// nil otherwise. It is a less strict alternative to checkDelay, for callers that need a current answer. Such
+// a caller trusts only a very recent refusal, and otherwise dials again despite the backoff.
 func (r backoff) checkRefused(now time.Time, addr string) error {
 	if !errors.Is(r.err, ErrRefused) || r.addr != addr || now.Sub(r.failed) >= refusalMemory {
 		return nil

@@ -40,8 +40,9 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 	}
 }
 
-// checkSilent must report an error only for the address that did not respond. If an established connection is
-// closed because the peer stopped responding, the next dial must be allowed immediately.
+// TestRedialSilent checks the backoff for peers that do not respond. After a dial times out, checkSilent must
+// return an error for the dialed address and for no other. When an established connection times out, a new
+// dial must be allowed immediately.
 func TestRedialSilent(t *testing.T) {
 	var r backoff
 	if r.checkSilent("addr") != nil {

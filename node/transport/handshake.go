@@ -15,13 +15,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// messageKind identifies a message of the handshake, which precedes all frames:
+// messageKind identifies a message of the handshake, which precedes all frames. The handshake has four steps:
 //
-//	dialer       acceptor
-//	hello    ->
-//	         <-  hello, proof over both hellos
-//	proof    ->
-//	         <-  welcome
+//  1. The dialer sends its hello.
+//  2. The acceptor sends its hello, and a proof that it knows the cluster secret. The proof covers both
+//     hellos.
+//  3. The dialer sends its own proof.
+//  4. The acceptor sends a welcome.
 //
 // Either side may send a refusal instead of its next message. Each message consists of a kind byte, a
 // two-byte length and a body of that length.
@@ -84,7 +84,9 @@ func readRefusal(body []byte) error {
 	r := wire.NewReader(body[1:])
 	if e.Reason == ReasonRemoved {
 		e.By = wire.ReadUint64s[kv.NodeID](r, maxRefusal)
-		if r.Err() != nil || len(e.By) == 0 { // reject an empty list, which callers would mistake for a removal by a majority
+		// The refusal must name the members that removed this node. Callers interpret an empty e.By as
+		// "removed by a majority", which is final.
+		if r.Err() != nil || len(e.By) == 0 {
 			return &HandshakeError{Reason: ReasonMalformed, Text: "the removal names no members", Remote: true}
 		}
 	}
@@ -160,10 +162,9 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 	return other.Hello, err
 }
 
-// isMinorityRemoval reports whether this node rejects the peer because members that were not a majority
-// removed the peer from the cluster. During a network partition, the peer's side may also have removed this
-// node, and with more members. So a dialer continues the handshake in this case, to learn whether it has been
-// removed itself.
+// isMinorityRemoval reports whether this node refuses the peer because a minority of the members removed the
+// peer from the cluster. In a network partition, each side may remove the other, and the larger side wins. A
+// dialer therefore continues such a handshake, to learn whether the peer's side has removed this node too.
 func isMinorityRemoval(refusal error) bool {
 	e, ok := errors.AsType[*HandshakeError](refusal)
 	return ok && e.Reason == ReasonRemoved

@@ -35,7 +35,8 @@ type Hello struct {
 	Name    string // name chosen by the operator, truncated to 255 bytes
 	Start   uint64
 	View    uint64 // digest of the ring layouts (partition assignments) that the node knows
-	// Process distinguishes the processes of one node, even if they run on copies of the same data directory.
+	// Process is an id for this run of the node's process. Two processes have different ids even if they run
+	// on copies of the same data directory.
 	Process uint64
 	// Generation numbers the successive data directories of a node, so that peers can tell a newer one from
 	// an older one; see package recovery.
@@ -149,7 +150,7 @@ const (
 
 	ReasonOtherProcess Reason = 10 // another process with the same node id is connected
 	ReasonGone         Reason = 11 // the node has permanently left the cluster
-	ReasonRemoved      Reason = 12 // the node was removed from the cluster without a majority
+	ReasonRemoved      Reason = 12 // the node was removed by members that did not form a majority of the cluster
 	ReasonPlain        Reason = 13 // both sides support TLS, but the dialer did not use it
 )
 
@@ -173,7 +174,7 @@ type HandshakeError struct {
 	Reason Reason
 	Text   string // human-readable explanation that names both nodes and the remedy
 	Remote bool   // the peer rejected the handshake, and Text comes from the peer
-	Proven bool   // the peer proved that it knows the cluster secret before it refused
+	Proven bool   // the rejection is authentic: the peer first proved that it knows the cluster secret
 	// By lists the members that removed the node. It is set only for [ReasonRemoved].
 	By []kv.NodeID
 }

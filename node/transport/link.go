@@ -178,9 +178,8 @@ type lane struct {
 
 	received atomic.Bool // bytes have arrived since the last liveness check
 
-	// Only checkLiveness uses the following fields.
-	// numbers of consecutive liveness checks that saw no incoming bytes (silent), or no write progress
-	// (stalled)
+	// These fields detect a dead connection, and only checkLiveness uses them. silent counts consecutive
+	// checks that saw no incoming bytes, and stalled counts those that saw no write progress.
 	silent, stalled int
 	writes          uint64 // the outbox's write counter at the last liveness check
 }
@@ -207,7 +206,7 @@ func (l *lane) readLoop() error {
 	}
 }
 
-// Read reads from the connection, counts the bytes and records that the peer is alive.
+// Read reads from the connection and counts the bytes. Any received data marks the peer as alive.
 func (l *lane) Read(b []byte) (int, error) {
 	n, err := l.socket.Read(b)
 	if n > 0 {

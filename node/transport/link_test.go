@@ -33,7 +33,9 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	ended, err := runTicks(l, 100, 5, func(i int) {
 		l.received.Store(true)
-		if i < 21 { // each tick starts or ends a write; the write that starts at tick 20 never ends
+		// Calls of noteWrite alternately start and finish a write. The 21st call starts a write that never
+		// finishes.
+		if i < 21 {
 			l.out.noteWrite(0)
 		}
 	})

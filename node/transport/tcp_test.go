@@ -152,7 +152,7 @@ func startRawNode(t *testing.T, c *cluster) <-chan net.Conn {
 				return
 			}
 			if _, err := transport.RawAccept(nc, c.hello(2), clusterSecret); err != nil {
-				nc.Close() // a dialer that starts with TLS fails here and dials again
+				nc.Close() // this listener has no TLS; closing makes the dialer retry without it
 				continue
 			}
 			lanes <- nc

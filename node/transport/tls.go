@@ -25,8 +25,9 @@ import (
 // first byte of TLS is not a valid [messageKind]. If both hellos advertise TLS and the connection does not
 // use it, the handshake fails, which prevents downgrade attacks.
 
-// bindingLabel is the TLS exporter label for the keying material that the proofs cover (RFC 8446, section
-// 7.5).
+// bindingLabel is the label for exporting keying material from a TLS session (RFC 8446, section 7.5). Each
+// node includes that material when it proves that it knows the cluster secret, which ties the proof to the
+// session.
 const bindingLabel = "EXPORTER-starling-node-transport"
 
 // errPeerWithoutTLS reports that the peer does not appear to use TLS.

@@ -211,7 +211,8 @@ func (e *endpoint) findRoute(x *exchange) (*endpoint, error) {
 	return receiver, nil
 }
 
-// serveInbox passes the requests of one sender to the handler, like a connection's read loop.
+// serveInbox passes each request from inbox to the handler, like a connection's read loop. Each sending node
+// has its own inbox. serveInbox returns when the receiving node goes down, which cancels l.ctx.
 func (e *endpoint) serveInbox(l *uptime, inbox <-chan *transport.Request) {
 	for {
 		select {

@@ -33,7 +33,8 @@ func (c Case) Run(t *testing.T, join Join) {
 	c.run(caseRun{t, func(id kv.NodeID, h transport.Handler) transport.Transport { return asyncCaller{join(id, h)} }})
 }
 
-// asyncCaller implements Call with Go, so that the same cases test both methods.
+// asyncCaller implements Call on top of the asynchronous Transport.Go method, so that the same cases test
+// both methods.
 type asyncCaller struct{ transport.Transport }
 
 func (b asyncCaller) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
