@@ -47,9 +47,9 @@ func planRepairs(replies []Reply) []Repair {
 	return repairs
 }
 
-// maybeRolledBack returns a predicate that reports whether a reply may come from a disk that was rolled back
-// to an older state. The sign is a replica that is catching up after data loss and has missed a tombstone
-// garbage collection that a healthy replica has applied. Repairing from it could resurrect deleted values.
+// maybeRolledBack returns a predicate for replies that are unsafe to repair from, because they could
+// resurrect deleted values. A reply is unsafe if its replica is catching up after data loss, and is also
+// behind a healthy replica in tombstone garbage collection. Such a replica's disk may have been rolled back.
 func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {
