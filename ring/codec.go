@@ -14,18 +14,16 @@ import (
 )
 
 // layoutEncoding is the version of the layout encoding. The encoding is canonical, and the layout's hash is
-// computed over it.
+// computed over it. Its fields are, in order:
 //
-//	byte      version of the encoding, 1
-//	16 bytes  cluster id
-//	varint    version of the layout
-//	varint    number of ancestors, then 16 bytes for each, oldest first
-//	varint    number of members, then for each, by ascending id:
-//	          8 bytes id, string name, string address, string zone,
-//	          varint weight, byte state
-//	byte      log2 of the number of partitions
-//	table     for each partition, for each owner in order of preference:
-//	          the member's index, 2 bytes, big-endian
+//   - the encoding version (1 byte);
+//   - the cluster id (16 bytes);
+//   - the layout's version (varint);
+//   - the number of ancestors (varint), then their hashes (16 bytes each), oldest first;
+//   - the number of members (varint), then the members by ascending id, each with its id (8 bytes), name,
+//     address and zone (strings), weight (varint) and state (1 byte);
+//   - the base-2 logarithm of the number of partitions (1 byte);
+//   - the owners of each partition in order of preference, as member indexes (2 bytes each, big-endian).
 const layoutEncoding = 1
 
 // maxLayoutLen is an upper bound on the size of an encoded ring layout: 2 MiB for the table of partition

@@ -52,7 +52,7 @@ func TestLayoutFormat(t *testing.T) {
 		"02" + // two members
 		"0000000000000001" + "0161" + "03613a31" + "00" + "ac02" + "00" +
 		"0000000000000002" + "0162" + "03623a32" + "017a" + "ac02" + "01" +
-		"01" + // log2 of two partitions
+		"01" + // 2^1 partitions
 		"00000001" + "00010000"
 	if got := hex.EncodeToString(l.Append(nil)); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)

@@ -2,12 +2,12 @@ package ring
 
 import "slices"
 
-// assignHoles gives an owner to each empty entry (slot) of the partition owner table. It tries, in order:
+// assignHoles chooses an owner for each empty entry in the partitions' owner lists. It tries, in order:
 //
-//   - The partition's previous owners.
-//   - Members drawn from a shuffled [deck]. Each position in the owner list has its own deck, in which a
-//     member appears once for each partition that it still needs at that position.
-//   - The least overloaded eligible member. [stage.balance] corrects the overload later.
+//   - A member that owned the partition in the previous layout.
+//   - A random member that has too few partitions. Each list position (first owner, second owner and so on)
+//     has its own [deck] of such members. A member that is k partitions short appears k times in the deck.
+//   - The eligible member with the least excess load. [stage.balance] corrects any overload later.
 func (st *stage) assignHoles(holes []int) {
 	holes = st.fillHoles(holes, st.findPreviousOwner)
 	decks := make([]*deck, st.n-st.first)
@@ -21,8 +21,8 @@ func (st *stage) assignHoles(holes []int) {
 	st.fillHoles(holes, st.leastLoaded)
 }
 
-// fillHoles assigns each empty slot (entry) of the partition owner table to the member that the function
-// choose returns. It returns the slots for which choose found no member.
+// fillHoles calls choose to pick an owner for each empty entry of the owner table. holes lists the indexes of
+// those entries. It returns the indexes for which choose found no owner.
 func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []int) {
 	for _, slot := range holes {
 		if m := choose(slot); m != none {
@@ -34,10 +34,12 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 	return left
 }
 
-// findPreviousOwner looks for a member to fill an empty entry (slot) of the owner table, among the
-// partition's owners in the previous layout. It returns the constant none if no such member fits. A previous
-// owner needs less copying: it has all the data if it was among the first n owners, and otherwise the keys
-// with a larger replication factor.
+// findPreviousOwner tries to fill an empty entry of the owner table with a member that owned the same
+// partition in the previous layout. The member must not be overloaded or break the zone rule. If there is no
+// such member, the result is the constant none.
+//
+// Previous owners are preferred because they need less copying. One of the first n owners already has all the
+// data. A later owner has at least the keys whose replication factor exceeds n.
 func (st *stage) findPreviousOwner(slot int) uint16 {
 	row, pos := st.rowOf(slot)[:st.n], st.positionOf(slot)
 	for i, m := range st.oldRow(slot / st.width) {
@@ -55,8 +57,8 @@ func (st *stage) findPreviousOwner(slot int) uint16 {
 	return none
 }
 
-// leastLoaded returns the member with the lowest load relative to its target load, among those that may fill
-// the given slot (entry) of the partition owner table.
+// leastLoaded picks an owner for an empty entry of the owner table. Among the eligible members, it returns
+// the one with the smallest [stage.excessLoad].
 func (st *stage) leastLoaded(slot int) uint16 {
 	row, best := st.rowOf(slot)[:st.n], none
 	for _, zone := range st.zones {
@@ -76,8 +78,8 @@ func (st *stage) leastLoaded(slot int) uint16 {
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // by zone, members that were drawn but set aside because they did not fit the partition
-	zones   []int      // zones that have set-aside members
+	waiting [][]uint16 // by zone, members that could not own an earlier partition and will be tried again
+	zones   []int      // indexes of the nonempty lists in waiting
 }
 
 // lookahead limits how many of a zone's set-aside members drawCard tries for one partition.
@@ -94,9 +96,10 @@ func newDeck(short, zoneOf []int, seed uint64) *deck {
 	return d
 }
 
-// drawCard removes from the deck and returns a member for which fits returns true. It returns the constant
-// none if there is no such member. It first tries the members that earlier draws set aside, preferring the
-// zone with the most of them, and then draws from the shuffled pile.
+// drawCard picks the next owner for a partition: it returns a member for which fits is true, and removes that
+// entry from the deck. If no member fits, it returns the constant none. Members that earlier calls rejected
+// are tried first, starting with the zone that has the most rejected members. The untried members follow, in
+// random order.
 func (d *deck) drawCard(fits func(uint16) bool) uint16 {
 	zone, card := -1, 0
 	for _, z := range d.zones {

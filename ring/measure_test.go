@@ -124,9 +124,9 @@ func countMoved(from, to *Layout, n int) int {
 	return sum
 }
 
-// leastMoved returns a lower bound on the replicas that any balanced table must copy. A member whose quota
-// exceeds its previous load must receive the difference, so the bound is the sum of those differences. The
-// zone rule may force more.
+// leastMoved returns a lower bound on the number of partition replicas that must be copied to change from one
+// layout to the other. Each member must receive at least its new fair share minus what it already has.
+// Spreading replicas over zones may require more copies.
 func leastMoved(from, to *Layout, n int) int {
 	sum := 0
 	before := loads(from, n)

@@ -125,9 +125,9 @@ func translateTable(prev *Layout, members []Member) []uint16 {
 	return table
 }
 
-// setSize is how many of a partition's first owners are chosen together, before their order is decided. It
-// equals the most common replication factor, so that even load and minimal data movement at n=3 take priority
-// over any other n.
+// setSize is the replication factor that placement is optimized for, because it is the most common one.
+// Placement first picks this many owners for each partition, aiming at even load and little data movement.
+// Only then does it order those owners and pick further ones.
 const setSize = 3
 
 // none marks an entry of the partition owner table that has no owner. It is never a valid member index.
@@ -144,9 +144,9 @@ type placement struct {
 	table    []uint16 // table[p*width:][:width] are the owners of partition p
 }
 
-// fillTable computes the table in stages. It chooses the first setSize owners as a set, then orders that set,
-// and then chooses the remaining owners one position at a time. Each stage keeps as much of the previous
-// table as it can.
+// fillTable computes the ordered list of owners for every partition. First it picks setSize owners for each
+// partition, ignoring their order. Then it decides which of these comes first, second and so on. Finally it
+// appends the remaining owners one at a time. Each stage keeps as much of the previous layout as it can.
 func (pl *placement) fillTable() {
 	pl.table = slices.Repeat([]uint16{none}, pl.partitions*pl.width)
 	for p := range pl.partitions {
@@ -162,7 +162,8 @@ func (pl *placement) fillTable() {
 	}
 }
 
-// chooseOwners chooses the members at the positions [first, n) in the owner list of every partition.
+// chooseOwners fills in owners[first:n] in every partition's owner list. It balances the load for the
+// replication factor n.
 func (pl *placement) chooseOwners(first, n int) {
 	st := pl.newStage(first, n)
 	st.open, st.limit = true, pl.width
@@ -172,8 +173,8 @@ func (pl *placement) chooseOwners(first, n int) {
 	st.balance()
 }
 
-// orderOwners is one step in ordering the first "set" owners of each partition, which were chosen without an
-// order. It picks which of the owners at the positions [n-1, set) moves to position n-1.
+// orderOwners decides which owner comes n-th in each partition's owner list. It picks one member of
+// owners[n-1:set], which is still unordered, and swaps that member into owners[n-1].
 func (pl *placement) orderOwners(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
@@ -188,21 +189,23 @@ func (pl *placement) rowOf(slot int) []uint16 { return pl.row(slot / pl.width) }
 
 func (pl *placement) oldRow(p int) []uint16 { return pl.old[p*pl.oldWidth:][:pl.oldWidth] }
 
-// stage is one step of computing the partition owner table. It chooses the members at the positions [first,
-// n) in the owner list of every partition, and leaves earlier positions unchanged. Its goal is that each
-// member appears among the first n owners as often as its target load (quota) says.
+// stage is one step of computing the partitions' owner lists. It fills in owners[first:n] of every list, and
+// leaves earlier owners unchanged. Its goal is a balanced load at the replication factor n: each member
+// should own its fair share (quota) of the partitions.
 type stage struct {
 	*placement
 	rule     zoneRule // how many of a partition's first n owners each zone may supply
 	first, n int
-	limit    int  // owners at the positions [n, limit) may be swapped into [first, n)
-	open     bool // whether a partition may get an owner that is not in its list yet
+	limit    int  // the stage may promote a member of owners[n:limit] into owners[first:n]
+	open     bool // whether a partition may get new owners; if false, its owners are only reordered
 
 	load, quota []int   // per member, the actual and the target number of partitions in which it is among the first n owners
-	deficit     [][]int // deficit[i][m] is member m's target load minus its load at position first+i
-	slots       [][]int // for each member, the indexes of its table entries at the positions [first, n)
-	index       []int   // for each table entry, its index in slots[m], where m is the member that holds the entry
-	tally       []int   // scratch counter for each zone; zero between uses
+	deficit     [][]int // deficit[i][m] is how many more partitions should have member m as owners[first+i]
+	// slots[m] lists the entries that member m holds in the columns that this stage fills, as indexes into
+	// placement.table.
+	slots [][]int
+	index []int // for each table entry, its index in slots[m], where m is the member that holds the entry
+	tally []int // scratch counter for each zone; zero between uses
 }
 
 func (pl *placement) newStage(first, n int) *stage {
@@ -218,9 +221,9 @@ func (pl *placement) newStage(first, n int) *stage {
 	}
 }
 
-// evictInvalid clears the invalid entries of the partition owner table at the positions [first, n) of each
-// owner list. An entry is invalid if its member has left, appears twice in the list, or breaks the
-// [zoneRule]. It returns the indexes of all empty entries at those positions.
+// evictInvalid clears the invalid owners in owners[st.first:st.n] of every partition. An owner is invalid if
+// it has left the cluster, appears twice in the list, or breaks the [zoneRule]. It returns the table indexes
+// of all entries in that range that are now empty.
 func (st *stage) evictInvalid() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -234,10 +237,9 @@ func (st *stage) evictInvalid() (holes []int) {
 	return holes
 }
 
-// reorderForZones reorders each partition's owners so that the first n are spread over zones as the
-// [zoneRule] requires. It finds the first owner at position n-1 or later that satisfies the rule, and swaps
-// it into position n-1. One always exists, because the set of owners being ordered was itself chosen under
-// that rule.
+// reorderForZones makes the first st.n owners of each partition satisfy the [zoneRule]. The owners before
+// index st.n-1 already do. If the owner at that index breaks the rule, it is swapped with the nearest later
+// owner that satisfies it. Such an owner always exists, because the owners were chosen under the same rule.
 func (st *stage) reorderForZones() {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -280,8 +282,8 @@ func (st *stage) clearTally(owners []uint16) {
 	}
 }
 
-// countLoads initializes, for each member, its number of entries in the partition owner table (load), its
-// target number (quota), and the list of those entries.
+// countLoads prepares the stage for balancing. It computes how many partitions each member owns (st.load) and
+// should own (st.quota). It also lists each member's table entries in st.slots, in shuffled order.
 func (st *stage) countLoads() {
 	for p := range st.partitions {
 		for _, m := range st.row(p)[:st.first] {
@@ -300,8 +302,9 @@ func (st *stage) countLoads() {
 	}
 }
 
-// countPosition extends the members' loads and target loads to include position pos of every partition's
-// owner list. It returns how far each member is below its target at that position.
+// countPosition adds one column of the owner table to st.load and st.quota. The column consists of
+// owners[pos] of every partition. For each member, the result says how many more entries of the column it
+// should hold.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -319,8 +322,8 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// positionOf converts an index into the owner table to a position in that partition's owner list, relative to
-// st.first, the first position that this stage fills.
+// positionOf returns the column of an owner table entry, counted from st.first. slot is the entry's index in
+// the table.
 func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
 // excessLoad returns how many more partitions the member m owns than its target (quota). It is negative if m

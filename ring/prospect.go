@@ -12,10 +12,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Prospect is the topology state that a node keeps in addition to its [View]: the proposed next layout, and
-// the ids of nodes that are permanently gone. Requests are routed by the View only. Replica synchronization
-// uses [View.Ahead], which includes the proposal, so that joining nodes have their data before they count
-// toward quorums.
+// Prospect holds a node's knowledge of pending and past membership changes: the proposed next ring layout,
+// and the nodes that have permanently left. It is kept apart from the [View], which routes requests.
+//
+// A proposed layout affects only background data transfer (see [View.Ahead]). Joining nodes thus receive
+// their data before they count toward quorums.
 //
 // Prospects are immutable. Like views, they can be merged in any order.
 type Prospect struct {
@@ -67,8 +68,9 @@ func unionIDs(a, b []kv.NodeID) []kv.NodeID {
 	return slices.Clip(slices.Compact(all))
 }
 
-// Under returns p without its proposed ring layout if the view v already contains that layout. The proposal
-// is then obsolete: it has either become active or been withdrawn.
+// Under returns p with its proposed layout cleared if the proposal is obsolete. A proposal is obsolete once
+// the view v lists it, either as an active layout or as a retired one. A withdrawn proposal is listed as
+// retired.
 func (p Prospect) Under(v View) Prospect {
 	if p.Proposed != nil && v.Knows(p.Proposed.hash) {
 		p.Proposed, p.Pauses = nil, 0
@@ -76,8 +78,8 @@ func (p Prospect) Under(v View) Prospect {
 	return p
 }
 
-// Digest returns a hash of the proposed ring layout, the pause count and the ids of departed nodes, or 0 for
-// the zero Prospect. Different values collide with a probability of 2^-64.
+// Digest returns a hash of p.Proposed, p.Pauses and p.Gone, or 0 for the zero Prospect. Different values
+// collide with a probability of 2^-64.
 func (p Prospect) Digest() uint64 {
 	if p.Equal(Prospect{}) {
 		return 0
@@ -109,10 +111,11 @@ func (v View) Withdraw(proposed *Layout) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{proposed.hash}})
 }
 
-// Ahead returns the view that anti-entropy and data transfer use. Compared with v, it treats the ring layout
-// that p proposes as already active, and omits the nodes that have permanently left. It has its own digest,
-// so that two nodes compare their data only if they agree on this view. If there is no proposal and no member
-// has left, Ahead returns v.
+// Ahead returns the view for copying data between nodes, as in anti-entropy and rebalancing. It differs from
+// v in two ways: the layout p.Proposed counts as active, and nodes that have permanently left are omitted. If
+// neither applies, Ahead returns v.
+//
+// The result has its own digest, so two nodes compare their data only if they agree on these changes too.
 func (v View) Ahead(p Prospect) View {
 	if v.Newest() == nil {
 		return v
@@ -153,13 +156,13 @@ func (v View) isGone(id kv.NodeID) bool {
 	return found
 }
 
-// prospectEncoding is the version of the canonical encoding of a prospect:
+// prospectEncoding is the version of the canonical encoding of a [Prospect]. The fields are, in order:
 //
-//	byte    version of the encoding, 1
-//	varint  length of the encoded proposal (0 if none), then the proposal
-//	varint  Pauses
-//	varint  number of gone nodes, then 8 bytes for each id, ascending
-//	        the removals in Few, only if there are any
+//   - the encoding version (1 byte);
+//   - the length of the encoded Prospect.Proposed (varint, 0 if nil), then that layout;
+//   - Prospect.Pauses (varint);
+//   - the number of ids in Prospect.Gone (varint), then the ids (8 bytes each), ascending;
+//   - Prospect.Few, as written by appendRemovals, unless it is empty.
 const prospectEncoding = 1
 
 // Append appends the canonical encoding of the prospect to dst.

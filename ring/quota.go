@@ -40,11 +40,12 @@ func newPopulation(members []Member, partitions int) *population {
 	return pop
 }
 
-// zoneRule limits how the first n owners of a partition are spread over zones: as evenly as the zones' sizes
-// allow. Zone z supplies between least[z] and most[z] owners. The field extra is the number of owners left
-// once every zone has supplied its minimum.
+// zoneRule says how many of a partition's n replicas each zone may hold, so that replicas are spread as
+// evenly as the zones' sizes allow. Zone z holds at least least[z] and at most most[z] replicas. extra is n
+// minus the sum of the minimums.
 //
-// If n does not exceed the number of zones, least is 0 and most is 1, so all owners are in different zones.
+// For example, with 4 replicas and 3 large zones, each zone holds 1 or 2, and extra is 1. If there are at
+// least n zones, each holds 0 or 1.
 type zoneRule struct {
 	least, most []int
 	extra       int
@@ -67,11 +68,12 @@ func (pop *population) zoneRuleFor(n int) zoneRule {
 	}
 }
 
-// computeQuotas returns each member's quota: the number of partitions in which it should be among the first n
-// owners. Quotas are proportional to weight, except that a member appears at most once per partition, and
-// each zone obeys the rule s. All quotas rise together until they reach one of these bounds (water-filling).
-// Partitions left over from rounding go first to members whose current load is already higher, so that little
-// data moves.
+// computeQuotas returns how many partitions each member should own at the replication factor n.
+//
+// These quotas are proportional to the members' weights, within two limits: a member owns a partition at most
+// once, and each zone stays within the bounds of s. All quotas rise together until they reach a limit
+// (water-filling). When rounding leaves partitions over, they go first to members that already own more than
+// their rounded quota, so that little data moves.
 func (pop *population) computeQuotas(n int, s zoneRule, load []int) []int {
 	zoneQuota := pop.zoneQuotas(n, s, load)
 	quota := make([]int, len(pop.weights))
@@ -133,8 +135,9 @@ func (pop *population) shareInZone(quota []int, members []uint16, total int, loa
 	}
 }
 
-// loadAtLevel returns how many partitions the member m gets if each unit of weight gets "level" partitions.
-// The level is a fixed-point number with 32 fractional bits, so raising it by one adds at most one partition.
+// loadAtLevel returns the number of partitions for the member m: its weight times level, but no more than
+// exist. level is in partitions per unit of weight, as a fixed-point number with 32 fractional bits. That is
+// fine enough that level+1 yields at most one more partition.
 func (pop *population) loadAtLevel(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))

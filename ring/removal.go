@@ -15,17 +15,19 @@ import (
 // removal of their own.
 type Removal struct {
 	ID kv.NodeID
-	// By lists, in ascending order, the members that supported the removal: those known to have stored it
-	// when it was requested. It has 1 to [MaxRemovers] entries.
+	// By lists the members that took part in the removal, in ascending order. These are the members known to
+	// have stored the removal while the request for it was handled. It has 1 to [MaxRemovers] entries.
 	By []kv.NodeID
 }
 
-// MaxRemovers is the maximum length of [Removal.By]. If both sides of a network partition have more members
-// than this, they count as equally large.
+// MaxRemovers is the maximum length of [Removal.By]. When two sides of a network partition have removed each
+// other, the side with the longer list wins. Lists are truncated to this length, so two larger sides tie on
+// size.
 const MaxRemovers = 1024
 
-// RemovedBy returns the members that removed the node id from the cluster, if they were not a majority. It
-// returns nil if a majority removed the node or the node left voluntarily. Both of those cases are final.
+// RemovedBy returns the members that removed the given node, if the removal lacked a majority. Such a removal
+// can still be overturned; see [Prospect.Yields]. RemovedBy returns nil if the node left voluntarily or a
+// majority removed it, which is final.
 func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	if i, found := slices.BinarySearchFunc(p.Few, id, Removal.compare); found {
 		return p.Few[i].By
@@ -33,14 +35,13 @@ func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	return nil
 }
 
-// Yields reports whether the local node must accept that it was removed from the cluster. "teller" is the
-// node that reported the removal, and "by" lists the members that decided it. An empty list stands for a
-// majority, as in [Prospect.RemovedBy].
+// Yields reports whether the local node must accept the news that it was removed from the cluster. teller is
+// the node that sent the news, and by lists the members that made the removal. If a majority made it, by is
+// empty and Yields returns true.
 //
-// During a network partition, each side may have removed nodes of the other. Then only one side continues: a
-// majority wins, then the larger side, then the side with the smallest node id. A side consists of the
-// members that supported its removal when it was requested. Those lists never change, so the two sides never
-// both yield.
+// The two sides of a network partition may have removed each other, and only one may continue. A majority
+// always wins. Otherwise the removal made by more members wins, and the smallest node id breaks a tie. Both
+// sides compare the same fixed lists of members, so they never both yield.
 func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	if len(by) == 0 {
 		return true
@@ -49,9 +50,9 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	return !removed || len(own) > 0 && compareSides(own, by) > 0
 }
 
-// findRemovers reports whether any of the given nodes was removed from the cluster, and returns the members
-// that removed it, or nil if a majority did. If several nodes were removed, a removal by a majority takes
-// precedence, and then the one with the most members.
+// findRemovers reports whether any of the given nodes was removed from the cluster, and by which members. If
+// a majority removed any of the nodes, by is nil. Otherwise by is the longest [Removal.By] list among the
+// removed nodes.
 func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
@@ -74,9 +75,9 @@ func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided returns p, noting the members that removed the nodes that are gone in p but not in the earlier state
-// "before". "by" lists the members that decided the removal. If they are not a majority of v, Decided adds a
-// [Removal] for each of those nodes. Otherwise it returns p unchanged.
+// Decided records who made a removal, if the removal lacked a majority. before and p are the states before
+// and after the removal, and by lists the members that made it. If they are a majority of v, Decided returns
+// p unchanged. Otherwise it returns p with a [Removal] added for each newly removed node.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -94,9 +95,9 @@ func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	return p
 }
 
-// Disown returns a Prospect that marks the other side of a network partition as removed. That side consists
-// of the node that reported the local node's removal (teller) and the members that decided it (by). The local
-// node merges the result into p if its own side wins; see [Prospect.Yields].
+// Disown overrules an attempt to remove the local node from the cluster. Call it when [Prospect.Yields]
+// returns false, with the same arguments. The result marks teller and the members in by as removed, and the
+// caller merges it into p.
 func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	next := Prospect{Gone: unionIDs([]kv.NodeID{teller}, by)}
 	if own, _ := p.findRemovers(next.Gone); len(own) > 0 {
@@ -107,14 +108,17 @@ func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	return next
 }
 
-// Foreign reports whether a peer's view ("other") comes from across a network partition, from nodes that the
-// local side has removed from the cluster. "self" is the local node's id, and v is its view. The node must
-// not merge a foreign view: that would remove the node itself, even if the other side is the one that must
-// stop.
+// Foreign reports whether the local node must ignore a peer's view, because that view comes from the other
+// side of a network partition. Merging it would remove the local node from the cluster, even if the local
+// side should win. self and v are the local node's id and view, and other is the peer's view.
 //
-// A view is foreign if it has a layout unknown to v that contains a removed node, omits self, and omits most
-// of v's remaining members. A layout that keeps most of those members is not foreign: its author simply had
-// not learned of the removal yet.
+// The peer's view is foreign if one of its layouts meets all of these conditions:
+//
+//   - v does not know the layout.
+//   - The layout contains a node that the local side has removed.
+//   - The layout omits self.
+//   - The layout omits most of v's remaining members. If it keeps them, its author has merely not learned of
+//     the removal yet.
 func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	if _, member := v.Member(self); !member || len(p.Gone) == 0 {
 		return false
@@ -143,9 +147,10 @@ func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	return in >= out
 }
 
-// Repented returns the Prospect for a node that has accepted its own removal, because its side of a network
-// partition lost to the other side. It drops the proposed layout and undoes the removals that lacked a
-// majority. The node's old id, "former", stays removed.
+// Repented returns the state with which a node starts over after accepting its own removal from the cluster.
+// The node was on the losing side of a network partition, so that side's decisions are void. The result has
+// no proposed layout, and forgets every removal that lacked a majority. Only the node's old id, former, stays
+// removed in any case.
 func (p Prospect) Repented(former kv.NodeID) Prospect {
 	return Prospect{Gone: slices.DeleteFunc(slices.Clone(p.Gone), func(id kv.NodeID) bool {
 		return id != former && len(p.RemovedBy(id)) > 0
@@ -192,8 +197,8 @@ func readRemovals(r *wire.Reader) []Removal {
 
 var errRemovals = errors.New("removals are unsorted, have no supporters, or name nodes that are not gone")
 
-// checkRemovals returns an error if the decoded removals are unsorted, have no supporters, or name a node
-// that is not gone.
+// checkRemovals validates p.Few after decoding. The list must be sorted by node id. Each of its nodes must
+// also be in p.Gone, and must have a nonempty, sorted By list.
 func (p Prospect) checkRemovals() error {
 	for i, r := range p.Few {
 		if i > 0 && p.Few[i-1].ID >= r.ID || !p.IsGone(r.ID) || len(r.By) == 0 || !isAscending(r.By) {

@@ -65,7 +65,7 @@ func TestSidesNeverBothYield(t *testing.T) {
 		var knows [2]Prospect
 		for i, own := range sides {
 			for _, id := range sides[1-i] {
-				by := slices.Clone(own)[rng.IntN(len(own)):] // some members of the side were down
+				by := slices.Clone(own)[rng.IntN(len(own)):] // only some of the members in own take part in this removal
 				if rng.IntN(3) > 0 {
 					knows[i] = knows[i].Merge(prospectAfterRemoval(by, ids(id), 2*len(by) <= members))
 				}
@@ -128,8 +128,11 @@ func TestForeign(t *testing.T) {
 	}
 }
 
-// A network partition separates {1,2,5}, which removed node 3, from {4}, which canceled the join of node 5.
-// Node 5 must still merge the view of node 4, which merely has not learned of the removal.
+// A view is not foreign merely because its author has missed a removal.
+//
+// Node 5 is joining nodes 1 to 4 when the network splits. On one side, nodes 1, 2 and 5 remove node 3. On the
+// other, node 4 cancels the join, so its layout contains node 3 and omits node 5. Node 5 must still accept
+// it.
 func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)

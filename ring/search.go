@@ -5,13 +5,15 @@ import (
 	"slices"
 )
 
-// balance transfers entries (slots) of the partition owner table between members, to bring each member's load
-// close to its target (quota).
+// balance reassigns partitions between members until each member owns close to its fair share.
 //
-// A transfer is free if it causes no additional data to be copied, and free transfers are always allowed.
-// Other transfers are made only for members that miss their quota by more than a tolerance ([stage.slackOf]),
-// and bring those members exactly to their quota. For the first three owners, balance prefers chains in which
-// only one transfer copies data, even if other members then use up their tolerance.
+// A reassignment that causes no extra copying of data is always allowed. One that copies data is made only
+// for a member that misses its share by more than [stage.slackOf], and such a member is then brought exactly
+// to its share.
+//
+// Reassignments can form a chain: A gives a partition to B, and B gives another to C. When balancing for
+// three replicas, balance prefers chains that copy data only once, even if that leaves other members slightly
+// off their shares.
 func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
@@ -35,9 +37,9 @@ func (st *stage) balance() {
 // correct it. This tolerance is under 2%, well within the balance goal of 5%.
 func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
 
-// alignPositions improves the balance for replication factors 1 and 2, which depends on the order within
-// owner lists. For each position in the list, it transfers partitions away from members that hold that
-// position too often. If "both" is true, it transfers only to members that hold that position too rarely.
+// alignPositions evens out how often each member is a partition's first owner, second owner and so on. This
+// improves the balance for replication factors 1 and 2. For each rank in turn, it takes partitions from
+// members that have that rank too often. If both is true, the receiver must also have that rank too rarely.
 func (s *search) alignPositions(both bool) {
 	for pos, short := range s.deficit {
 		s.applyForUnbalanced(chainFilter{
@@ -62,40 +64,47 @@ func (s *search) applyForUnbalanced(c chainFilter) {
 	s.applyAll(to)
 }
 
-// chainFilter selects the chains that a search may apply. A chain evens out loads through a series of
-// transfers: member u gives a slot to v, v gives one of its other slots to w, and so on. It leads from a
-// member over its quota to a member under its quota. A transfer moves data if the giver owned the partition
-// in the previous layout and the receiver did not.
+// chainFilter restricts how a search may move load from an overloaded member to an underloaded one.
+//
+// A transfer replaces one owner of a partition with another member. A chain is a series of transfers: A gives
+// a partition to B, B gives a different one to C, and so on. Only the first and last members' loads change. A
+// transfer moves data if the giver owned the partition in the previous layout and the receiver did not.
 type chainFilter struct {
-	moves  int                 // maximum number of transfers in a chain that may move data
-	behind bool                // transfer only to members later in the same partition's owner list
+	moves  int                 // how many times data may be copied to pass on one partition's worth of load
+	behind bool                // give a partition only to a member that is already further down its owner list
 	loose  bool                // members already near their target load may also give or take partitions, within their tolerance
-	slot   func(slot int) bool // selects the owner table entries that may be transferred; nil selects all
-	from   func(m uint16) bool // selects the members that may start a chain of transfers; nil selects all
-	to     func(m uint16) bool // selects the members that may end a chain of transfers; nil selects all
+	slot   func(slot int) bool // reports whether the owner at placement.table[slot] may be replaced; nil allows all
+	from   func(m uint16) bool // reports whether member m may end up with fewer partitions; nil allows all
+	to     func(m uint16) bool // reports whether member m may end up with more partitions; nil allows all
 }
 
 func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m) }
 
 func (c *chainFilter) canEnd(m uint16) bool { return c.to == nil || c.to(m) }
 
-// search applies chains of partition transfers between members, preferring those that move the least data and
-// then the shortest. It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a
-// problem of maximum flow in networks with power estimation", 1970). Each phase sorts the members into layers
-// by breadth-first search, and then applies chains through the layers until none is left.
+// search moves partitions from overloaded to underloaded members, possibly through intermediate members (a
+// chain; see [chainFilter]). It prefers the chains that move the least data, and then the shortest.
 //
-// The search first follows transfers that move no data. Only when these reach no new member does it add one
-// layer of transfers that move data, starting from any layer added since it last did so.
+// It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
+// flow in networks with power estimation", 1970). Each phase runs a breadth-first search from the overloaded
+// members, which groups the members into layers by distance. It then applies chains through the layers until
+// none is left.
+//
+// The breadth-first search alternates between two steps. It follows transfers that move no data until they
+// reach no new member. Then it adds one layer of transfers that do move data, from all members that it has
+// not yet tried in this way.
 type search struct {
 	*stage
 	chainFilter
 	unbalanced []bool // for each member, whether its initial load was too far from its target
 
 	layer  []int        // breadth-first search layer of each member; -1 if unreached or a dead end
-	layers []*memberSet // members of each breadth-first search layer, without the dead ends
-	bases  []int        // indexes into layers: 0, then each layer whose members are reached by a transfer that moves data
-	next   []int        // for each member m, the index in slots[m] of the next entry that m will try to give away
-	rows   []int        // partitions already changed by the chain of transfers being built
+	layers []*memberSet // layers[i] holds the members at breadth-first depth i that may still take a partition
+	// bases lists the search depths at which the cost rises: depth 0, and each depth that is reached by
+	// copying a partition's data to a new owner.
+	bases []int
+	next  []int // next[m] is the index in slots[m] of the next partition that member m tries to give away
+	rows  []int // partitions (table rows) whose owners the current search path already changes
 }
 
 func newSearch(st *stage) *search {
@@ -108,7 +117,7 @@ func newSearch(st *stage) *search {
 	return s
 }
 
-// applyAll applies chains of partition transfers between members, until no chain that matches c is left.
+// applyAll moves partitions from overloaded to underloaded members until the filter c allows no further move.
 func (s *search) applyAll(c chainFilter) {
 	s.chainFilter = c
 	for again := true; again; {
@@ -174,9 +183,9 @@ func (s *search) startLayers() (rest *memberSet, takers int) {
 	return rest, takers
 }
 
-// addLayer adds one layer to the breadth-first search. It consists of the unreached members (rest) that can
-// receive a partition from a member of the layers in "from". It reports whether any of them has room to keep
-// the partition, which ends a chain of transfers.
+// addLayer extends the breadth-first search by one level. The new layer holds those members of rest (the
+// unvisited members) that can receive a partition from a member in from. addLayer reports whether the search
+// has reached its goal: a member with room for another partition.
 func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (found bool) {
 	layer := s.newMemberSet()
 	reach := func(v uint16) offerResult {
@@ -202,8 +211,8 @@ func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (foun
 	return found
 }
 
-// applyChains applies chains of partition transfers along the layers that findLayers built, until none is
-// left. It reports whether it applied any.
+// applyChains lets each overloaded member give away as many partitions as it can, along the paths that the
+// breadth-first search in findLayers has found. It reports whether any partition changed owners.
 func (s *search) applyChains() (applied bool) {
 	for _, z := range s.layers[0].zones {
 		for _, u := range s.layers[0].byZone[z] {
@@ -219,7 +228,9 @@ func (s *search) applyChains() (applied bool) {
 // below its target load, or pass on one of its own partitions in turn. It reports whether it succeeded.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	base, _ := slices.BinarySearch(s.bases, free) // index in s.bases of the next layer that is reached by a transfer that moves data
+	// Find the next search depth that is reached by copying data to a new owner. base is its index in
+	// s.bases.
+	base, _ := slices.BinarySearch(s.bases, free)
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
 		if !s.mayChange(slot) {
@@ -240,9 +251,10 @@ func (s *search) giveOne(u uint16) bool {
 	return false
 }
 
-// giveTo returns a member of the given search layer that can take over slot, an entry of the partition owner
-// table, or the constant none. In every layer but the last, the member must first make room by giving one of
-// its own entries to a later layer.
+// giveTo finds a new owner for the table entry slot among the members at the given depth (layer) of the
+// breadth-first search. At the deepest layer, the member must have room for another partition. At any other
+// layer, the member must first pass one of its own partitions on. If no member qualifies, giveTo returns the
+// constant none.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -256,9 +268,9 @@ func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	})
 }
 
-// mayChange reports whether slot, an entry of the partition owner table, may be transferred. A chain of
-// transfers changes each partition at most once, because two changes together might put too many of its
-// owners in one zone.
+// mayChange reports whether the search may replace the owner at the given index of the owner table. One
+// search path changes each partition at most once, because two changes together might put too many of the
+// partition's owners in one zone.
 func (s *search) mayChange(slot int) bool {
 	return (s.slot == nil || s.slot(slot)) && !slices.Contains(s.rows, slot/s.width)
 }
@@ -267,14 +279,15 @@ func (s *search) mayChange(slot int) bool {
 type offerResult int
 
 const (
-	offerDropped  offerResult = iota // the member declines and is removed from the candidates; try the next
-	offerSkipped                     // the member cannot receive this transfer, but stays a candidate; try the next
+	offerDropped  offerResult = iota // the member cannot take any partition; do not offer it another
+	offerSkipped                     // the member cannot take this partition, but may be offered others
 	offerAccepted                    // the member takes the partition
 )
 
-// offerSlot looks for a member to take over slot, an entry of the partition owner table. It calls offer for
-// the candidates in c, the members of one search layer, and returns the first that accepts, or the constant
-// none. If moving is true, it considers transfers that move data, and otherwise those that move none.
+// offerSlot looks for a member to replace the owner at the given index of the owner table. The candidates are
+// in c, and are all at the given depth (layer) of the breadth-first search. It calls offer for each eligible
+// candidate, and returns the first for which offer returns offerAccepted, or else the constant none. moving
+// selects whether it considers replacements that require copying the partition's data, or those that do not.
 func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
 	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])
@@ -313,8 +326,8 @@ func (s *search) previousOwners(slot int) []uint16 {
 	return s.oldRow(slot / s.width)[:min(s.n, s.oldWidth)]
 }
 
-// offerToMembers offers slot, an entry of the partition owner table, to those of the listed members that are
-// in the given search layer. It returns the first that accepts, or none.
+// offerToMembers is like offerSlot, but tries only the listed members. It skips a member that is not at the
+// given search depth, already owns the partition, or would break the zone rule.
 func (s *search) offerToMembers(slot int, members []uint16, layer int, offer func(uint16) offerResult) uint16 {
 	owners, from := s.rowOf(slot)[:s.n], s.zoneOf[s.table[slot]]
 	for _, v := range members {
@@ -348,7 +361,7 @@ func (s *search) countInZone(owners []uint16, zone int) int {
 // memberSet is a set of member indexes, grouped by zone.
 type memberSet struct {
 	byZone [][]uint16
-	zones  []int // zones that have members in the set
+	zones  []int // indexes of the nonempty lists in byZone
 }
 
 func (s *search) newMemberSet() *memberSet { return &memberSet{byZone: make([][]uint16, len(s.zones))} }
@@ -360,8 +373,9 @@ func (c *memberSet) add(z int, m uint16) {
 	c.byZone[z] = append(c.byZone[z], m)
 }
 
-// offerInZone offers a partition to the set's members in zone z, except those that already own it. It removes
-// the members that decline from the set, and returns the first that accepts, or none.
+// offerInZone looks for a new owner of a partition in zone z. It calls offer for each of c's members in that
+// zone, except the current owners. It returns the first member for which offer returns offerAccepted, or else
+// the constant none. Members with any other result are removed from c.
 func (c *memberSet) offerInZone(z int, owners []uint16, offer func(uint16) offerResult) uint16 {
 	members := c.byZone[z]
 	for i := 0; i < len(members); {

@@ -95,8 +95,8 @@ func (l *Layout) withReplacedID(old, by kv.NodeID) *Layout {
 	return &as
 }
 
-// finishSuccessor completes l as a successor of v: its ancestors become all active layouts and their
-// ancestors.
+// finishSuccessor turns l into a layout that supersedes those in v. It sets l.ancestors to the hashes of v's
+// active layouts and of their ancestors.
 func (v View) finishSuccessor(l Layout) *Layout {
 	l.ancestors = nil
 	add := func(h Hash) {

@@ -38,7 +38,7 @@ func TestTable(t *testing.T) {
 // row holds the measurements for one cluster size.
 type row struct {
 	nodes, partitions int
-	peak              [4]float64 // largest load divided by the mean, at n = 1, 2, 3 and 5
+	peak              [4]float64 // busiest member's partition count over the mean, for 1, 2, 3 and 5 replicas
 	share             float64    // largest ratio of a member's load to its fair share at n = 3, over all changes
 	join, leave       float64    // data moved by a join and by a leave, divided by the minimum
 	double, half      float64    // data moved when one weight doubles or halves, divided by the minimum
@@ -90,7 +90,9 @@ func (r *row) measureChange(l, to *Layout) float64 {
 	r.zones += zoneViolations(to)
 	got, least := countMoved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
-		return float64(1 + got) // the minimum is 0, so return 1 plus the amount moved instead of a ratio; 1 still means optimal
+		// Nothing had to move, so got/least is undefined. Return 1, the best score, plus the number of
+		// needless moves.
+		return float64(1 + got)
 	}
 	return float64(got) / float64(least)
 }

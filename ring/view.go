@@ -48,7 +48,7 @@ type View struct {
 
 	// The remaining fields are set only in views returned by [View.Ahead].
 	gone     []kv.NodeID // sorted ids of the members that are permanently gone
-	proposed *Layout     // the active layout that is still only a proposal, or nil
+	proposed *Layout     // the proposed next layout, which Ahead has added to active; nil if none
 }
 
 // newView builds a view in canonical form. It may modify the slices that it is given.
@@ -161,21 +161,20 @@ func (v View) Contains(other View) bool {
 	return !slices.ContainsFunc(other.retired, func(h Hash) bool { return !v.isRetired(h) })
 }
 
-// Without returns v without the active ring layouts whose hashes satisfy the given predicate. Use it to send
-// a peer only the layouts that it lacks, which it then merges into its own view.
+// Without returns a copy of v that omits each active layout for which has returns true. Use it to avoid
+// sending a peer the layouts that the peer already has.
 func (v View) Without(has func(Hash) bool) View {
 	v.active = slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool { return has(l.hash) })
 	v.digest = v.computeDigest()
 	return v
 }
 
-// viewEncoding is the version of the canonical encoding of a view:
+// viewEncoding is the version of the canonical encoding of a view. The fields are, in order:
 //
-//	byte      version of the encoding, 1
-//	16 bytes  cluster id
-//	varint    number of active layouts, then for each, newest first:
-//	          varint length, encoded layout
-//	varint    number of retired layouts, then 16 bytes for each hash, ascending
+//   - the encoding version (1 byte);
+//   - the cluster id (16 bytes);
+//   - the number of active layouts (varint), then each layout with a varint length prefix, newest first;
+//   - the number of retired layouts (varint), then their hashes (16 bytes each), ascending.
 const viewEncoding = 1
 
 // Append appends the canonical encoding of the view to dst.

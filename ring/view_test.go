@@ -118,7 +118,7 @@ func TestViewRoundTrip(t *testing.T) {
 }
 
 func TestActiveIsNewestFirst(t *testing.T) {
-	layouts := testLayouts(t, 5) // versions 1, 2, 3, 4 and 4; the last two have the same parent
+	layouts := testLayouts(t, 5) // versions 1 to 3, then two competing layouts that both have version 4
 	var v View
 	for _, i := range []int{1, 4, 0, 3, 2, 4} {
 		v = must(t, v.With, layouts[i])
