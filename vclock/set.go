@@ -22,8 +22,9 @@ func (s Set[V]) Merge(t Set[V]) Set[V] {
 	return Set[V]{Clock: s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}
 }
 
-// mergeLive merges the sorted values of two sets. It keeps a value that both sets hold. It keeps a value from
-// one set unless the other has seen its dot, which means that it was replaced.
+// mergeLive merges the sorted values of two sets. A value that is in both sets is kept. A value that is in
+// only one set is dropped if the other set's clock covers its dot, because the other set has then seen the
+// value and replaced it.
 func mergeLive[V any](s, t Set[V]) []Versioned[V] {
 	var out []Versioned[V]
 	a, b := s.Live, t.Live

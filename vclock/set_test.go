@@ -124,9 +124,10 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 	}
 }
 
-// tokenAfterWrite returns the [Token] that a client receives for a write. Its Floor (what later reads must
-// reflect) grows to cover all of s. Its Seen (what the next write may replace) grows only if the written
-// value has no siblings.
+// tokenAfterWrite returns the [Token] that a client receives for a write. sent is the client's previous
+// token, s is the key's state after the write, and dot identifies the written value. Later reads must reflect
+// all of s, so Floor always advances. Seen advances only if there are no siblings, which the client has not
+// read.
 func tokenAfterWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {

@@ -20,15 +20,15 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Token is the causal context that a client carries from one request for a key to the next.
+// Token is the causal context that a client carries from one request for a key to the next. It holds two
+// version vectors.
 //
-// Seen covers the values that the client's next write may replace. Floor covers the writes that its next
-// reads must reflect. The two differ because the reply to a write confirms the client's own write but does
-// not return the siblings left by other writers. A client that replaced values it had never read would
-// destroy acknowledged writes.
+// Seen says which values the client's next write may replace. Floor says which writes its next reads must
+// reflect. Floor can be ahead of Seen after a write, because the reply does not return the siblings from
+// other writers. The client has not read those siblings, so replacing them would destroy acknowledged writes.
 //
-// Reap is the reap number (tombstone garbage collection round) of the key's partition when the token was
-// issued. If the number has risen since, entries of Floor may have been garbage-collected.
+// Reap is the partition's round of tombstone garbage collection when the token was issued. If a later round
+// has run, replicas may have forgotten some entries of Floor.
 type Token struct {
 	Seen, Floor Clock
 	Reap        uint64
@@ -210,8 +210,8 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 	return created
 }
 
-// appendToken appends the encoding of t. Each actor of either clock is written once, followed by its counters
-// in t.Seen and in t.Floor, with 0 for an absent entry. t.Reap, the tombstone garbage collection round, comes
+// appendToken appends the encoding of t. A token has two version vectors, t.Seen and t.Floor, which share one
+// list of actors. Each actor is followed by its counter in each vector, or 0 if it is absent. t.Reap comes
 // last.
 func appendToken(dst []byte, t Token) []byte {
 	all := t.Seen.Merge(t.Floor)

@@ -219,8 +219,9 @@ func TestTokenOfManyActors(t *testing.T) {
 	}
 }
 
-// TestTokenLimit checks the size limit of a token. A clock with 4,912 entries, four of which need an extra
-// byte, encodes to exactly 65,536 characters and is accepted. One more byte is rejected.
+// TestTokenLimit checks that a token of exactly 65,536 characters is accepted, and that a longer one is
+// rejected. The test reaches that length with 4,912 clock entries, and fine-tunes it by giving a few entries
+// larger counters.
 func TestTokenLimit(t *testing.T) {
 	ring := keyring(midEpoch)
 	seal := func(longer int) string {
