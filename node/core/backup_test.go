@@ -15,11 +15,11 @@ func TestPacer(t *testing.T) {
 			t.Errorf("pause = %v, want %v", got, want)
 		}
 	}
-	step(0, 0, 0) // no clients, so no pause
+	step(0, 0, 0) // a scheduling delay of 0 means that there are no clients, so the backup does not pause
 	step(0, 1, maxPauseFactor*time.Millisecond)
 	step(0, 1, 2*maxPauseFactor*time.Millisecond) // a second backup stream's pause is added to the first one's
 	step(time.Second, 2*time.Millisecond, maxPauseFactor*time.Millisecond)
-	step(time.Second, time.Microsecond, maxPauseFactor/2*time.Millisecond) // a low scheduling delay must halve the pause
+	step(time.Second, time.Microsecond, maxPauseFactor/2*time.Millisecond) // a low scheduling delay halves the backup's pause
 	step(time.Second, time.Microsecond, maxPauseFactor/4*time.Millisecond)
 	step(time.Second, time.Millisecond, maxPauseFactor/4*time.Millisecond)
 	step(time.Second, 2*time.Millisecond, maxPauseFactor/2*time.Millisecond)

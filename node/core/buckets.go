@@ -31,8 +31,8 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 		return bucket.Entry{}, errClockNotSynced
 	}
 	e, known := c.bucketTable.Current().Get(name)
-	// A bucket whose name ends in [kv.GroupSlot] must be created explicitly, because creation checks that all
-	// members can store it.
+	// A bucket whose name ends in "~slot" is never created implicitly. Release 0.3 rejects such names, and
+	// only an explicit creation checks that no member runs that release.
 	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,

@@ -23,9 +23,9 @@ import (
 type capability struct {
 	feature string // name of the feature in error messages to clients
 	enabled func() bool
-	// presumed is true if an unreachable member may be assumed to support the feature, so that it does not
-	// block requests that a quorum could serve. That is safe if the previous release has the feature too,
-	// because an upgrade never skips a release.
+	// presumed lets this node assume that an unreachable member supports the feature, so that the member does
+	// not block requests. Set it only if the previous Starling release has the feature too. Upgrades never
+	// skip a release, so no member can be older than that.
 	presumed bool
 	enable   func() error
 	// query asks a member whether it supports the feature, and whether it has already enabled it.
@@ -48,8 +48,8 @@ func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 
 // allowItems returns nil if all members can store counters, collections and expiry times.
 func (c *Core) allowItems(ctx context.Context) error {
-	// Check the clock before querying the members. The request may have computed an expiry time from an
-	// unsynchronized clock, which a later check would miss if the clock were synchronized during the queries.
+	// The request may have computed an expiry time from an unsynchronized clock. Check the clock first: it
+	// might become synchronized while the members are queried, and a later check would then pass.
 	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}
@@ -90,7 +90,7 @@ func (c *Core) AdoptBlobFiles(ctx context.Context) {
 	keeper, ok := c.world.Engine.(engine.BlobKeeper)
 	for ok && !c.store.HasSchema(kv.SchemaLarge) && deadline.Sleep(ctx, livenessPollInterval) == nil {
 		if keeper.WantsBlobFiles() && len(c.pendingLayouts.PendingView().Members()) > 0 {
-			_ = c.allowLarge(ctx) // after a refusal, large values stay in the engine's tables until the next attempt
+			_ = c.allowLarge(ctx) // if this fails, large values stay in the engine's tables, and the loop tries again
 		}
 	}
 }
@@ -173,9 +173,10 @@ func (a capability) notReadyError(format string, args ...any) error {
 	}
 }
 
-// A bucket whose name ends in [kv.GroupSlot] may be created only if no member runs release 0.3. A Redis
-// client's first command creates such a bucket, possibly while a member is down and cannot be asked. A node
-// therefore asks the members in advance which release they run, and remembers the replies.
+// Release 0.3 rejects bucket names that end in "~slot", so creating such a bucket requires that no member
+// runs 0.3. A Redis client's first command creates one, and a member may be down at that moment. So that the
+// command can still succeed, each node asks the members for their release in advance and remembers the
+// replies.
 
 // upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero
 // value is empty, and safe for concurrent use.
@@ -186,8 +187,9 @@ func (u *upgradedMembers) contains(id kv.NodeID) bool {
 	return has
 }
 
-// queryRelease reports whether a member runs a later release than 0.3, and whether that member knows that all
-// members do. If the member is unreachable, its last reply is used.
+// queryRelease asks a member about its release. upgraded is true if the member runs a release after 0.3. all
+// is true if the member also knows that the whole cluster is upgraded. For an unreachable member,
+// queryRelease uses the member's last reply.
 func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, all bool, err error) {
 	upgraded, all, err = c.client.QuerySchema(ctx, member, kv.SchemaLarge)
 	switch {
@@ -206,8 +208,9 @@ func (c *Core) knowsAllUpgraded() bool {
 	return c.store.HasSchema(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
 }
 
-// allowSlots returns nil if all members can store a bucket whose name ends in [kv.GroupSlot], and
-// [bucket.ErrOldMember] if one cannot. Any other error means that the answer is unknown.
+// allowSlots checks that no member runs release 0.3, which rejects bucket names that end in "~slot". It
+// returns [bucket.ErrOldMember] if a member does. Any other error means that the check could not be
+// completed.
 func (c *Core) allowSlots(ctx context.Context) error {
 	old := false
 	err := c.requireCapability(ctx, capability{

@@ -23,9 +23,9 @@ func (s cleanupAdapter) Count(partition uint16, below uint8) uint64 {
 	return s.store.CountBelow(partition, below)
 }
 
-// Scan calls fn with the records of a partition, and reports damaged Merkle tree leaves to anti-entropy,
-// which compares them with the other replicas. Anti-entropy deletes a damaged record that this node does not
-// own, because no replica would send a replacement.
+// Scan calls fn with the records of a partition. If it finds damaged records, it asks anti-entropy to check
+// their Merkle tree leaves. Anti-entropy can replace only the records that this node owns, and deletes any
+// other damaged record.
 func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	err := s.repairAdapter.Scan(partition, after, fn)
 	for _, leaf := range storage.DamagedLeaves(err) {
@@ -99,14 +99,17 @@ func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) (
 }
 
 // countHeldForOthers returns the number of records that this node must hand off before it may leave the
-// cluster: quarantined records, and records that it holds as a fallback node in a sloppy quorum.
+// cluster. It counts:
 //
-// If this node is leaving, the count includes records left over from an earlier rebalancing, because they may
-// be the last copies. A leaving node also confirms a count of zero by scanning the disk. Other nodes skip
-// that scan, which is slow after many deletions.
+//   - quarantined records;
+//   - records held as a fallback node in a sloppy quorum;
+//   - on a leaving node, records left over from an earlier rebalancing, which may be the last copies.
 //
-// Hints are not counted. A hint refers to a record that this node owns, and all other replicas merge those
-// records before the node may leave.
+// Hints do not count. They only point to this node's own records, which the other replicas copy before the
+// node leaves.
+//
+// A leaving node verifies a count of zero by scanning its disk. Other nodes skip this scan, which is slow
+// after many deletions.
 func (c *Core) countHeldForOthers() uint64 {
 	count := c.repairs.quarantine.Len()
 	for _, o := range c.repairs.replayer.Stats().Backlogs {
@@ -123,7 +126,7 @@ func (c *Core) countHeldForOthers() uint64 {
 	if err == nil {
 		err = c.store.ScanQuarantineAfter(0, kv.Key{}, func(kv.Slot, kv.Record) error { return errFound })
 	}
-	if err != nil { // the scan stops with an error if it finds a record or cannot read the disk
+	if err != nil { // either the scan found a record (errFound), or the disk is unreadable and may hold one
 		count = 1
 	}
 	return count + uint64(len(targets))

@@ -58,9 +58,10 @@ type clockSync struct {
 
 // systemOffset returns how far the system clock is ahead of the node's monotonic clock.
 //
-// On a busy machine, milliseconds can pass between reading the two clocks, so it takes several samples and
-// uses the one in which the readings were closest together. An error here would skew this node's timestamps
-// against those of other nodes, and an overwrite could then leave siblings behind.
+// On a busy machine, milliseconds can pass between reading the two clocks. systemOffset therefore takes
+// several samples and uses the fastest. Accuracy matters because nodes compare timestamps: with a skewed
+// clock, an overwrite can look older than the values that it should replace, and those would remain as
+// siblings.
 func (c *clockSync) systemOffset() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()

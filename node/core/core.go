@@ -80,8 +80,8 @@ type Options struct {
 	// Runner executes procedures: Redis commands and scripts that run atomically at one replica. If it is
 	// nil, the node executes none.
 	Runner coordinator.Runner
-	// Turn is passed on to [coordinator.Config]. A simulation uses it to give a deterministic order to
-	// requests that wake up at the same instant.
+	// Turn is a hook for the deterministic simulation. It is called when a waiting request resumes, with the
+	// request's arrival number. The simulation uses it to order requests that resume at the same instant.
 	Turn func(place uint64)
 	// Scripts caches the Lua scripts of Redis clients. If it is nil, the core creates an empty cache.
 	Scripts *lua.Cache
@@ -311,8 +311,8 @@ func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 // left the cluster.
 func (c *Core) PendingLayouts() *membership.PendingLayouts { return c.pendingLayouts }
 
-// Registered is like [Core.IsAdmitted], but for a joining node it also requires that the node has learned
-// every member's progress in tombstone garbage collection.
+// Registered reports whether the node may accept writes. Enough members must have acknowledged its startup. A
+// joining node must also have learned how far each member has garbage-collected tombstones.
 func (c *Core) Registered() bool { return c.admission.Registered() }
 
 // Coordinator returns the coordinator, which executes client requests. It is nil before Connect.

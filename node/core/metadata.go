@@ -81,7 +81,8 @@ func (f recoveryMetadata) Get(name string) ([]byte, error) {
 	return f.store.GetMeta(recoveryPrefix + name)
 }
 
-// Update replaces the value of the named entry by the result of fn, serialized with record writes.
+// Update replaces the value of the named entry by the result of fn. The store never runs fn concurrently with
+// a record write.
 func (f recoveryMetadata) Update(name string, fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(recoveryPrefix+name, fn)
 }

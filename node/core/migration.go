@@ -18,12 +18,13 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// migration copies the records of a bucket to the right replicas after the bucket's replication factor n has
-// changed. Until every member has migrated its records, requests need a quorum for both the old and the new
-// n. See [bucket.Factors].
+// migration copies a bucket's records to the right replicas after the bucket's replication factor n has
+// changed. Until every member has finished, requests need a quorum for both the old and the new n. See
+// [bucket.Factors].
 //
-// A member starts once all nodes know the new n and all writes that used the old n have finished. It raises
-// the n of its own records, and then runs anti-entropy on the bucket, so that every replica receives them.
+// Each record stores the n with which it was written. A member first waits until all nodes know the new n and
+// all writes with the old n have finished. It then raises the n in its local records, and runs anti-entropy
+// on the bucket to copy them to every replica.
 type migration struct {
 	bucketAdmin
 
@@ -130,8 +131,9 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 
 var errPageFull = errors.New("the page is full")
 
-// scanUnmigrated returns a page of the bucket's records whose replication factor is below n, with the factor
-// raised to n. The result next is the key after which to continue, or zero on the last page.
+// scanUnmigrated returns one page of the bucket's records that were written with a replication factor below
+// n. The returned copies have their factor set to n. It also returns the key after which to continue, which
+// is zero on the last page.
 func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
 	number := m.replica.ReapNumber(partition)
 	err = m.store.ScanLeaves(partition, 0, merkle.Leaves-1, after, func(key kv.Key, r kv.Record, _ uint64) error {
@@ -152,7 +154,7 @@ func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, 
 	return page, next, err
 }
 
-// mergePage merges a page of records, whose replication factor has been raised, back into the local store.
+// mergePage stores a page of records from scanUnmigrated, and thereby saves their new replication factor.
 func (m *migration) mergePage(ctx context.Context, page []kv.Parcel) error {
 	if len(page) == 0 {
 		return nil

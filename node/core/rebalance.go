@@ -63,12 +63,14 @@ func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 
 // Learn merges another node's active ring layouts (view) and proposed changes (pending) into this node's own.
 //
-// It merges pending both before and after view. The first merge keeps a node that only the proposed layout
-// lists from seeming to have left. The second is needed because view may withdraw a competing proposal that
-// won the first merge.
+// Learn merges pending twice:
 //
-// If the two sides of a network partition have removed each other, pending may remove this node. Learn then
-// fails, unless the sender's side wins that conflict.
+//   - Before view, so that a node that appears only in the proposed layout is not mistaken for one that has
+//     left.
+//   - After view, because view may cancel a competing proposal that displaced pending the first time.
+//
+// After a network partition, each side may have removed the other's nodes from the cluster. If pending
+// removes this node, Learn fails unless [ring.Prospect.Yields] says that this node's side must leave.
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
@@ -166,8 +168,8 @@ var errMinority = errors.New("no majority of the members is reachable, and the o
 // accepted.
 func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) error {
 	view, before := layoutService{c}.durableLayouts()
-	// If nodes are removed without a majority and no new ring layout is proposed, the removal takes effect on
-	// this node before any member is contacted.
+	// A forced removal (minority is true) needs no acknowledgements. Unless it comes with a new ring layout,
+	// this node applies it immediately, before contacting any member.
 	if minority && p.Proposed == nil {
 		p = p.Decided(view, before, []kv.NodeID{c.id})
 	}
@@ -193,10 +195,9 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	return errors.Join(err, c.withdrawProposal(p.Proposed))
 }
 
-// withdrawProposal cancels a proposed ring layout, unless it has become active. A member can safely cancel it
-// without asking the others, because the old layout stays in use until all members have confirmed the new
-// one. On a node that is not a member, withdrawProposal does nothing, and leaves the proposal to the members
-// that have received it.
+// withdrawProposal cancels a proposed ring layout that has not become active yet. Any member can safely do so
+// alone, because the old layout stays in use until all members have confirmed the new one. On a node that is
+// not a member, withdrawProposal does nothing: only members decide the fate of a proposal.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return nil
@@ -209,8 +210,9 @@ func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	})
 }
 
-// revocablePart returns the topology change p without its node removals, which cannot be undone. If p
-// proposes no ring layout, it returns p unchanged.
+// revocablePart returns the part of a topology change that may be published before the change is accepted. If
+// p proposes a ring layout, the result omits p's node removals, because a removal could not be undone if the
+// layout were rejected. Any other change is returned whole.
 func revocablePart(p ring.Prospect) ring.Prospect {
 	if p.Proposed != nil {
 		p.Gone, p.Few = nil, nil

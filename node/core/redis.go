@@ -179,7 +179,8 @@ func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC
 // HomeOf returns the key's home: the node that orders its writes.
 func (w blockingRelay) HomeOf(key kv.Key) kv.NodeID { return w.coordinator.HomeOf(key) }
 
-// Reached returns a hash that changes whenever the ring layout or the set of reachable members changes.
+// Reached returns a fingerprint of the ring layout and of the members that this node can reach. Callers
+// compare fingerprints to detect that either has changed.
 func (w blockingRelay) Reached() uint64 {
 	v := w.views.Current()
 	b := binary.BigEndian.AppendUint64(nil, v.Digest())

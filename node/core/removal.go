@@ -20,9 +20,10 @@ import (
 // node's id is never used again, but its data directory can start as a new node.
 var errGone = fmt.Errorf("%w: it left the cluster, was removed, or its join was cancelled", transport.ErrGone)
 
-// handleRejection interprets an error with which a member has permanently rejected this process's handshake.
-// It records that the node was removed, or translates the rejection into an error of package recovery. It
-// returns any other error unchanged.
+// handleRejection reacts when a member has permanently rejected this node's handshake. If the member proves
+// that this node was removed from the cluster, handleRejection processes the removal. If another process or
+// data directory has taken this node's place, it returns [recovery.ErrOtherProcess] or
+// [recovery.ErrReplaced]. It returns other errors unchanged.
 func (c *Core) handleRejection(ctx context.Context, by kv.NodeID, err error) error {
 	refused, ok := errors.AsType[*transport.HandshakeError](err)
 	switch {
@@ -102,10 +103,10 @@ func (c *Core) holdsRecords(partitions int) bool {
 	return false
 }
 
-// rivalFinder periodically contacts rivals: nodes that were removed from the cluster without the approval of
-// a majority. A rival may still be running on the other side of a network partition, and may have removed
-// this node in turn, so that neither side would ever call the other. Once the network heals, this node must
-// find out which side has to exit.
+// rivalFinder detects a split cluster. During a network partition, each side may force the removal of the
+// other side's nodes, without a majority. The two sides would then never talk to each other again.
+// rivalFinder therefore keeps contacting the nodes that were removed in this way, called rivals. When one
+// responds, the two sides decide which of them must exit.
 type rivalFinder struct {
 	*Core
 
@@ -164,8 +165,8 @@ func (r *rivalFinder) removedByMinority() []kv.NodeID {
 	return ids
 }
 
-// contactRival connects to a node that was removed without the approval of a majority. It reports whether a
-// different node now listens at that node's address.
+// contactRival tries to connect to a node that was removed without a majority, in case it is still running.
+// It returns true if the node's last known address now belongs to a different node.
 func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved bool) {
 	ctx, cancel := context.WithTimeout(ctx, rivalContactTimeout)
 	defer cancel()
@@ -179,8 +180,8 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 // leave the cluster, and [ring.Prospect.Yields] decides which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	// Before accepting that this node's side has lost, sync with its members. They may have removed the other
-	// side without this node knowing yet, which could change the outcome.
+	// It looks as if this node's side must leave. Before accepting that, sync with the members on this side.
+	// They may have removed the other side's nodes too, which could reverse the decision.
 	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()

@@ -241,10 +241,10 @@ func TestPullWholePartition(t *testing.T) {
 	}
 }
 
-// A node must reject pulled records if the source is behind it in tombstone garbage collection. The source
-// then advances to the node's garbage collection round and reads the records again. The exception is a source
-// whose startup the cluster has not acknowledged yet: it may have forgotten that it confirmed the round, so
-// it must not advance, and its records stay rejected.
+// A node must reject pulled records if the source has missed a round of tombstone garbage collection, because
+// they may contain deleted data. Normally the source then adopts the newer round number and sends the records
+// again. A source that is still starting must not adopt the number, because its disk may have been rolled
+// back. Its records stay rejected.
 func TestPullRaisesSourceReapNumber(t *testing.T) {
 	keys := numberedKeys(3)
 	for _, leaves := range []bool{false, true} {
@@ -441,16 +441,16 @@ func TestRepairRequests(t *testing.T) {
 			t.Errorf("fallback %v: held %v, error %v, stored record %v", fallback, held, err, rec)
 		}
 	}
-	// A replica of the key can also pull from itself, to take over the records that it stored as a fallback
-	// node in a sloppy quorum.
+	// A node may hold a copy as a fallback node in a sloppy quorum, and also be a replica of the key. Pulling
+	// from itself merges that copy into its own data.
 	if held, _, _, err := c.client.RequestRepair(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
 		t.Errorf("pull from itself: held %v, %v", held, err)
 	}
 }
 
-// Before a member confirms a tombstone garbage collection round, it must learn the latest epoch (leadership
-// term) of the partition's home, the replica that orders writes. Otherwise the member could still act as a
-// home itself, and resume writing from stale data once the newer records are garbage-collected.
+// In a linearizable bucket, one replica leads each partition for a term called an epoch. A member must learn
+// the latest epoch before it agrees to garbage-collect tombstones. A deposed leader that did not know this
+// epoch could resume writing from stale data once the newer records were gone.
 func TestReapingRaisesEpochs(t *testing.T) {
 	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]
@@ -458,7 +458,7 @@ func TestReapingRaisesEpochs(t *testing.T) {
 		t.Fatal(err)
 	}
 	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
-	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // Confirm fails on these test nodes, but must raise the epoch first
+	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // fails on these test nodes, but only after sending epoch 7 to the member
 	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}

@@ -75,9 +75,9 @@ func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin
 	partition := uint16(b.PartitionOf(l.Key))
 	current := b.replica.ReapNumber(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
-		// The bucket was deleted after the backup, so treat the record as deleted. A round number that
-		// differs from the current one has that effect, because it implies that the record's tombstone may
-		// have been garbage-collected.
+		// The bucket was deleted after the backup, so treat the record as deleted. To get that result,
+		// pretend that tombstones were garbage-collected since the backup: ClassifyOld assumes so whenever
+		// reapNumber differs from current.
 		reapNumber = current + 1
 	}
 	present, err := b.readLocal(l.Key)
@@ -117,8 +117,9 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			// Tombstones were garbage-collected since the record was checked, so check it again. A round
-			// number that differs from the current one tells decideFate that garbage collection has run.
+			// Tombstones were garbage-collected since the record was checked, so check it again. decideFate
+			// detects a collection by a mismatch with the partition's collection counter, so pass a value
+			// that does not match.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.RestoreOutcome{
@@ -240,15 +241,14 @@ const (
 	pushRetryDelay = 50 * time.Millisecond
 )
 
-// In a linearizable bucket, one replica (the home) orders a key's writes, and each record carries the epoch
-// of the home that wrote it. A merge keeps the record with the higher epoch and discards the other. The
-// epochs in a backup may come from another cluster, so they say nothing about which write was later. The
-// functions below keep such epochs from making a restore replace newer data.
+// In a linearizable bucket, one replica (the home) orders a key's writes, and each record carries that home's
+// epoch (leadership term). A merge keeps only the record with the higher epoch. A backup may come from
+// another cluster, so an old backup record can have a higher epoch than newer data. The functions below
+// protect the newer data in that case.
 
-// raiseEpochs raises this node's epochs (leadership terms in linearizable buckets) to those in the backup
-// records, and waits for writes in progress. After that, the restore cannot overwrite a client's write:
-// earlier writes are stored, where [mustKeep] protects them, and later ones win a merge by their higher
-// epoch.
+// raiseEpochs prevents a restore from overwriting client writes in linearizable buckets. It raises this
+// node's epochs (leadership terms) to those of the backup records, so that future client writes win a merge
+// against the backup. It also waits until the writes in progress are stored, so that [mustKeep] can see them.
 func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
@@ -263,9 +263,9 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRe
 	return b.replica.RaiseHomeEpochs(ctx, epochs)
 }
 
-// mustKeep reports whether merging a backup record (saved) into the local record (present) could lose
-// something: a newer write, the stored reply to a later request, or pending writes that may have been
-// committed.
+// mustKeep reports whether merging the backup's record (saved) could destroy data in the local record
+// (present). That can happen only in a linearizable bucket. The data at risk is a newer write, a newer reply
+// that is kept for client retries, or a multi-key change that is not fully applied yet.
 func mustKeep(present, saved kv.Record) bool {
 	if present.Home == nil && saved.Home == nil { // outside linearizable buckets, a merge keeps concurrent writes and loses nothing
 		return false
@@ -291,8 +291,8 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 		if err != nil {
 			return err
 		}
-		// In a backup from release 0.3, one of the pending writes targets the log record itself. Keep that
-		// write, because the caller has already checked the log record.
+		// Release 0.3 also lists the log record itself among the pending writes. Always keep that entry: the
+		// caller has already checked that the log record replaces no newer data.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}
@@ -301,15 +301,15 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	return nil
 }
 
-// restoreState holds the time of the last activity of a backup restore, in Unix milliseconds, or 0 if no
-// restore is in progress. The time is also stored on disk, because the node may restart during a restore.
+// restoreState tracks whether a backup is being restored. It holds the time of the restore's last activity in
+// Unix milliseconds, or 0 if there is no restore. The time is also saved to disk, to survive a restart.
 type restoreState struct{ lastActive atomic.Int64 }
 
 const (
 	// restoreTimeout is how long after its last activity a restore still counts as in progress. An
 	// interrupted restore can be resumed within that time.
 	restoreTimeout      = 24 * time.Hour
-	restoreSaveInterval = time.Minute // minimum time between two writes of the activity time to disk
+	restoreSaveInterval = time.Minute // minimum time between two saves of restoreState to disk
 )
 
 // inProgress reports whether a backup is being restored. It uses the absolute time difference, because the

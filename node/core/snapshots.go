@@ -16,23 +16,23 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// In a linearizable bucket, a backup must show each group (a set of keys that change atomically) as it was at
-// one instant. A group lies in one partition, so the backup compares and reads that partition in one snapshot
-// of one replica's store.
+// In a linearizable bucket, a backup must capture each group of keys that change atomically as it was at one
+// instant. A group lies within one partition, so the backup reads the whole partition from one snapshot of
+// one replica's store.
 //
-// Not every state of a replica is usable, because repairs and other home nodes deliver records in any order.
-// The node first merges the records of the other replicas, and then takes the snapshot. The snapshot is
-// consistent, or settled, if the merge has reached a quorum, and no home node except this one has changed the
-// store since the merge began:
+// An arbitrary snapshot could show half of an atomic change, because records from other nodes arrive in any
+// order. The node therefore first merges the records of the other replicas, and then takes the snapshot. The
+// snapshot is consistent ("settled") under two conditions:
 //
-//   - A record that the store had before the merge depends only on changes that a quorum had by then, in a
-//     log record or in data records. The merge has fetched those.
-//   - This node's own atomic changes reach its store in order, and the log record lists a change until all of
-//     it is applied.
+//   - The merge reached a quorum. Every change that an earlier local record depends on was stored on a
+//     quorum, so the merge has fetched it.
+//   - Since the merge began, no other node has written to this store as the keys' home, the replica that
+//     orders their writes. This node's own changes are harmless. They arrive in order, and each stays in the
+//     group's commit log until it is fully applied.
 //
-// Backups read from the first replica that responds. That is normally the home, so client writes do not
-// unsettle a snapshot. Otherwise the backup command discards the snapshot, and retries until the fault is
-// over.
+// A backup reads from the first replica that responds. That is normally the home, so client writes do not
+// break the second condition. If a snapshot is inconsistent, the backup command discards it and retries until
+// the fault is over.
 
 const (
 	// snapshotAttempts is the number of times that a backup tries to take a consistent snapshot. If none is
@@ -120,7 +120,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 			looks[i].Unsettled, looks[i].NoQuorum = true, true
 			continue
 		}
-		if b.replica.HomeEpoch(p) == 0 { // the partition has never had a linearizable write, so any snapshot is consistent
+		if b.replica.HomeEpoch(p) == 0 { // only linearizable writes span several keys, and epoch 0 means that the partition never had one
 			continue
 		}
 		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
@@ -131,7 +131,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 	return after, looks, nil
 }
 
-// homedReplicaCounts returns every replication factor with which a linearizable bucket may have been written.
+// homedReplicaCounts returns the current and former replication factors of all linearizable buckets.
 func (b backupService) homedReplicaCounts() []int {
 	var counts bucket.Factors
 	for _, e := range b.bucketTable.Current().All() {
@@ -142,10 +142,10 @@ func (b backupService) homedReplicaCounts() []int {
 	return counts.All()
 }
 
-// mergedQuorum reports whether this node has merged a partition from enough replicas to overlap every
-// majority. missed names the replicas from which it could not merge. The overlap must hold for each
-// replication factor and each active ring layout. This node's own store does not count while it recovers from
-// data loss.
+// mergedQuorum reports whether this node has merged a partition from at least half of its replicas, and thus
+// has seen every write that a majority stored. missed names the replicas that could not be merged. The check
+// covers each replication factor in each active ring layout. This node itself does not count while it
+// recovers from data loss.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
@@ -165,9 +165,9 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	return true
 }
 
-// changedByOtherHome reports whether, between two snapshots, another node changed a record in the given
-// Merkle tree leaves while acting as its home (the replica that orders a key's writes). It recognizes such a
-// change by an epoch (leadership term) that differs from the given one.
+// changedByOtherHome reports whether another node wrote to the given Merkle tree leaves as a leader (home)
+// between two snapshots. Each linearizable record carries its writer's leadership term. A changed record
+// whose term differs from epoch therefore came from another leader.
 func changedByOtherHome(
 	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
 ) (bool, error) {

@@ -27,7 +27,8 @@ type tableSyncer[T tablesync.Table[T]] struct {
 }
 
 const (
-	// syncTimeout limits how long a table sync waits for a node that appears to be alive.
+	// syncTimeout limits how long this node waits for a live node when they exchange the bucket or access
+	// table.
 	syncTimeout = 2 * time.Second
 	// Every syncInterval, a node syncs a table with one other node, chosen round-robin. It checks every
 	// livenessPollInterval whether a node has come back up, and syncs with that node immediately.
@@ -131,8 +132,8 @@ func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool
 		case r.down[m.ID] && !due:
 			next, due = m, true
 		case r.down[m.ID]:
-			// Only one node is returned per call. Keep this one marked as down, so that a later call sees it
-			// come back and picks it.
+			// This node is back up too, but another has already been chosen for this sync. Keep it marked as
+			// down, so that the next call notices its return and chooses it.
 			down[m.ID] = true
 		}
 	}
@@ -188,7 +189,7 @@ func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error
 // TableStatus describes whether the bucket and access tables of a recently started node are up to date.
 type TableStatus struct {
 	Known       bool // the node has received the bucket and access tables at some time, or founded the cluster
-	Synced      bool // the node has synced those tables with at least one member since startup
+	Synced      bool // the node has synced the bucket and access tables with a member since startup
 	OthersAlive bool // at least one other node appears to be alive
 }
 

@@ -20,12 +20,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file finds the records of a backup that were deleted after the backup was made, and restores them.
+// This file restores data that was deleted after the backup was made.
 //
-// Merging such a record does not help, because a tombstone covers its versions, or did so before it was
-// garbage-collected. So the data is written again through the coordinator, as a client would write it. No
-// tombstone covers the new versions, so neither a repair nor a returning replica can delete them again. The
-// writes either carry no causal context or succeed only if the key is absent, so they replace nothing.
+// Merging the backup's record would not work, because the cluster treats the old versions as deleted, even
+// after their tombstones are garbage-collected. The data is therefore written again through the coordinator,
+// like a client's write. No tombstone covers the new versions, so repair cannot delete them again. These
+// writes never replace existing data: each one either has no causal context or requires the key to be absent.
 
 const (
 	undeleteWorkers = 16 // number of keys that one request restores concurrently
@@ -33,7 +33,8 @@ const (
 	// because other writes wait while a replica stores them atomically.
 	undeleteItems = 250
 	undeleteBytes = coordinator.MaxMutationBytes / 4
-	// undeleteAttempts limits the retries of a write of items that conflicts with concurrent client writes.
+	// undeleteAttempts limits how often the restore of a collection's items is tried while clients keep
+	// changing the collection.
 	undeleteAttempts = 5
 )
 
@@ -44,12 +45,13 @@ type currentValues struct {
 	tombstone bool
 }
 
-// compareValues compares a record from a backup with the current values of its key. If it finds that values
-// were deleted ([admin.RestoreDeleted]), it also returns the values to write again.
+// compareValues decides which values of a backup record must be written again, given the key's current
+// values. If there are any, it returns them with the status [admin.RestoreDeleted]. The rules are:
 //
-// Under last write wins, a value is restored only if the key has none. In a bucket that keeps siblings, it is
-// restored even beside newer values, unless the cluster knows that it was overwritten. A counter is never
-// restored beside newer values, because increments would then go to only one of the siblings.
+//   - Under last write wins, a value is restored only if the key has no value now.
+//   - With siblings, a value is restored unless the cluster knows that it was overwritten.
+//   - A counter is not restored next to newer values, because increments would reach only one of the
+//     siblings.
 func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.RestoreStatus, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
@@ -62,8 +64,8 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.RestorePresent
 	var missing []kv.Version
-	// Iterate backward, because a counter's value comes first in saved but must be written last, so that
-	// later increments continue from it.
+	// If the key has a counter, the counter is saved[0]. Iterate backward to write it last, so that future
+	// increments apply to it.
 	for _, v := range slices.Backward(saved) {
 		counter := !old.Holds(v.Dot)
 		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
@@ -89,8 +91,9 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 	})
 }
 
-// classifyRecord decides whether a backup record that cannot be merged is present, changed, expired or
-// deleted, by comparing it with this replica's copy of the key.
+// classifyRecord reports what has happened to a record since the backup: it is still present, or was
+// overwritten, has expired or was deleted. It looks at this replica's copy of the key. It is used for records
+// that a plain merge cannot restore.
 func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
 	if l.Key.Kind == kv.ItemReceipt { // a receipt record only detects retried increments, and holds no client data to restore
 		return admin.RestorePresent, nil
@@ -113,7 +116,8 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
-	// The records of a list or a stream refer to one another, so either all of them are restored or none.
+	// A list or stream must be restored completely, because its records refer to one another. If an earlier
+	// restore left it partly copied, report every record as deleted, so that the restore is finished.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return admin.RestoreDeleted, nil
 	}
@@ -140,9 +144,9 @@ func (b backupService) policyOf(name string) bucket.Policy {
 	return bucket.Siblings
 }
 
-// undeleteRecords restores the records that fates marks as deleted since the backup, and stores each new
-// result in fates. If one record of a batch fails, all of them fail, so that the sender repeats the whole
-// batch.
+// undeleteRecords writes again each record whose entry in fates says that it was deleted after the backup. It
+// updates the entry with the outcome. If one record of a key's batch fails, the whole batch fails, so that
+// the sender repeats it.
 func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
@@ -188,7 +192,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	if !slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
 		return nil
 	}
-	// a record has no batch if the backup command is of release 0.3, which does not group records by key
+	// The backup command of release 0.3 does not group the records of a key, and so sends no Batch.
 	if u.batch = u.records[0].Batch; u.batch == nil {
 		if backup.IsListOrStream(u.records[0].Key) {
 			return errChainWithoutBatch
@@ -321,7 +325,7 @@ func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.BackupRecor
 		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
 	}
 	premise := coordinator.PreconditionNoItems
-	if u.holdsItems() { // do not change the expiry of the collection items that the key holds now
+	if u.holdsItems() { // a key has one expiry for its value and its collection items, so keep the current one
 		got, err := u.coordinator.Query(ctx, coordinator.Query{Options: u.options, Key: u.key, NoValues: true})
 		if err != nil {
 			return admin.RestoreFailed, err
@@ -364,7 +368,7 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
 			edit.Precondition = coordinator.PreconditionKind
 		}
-		if len(u.kinds) == 0 && u.batch.Expires != 0 { // a key that still exists keeps its current expiry
+		if len(u.kinds) == 0 && u.batch.Expires != 0 { // no kinds means that the key is absent; only then restore its expiry too
 			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
 		}
 		switch _, err = u.coordinator.Mutate(ctx, edit); {

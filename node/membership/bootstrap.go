@@ -16,14 +16,14 @@ import (
 // gives this node time to learn of a second node that is also bootstrapping.
 const stableTime = time.Second
 
-// chooseFounders selects the members of a new cluster from the live nodes, which include this one. It runs on
-// the bootstrapping node while that node knows no ring layout. If the cluster cannot be created yet, it
+// chooseFounders selects the members of a new cluster from the live nodes, including this one. The
+// bootstrapping node calls it as long as it knows no ring layout. If the cluster cannot be created yet, it
 // returns no members and a description of what it is waiting for.
 //
-// A cluster's initial layout must be created only once. No other node learns of it until it is on this node's
-// disk, so after an earlier crash this node can safely retry with its stored cluster id. A node that lost the
-// layout along with its disk must not retry. It recognizes that case by the other nodes already belonging to
-// a cluster.
+// The initial layout must be created only once. If this node crashed before storing the layout, it may try
+// again, because it shares a layout only after storing it. If this node stored the layout and then lost its
+// disk, it must not try again. The other nodes then already belong to a cluster, which is how chooseFounders
+// detects that case.
 func chooseFounders(self identity, expect int, live []Peer) (members []Peer, waitReason string) {
 	ids := make(map[kv.NodeID]bool)
 	for _, p := range live {

@@ -79,7 +79,8 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 		if _, bound := c.views.Cluster(); bound {
 			t.Error("a cluster was created")
 		}
-		// Two nodes have Bootstrap set. Restarting one of them without it must let the cluster form.
+		// The two bootstrapping nodes block each other. The cluster must form once b restarts without
+		// Bootstrap.
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()

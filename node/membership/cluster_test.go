@@ -212,7 +212,7 @@ func (w *world) dumpState() {
 	}
 }
 
-// peerOf returns n's entry for the node other.
+// peerOf returns what the first node knows about the second from gossip.
 func peerOf(n, other *node) membership.Peer {
 	n.w.t.Helper()
 	for _, p := range n.Peers() {

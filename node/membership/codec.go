@@ -160,16 +160,17 @@ const maxStateLen = 12 << 20
 const maxViewLen = maxStateLen - 128*maxPeers
 
 // gossipState is the data that this package adds to memberlist's state exchange (push/pull) between two
-// nodes. The encoding is:
+// nodes. It identifies each node by a [binding], encoded as the gossip name (a string), the node id (8 bytes)
+// and the restart counter (8 bytes). The fields are encoded in this order:
 //
-//	byte      encoding version, 1
-//	binding   sender
-//	16 bytes  sender's cluster id; zero if it is not bound to a cluster
-//	8 bytes   digest of the sender's view
-//	varint    number of live nodes, followed by a binding for each
-//	rest      encoded view; empty if there is none, it is too large, or all nodes have it
+//	encoding version, 1 (byte)
+//	sender (binding)
+//	sender's cluster id, or zero if it has none (16 bytes)
+//	digest of the sender's view (8 bytes)
+//	number of live nodes (varint), followed by a binding for each
+//	encoded view (remaining bytes)
 //
-// A binding is a string with the gossip name, 8 bytes of node id and 8 bytes of start number.
+// The view is omitted if there is none, if it is too large, or if all nodes have it.
 type gossipState struct {
 	sender  binding
 	cluster ring.ClusterID
@@ -226,7 +227,7 @@ func decodeState(b []byte) (gossipState, error) {
 	}
 	readVersion(r, stateEncoding)
 	s := gossipState{sender: readBinding(r), cluster: r.Array16(), digest: r.Uint64()}
-	const minBindingLen = 1 + 8 + 8 // size of an encoded binding with an empty name
+	const minBindingLen = 1 + 8 + 8 // length byte of an empty name, node id and restart counter
 	s.live = wire.ReadList(r, minBindingLen, maxPeers+1, func() binding { return readBinding(r) })
 	s.view = r.Rest()
 	if err := r.Err(); err != nil {

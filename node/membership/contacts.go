@@ -32,8 +32,9 @@ type contactResult struct {
 	err     error
 }
 
-// These values of [contactRequest.cause] say why a node is contacted. A third reason, that the node knows
-// different ring layouts, has no constant: its value is derived from both nodes' layout digests.
+// These values of [contactRequest.cause] say why this node contacts another: the other node is missing from
+// the live nodes, or gossip about one of the two may be stale. If the nodes know different ring layouts, the
+// cause is instead the XOR of their layout digests.
 const (
 	causeMissing = 0
 	causeStale   = 1
@@ -172,7 +173,7 @@ func (g *Gossip) lookupAddress(address string) ([]string, error) {
 // use.
 type staleTracker struct {
 	mu       sync.Mutex
-	newer    map[string]announcement // restart announcements that memberlist may have discarded as duplicates, by node name
+	newer    map[string]announcement // by node name, announced restarts that memberlist may have mistaken for duplicates
 	unlisted map[string]bool         // names of the nodes that do not consider this process alive
 }
 
@@ -206,8 +207,9 @@ func (d *staleTracker) noteListing(name string, listed bool) {
 	}
 }
 
-// staleAddress reports whether information about the live node p, or p's information about this node, may be
-// stale. If so, it also returns the address to contact.
+// staleAddress reports whether this node should exchange gossip state directly with the live node p, and at
+// which address. That is the case if memberlist missed a restart of p, or if p does not consider this node
+// alive.
 func (d *staleTracker) staleAddress(p Peer) (address string, stale bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -259,9 +261,10 @@ func newContactSchedule(jitter func() uint64) *contactSchedule {
 	return &contactSchedule{entries: make(map[string]*scheduleEntry), jitter: jitter}
 }
 
-// takeDue updates the schedule to hold the requests in wanted, and returns up to limit addresses that are due
-// to be contacted, most overdue first. These count as busy until markFinished is called. The result wake is
-// the latest time at which to call takeDue again, or zero if no call is needed until something changes.
+// takeDue returns the addresses to contact now, most overdue first and at most limit of them. It first
+// updates the schedule with setWanted. A returned address is not returned again until markFinished is called
+// for it. The second result is the time by which takeDue must be called again, or zero if nothing is
+// scheduled.
 func (a *contactSchedule) takeDue(now time.Time, wanted []contactRequest, limit int) (due []string, wake time.Time) {
 	a.setWanted(now, wanted)
 	waiting := make([]string, 0, len(a.entries))
@@ -287,8 +290,8 @@ func (a *contactSchedule) takeDue(now time.Time, wanted []contactRequest, limit 
 	return due, time.Time{}
 }
 
-// setWanted schedules the contacts in wanted. It drops all other addresses from the schedule, except those
-// with a contact in progress.
+// setWanted makes the schedule hold the given addresses. It drops every other address, unless a connection
+// attempt to that address is still running.
 func (a *contactSchedule) setWanted(now time.Time, wanted []contactRequest) {
 	isWanted := make(map[string]bool, len(wanted))
 	for _, w := range wanted {

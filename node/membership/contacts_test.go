@@ -32,18 +32,18 @@ func TestContactSchedule(t *testing.T) {
 
 	expect(0, missing, nil, 2*time.Second)
 	expect(2*time.Second, missing, []string{"x"}, 0)
-	expect(2500*time.Millisecond, missing, nil, 0) // x must not be due again while its contact is in progress
+	expect(2500*time.Millisecond, missing, nil, 0) // x is not returned again while the attempt to reach it is running
 	a.markFinished(at(3*time.Second), "x")
 	expect(3*time.Second, missing, nil, 6500*time.Millisecond)
 	// An urgent request for y must be due immediately, although x is still backing off.
 	both := []contactRequest{{address: "x"}, {address: "y", urgent: true, cause: 7}}
 	expect(4*time.Second, both, []string{"y"}, 6500*time.Millisecond)
 	a.markFinished(at(5*time.Second), "y")
-	// A request for the same address with a different cause must reset its backoff.
+	// When the reason for contacting y changes, the retry delay for y must start over.
 	both[1].cause = 8
 	expect(5*time.Second, both, []string{"y"}, 6500*time.Millisecond)
-	// An address that is removed from the wanted contacts is dropped from the schedule, but only after its
-	// contact in progress has finished.
+	// An address that is no longer wanted leaves the schedule, but not while an attempt to reach it is
+	// running.
 	expect(6*time.Second, nil, nil, 0)
 	if len(a.entries) != 1 || !a.entries["y"].busy {
 		t.Errorf("entries %v, want only y", a.entries)
@@ -56,8 +56,8 @@ func TestContactSchedule(t *testing.T) {
 	}
 }
 
-// As long as an address stays on the list of wanted contacts, it must be contacted again at most maxBackoff
-// after its previous contact ended. The number of concurrent contacts must never exceed the limit.
+// The schedule must retry each wanted address at most maxBackoff after the previous attempt ended. It must
+// never run more attempts concurrently than the limit allows.
 func TestContactScheduleKeepsTrying(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))

@@ -204,9 +204,9 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	if view.Newest() == nil {
 		return
 	}
-	// If the received ring layouts give our name or id to another node, stop without storing them. The
-	// exceptions are LearnLayoutFirst, and a node that is already a member, which stores them so that it
-	// knows that it has been replaced.
+	// If the received ring layouts give this node's name or id to another node, stop without storing them.
+	// Store them anyway in two cases: LearnLayoutFirst is set, or this node is a member and must remember
+	// that it was replaced.
 	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.LearnLayoutFirst {
 		d.reportFatal(err)
 		return

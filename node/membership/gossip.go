@@ -221,9 +221,9 @@ func newestLayout(v ring.View) *ring.Layout {
 	return nil
 }
 
-// currentMetadata returns the metadata that this node should announce. It reads the ring layouts before the
-// cluster id, which is the reverse of the order in which they are stored. The result thus never has a layout
-// digest without a cluster id.
+// currentMetadata returns the metadata that this node should announce. The result never has a layout digest
+// without a cluster id: a joining node saves the cluster id first, and currentMetadata reads the cluster id
+// last.
 func (g *Gossip) currentMetadata() metadata {
 	m := g.cfg.initialMetadata()
 	m.digest = g.views.Durable().Digest()
@@ -300,9 +300,9 @@ func (g *Gossip) Close() error {
 	}
 	defer close(g.closed)
 	g.cancel()
-	// Announce the shutdown, unless this node is stopping because another node has its name. The cluster
-	// would then think that the name's rightful holder had left. That risk does not exist if this node
-	// gossips under a unique alias, or if it was itself the rightful holder until it was removed.
+	// Announce the shutdown, except after a name conflict. Memberlist identifies nodes by name, so the
+	// cluster would think that the other node with this name had left. The announcement is still safe if this
+	// node gossips under a unique alias, or if the name was its own until it was removed.
 	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)

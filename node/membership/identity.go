@@ -48,10 +48,10 @@ func newRefusal(reason Reason, name, format string, args ...any) *refusal {
 type IdentityError struct {
 	Name   string    // this node's name
 	ID     kv.NodeID // this node's id
-	Holder string    // the other node's name; differs from Name if the conflict is over the id
+	Holder string    // name of the conflicting node; differs from Name if the two nodes share an id
 	HeldBy kv.NodeID // the other node's id; differs from ID if the conflict is over the name
 	Source string    // source of the information: "the layout" or "node NAME"
-	Alive  bool      // whether the source is a node that considers the other node alive
+	Alive  bool      // whether Source is a node that considers the conflicting node alive
 }
 
 func (e *IdentityError) Error() string {
@@ -143,8 +143,9 @@ func (i identity) isMember() bool {
 	})
 }
 
-// checkCluster returns an error if the named node belongs to another cluster. If this node has no cluster
-// yet, it compares with the first cluster that it met in gossip, so that it never connects two clusters.
+// checkCluster returns an error if the named node belongs to another cluster than this node. A node that has
+// not joined a cluster yet adopts, for this check, the first cluster that it met in gossip. Without that rule
+// it could relay gossip between two clusters.
 func (i identity) checkCluster(name string, cluster ring.ClusterID, others *roster) *refusal {
 	none := ring.ClusterID{}
 	own := cmp.Or(i.cluster, others.liveCluster())
@@ -173,8 +174,10 @@ func (i identity) findHolder(name string, shared bool, id kv.NodeID, others *ros
 	return binding{}, false
 }
 
-// findHolderInLayouts returns the member of the ring layouts that has the given name or id. While a member is
-// being replaced by a node with the same name, both hold that name, each in a different active layout.
+// findHolderInLayouts looks up the member of the ring layouts that uses the given name or id. It prefers an
+// exact match of both in an older layout, because a member that is being replaced keeps its name there. Next
+// it searches the newest layout by name, unless the name is shared or that member has left, and finally by
+// id.
 func (i identity) findHolderInLayouts(name string, shared bool, id kv.NodeID) (binding, bool) {
 	if i.layout == nil {
 		return binding{}, false
@@ -214,14 +217,16 @@ func (i identity) conflictsWith(b binding) bool {
 	return name == i.name && !shared && !i.sharesName
 }
 
-// checkAgainstState returns an [*IdentityError] if another node's gossip state shows that this node's name or
-// id belongs to a different live node, the rival. This is the only way for a new node to find out, because
-// memberlist does not notify the nodes that it refuses (see [memberlist.AliveDelegate]). live is the number
-// of nodes that this node considers alive.
+// checkAgainstState returns an [*IdentityError] if this node must give up its name or id, because the gossip
+// state s lists another live node that uses it. A new node has no other way to learn of the conflict, because
+// memberlist refuses nodes silently (see [memberlist.AliveDelegate]). The argument live is the number of
+// nodes that this node considers alive.
 //
-// This node always wins if the layout lists it with this name and id. Otherwise it loses if the state comes
-// from a third node, because that node admitted the rival first. If the state comes from the rival itself,
-// both nodes reach the same verdict with [claim.beats].
+// The first matching rule decides the conflict:
+//
+//  1. If the ring layout lists this node's name and id together, this node wins.
+//  2. If a third node sent s, this node loses, because the sender admitted the other node first.
+//  3. If the conflicting node sent s, [claim.beats] decides, with the same result on both nodes.
 func (i identity) checkAgainstState(s gossipState, live int) error {
 	if holder, ok := i.findHolderInLayouts(i.name, i.sharesName, i.id); ok && holder.name == i.name && holder.id == i.id {
 		return nil
@@ -246,7 +251,7 @@ func (i identity) checkAgainstState(s gossipState, live int) error {
 // same one.
 type claim struct {
 	bound bool // whether the node belongs to a cluster
-	live  int  // number of nodes that the claiming node considers alive
+	live  int  // number of live nodes that the node sees
 	id    kv.NodeID
 	name  string
 }
@@ -264,8 +269,8 @@ func (c claim) beats(o claim) bool {
 // The replacement therefore gossips under an alias of the form name.id. A node's gossip name is its alias if
 // it uses one, and its configured name otherwise.
 
-// MaxSharedNameLen is the length of the longest name that a member can share with its replacement. It leaves
-// room for the id in the replacement's alias.
+// MaxSharedNameLen is the longest name that a new node can take over from the member that it replaces. While
+// both exist, the new node gossips as "<name>.<id>", which must fit in [ring.MaxNameLen].
 const MaxSharedNameLen = ring.MaxNameLen - 1 - 16
 
 func makeAlias(name string, id kv.NodeID) string { return name + "." + id.String() }

@@ -344,9 +344,11 @@ func TestNameIsUsedAgain(t *testing.T) {
 	}
 }
 
-// A new node replaces a member with the same name, which takes three runs of its process. In the first, it
-// stores the ring layout and stops. In the second, it gossips under the alias name.id, and both nodes are
-// alive. In the third, after the member has been removed, it drops the alias.
+// A new node can take over the name of the member that it replaces. The new node starts three times:
+//
+//  1. It stores the ring layout, and stops because the name is in use.
+//  2. It gossips as "<name>.<id>", so that it can be alive alongside the old member.
+//  3. After the old member's removal, it gossips under the plain name.
 func TestNameIsShared(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var removed atomic.Bool

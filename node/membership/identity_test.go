@@ -129,7 +129,7 @@ func TestCheckAgainstState(t *testing.T) {
 		sender  binding
 		cluster ring.ClusterID
 		lists   []binding
-		holder  kv.NodeID // id of the node that wins the conflict; 0 if this node may continue
+		holder  kv.NodeID // id of the other node that keeps the contested name or id; 0 if this node may continue
 	}{
 		{name: "listed with its current start", live: 2, sender: third, lists: []binding{me, third}},
 		{name: "listed with another start", live: 2, sender: third, lists: []binding{{name: "n1", id: 1, start: 7}, third}},
@@ -189,7 +189,7 @@ func TestChooseFounders(t *testing.T) {
 	boots := alivePeer("n4", 4, ring.ClusterID{})
 	boots.bootstraps = true
 	me, n2, n3 := alivePeer("n1", 1, ring.ClusterID{}), alivePeer("n2", 2, ring.ClusterID{}), alivePeer("n3", 3, ring.ClusterID{})
-	mine := alivePeer("n1", 1, ours) // this node stored the cluster id before it crashed
+	mine := alivePeer("n1", 1, ours) // this node, after a bootstrap that crashed with only the cluster id stored
 	mine.bootstraps = true
 	for _, c := range []struct {
 		name       string

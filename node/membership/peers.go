@@ -99,8 +99,8 @@ func (p Peer) binding() binding {
 // roster is an immutable snapshot of the nodes that gossip has seen, as kept in a peerTable.
 type roster struct {
 	peers []Peer // sorted by gossip name
-	// byID maps a node id to its index in peers. If several entries have the same id, it prefers a live one,
-	// and then one that does not use the alias name.id.
+	// byID maps a node id to its index in peers. A node has two entries if it has gossiped both under its
+	// plain name and as "<name>.<id>". byID then prefers a live entry, and otherwise the plain name.
 	byID map[kv.NodeID]int
 }
 

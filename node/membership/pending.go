@@ -16,7 +16,7 @@ type PendingLayouts struct {
 	views   *Views
 
 	current atomic.Pointer[ring.Prospect] // latest pending changes, possibly not yet on disk; written only inside Journal.Update
-	durable atomic.Pointer[ring.Prospect] // pending changes that are synced to disk; never newer than the field current
+	durable atomic.Pointer[ring.Prospect] // pending topology changes that are on disk; may lag behind p.current
 
 	pendingCache, antiEntropyCache, activeCache viewCache
 
@@ -103,9 +103,9 @@ func (p *PendingLayouts) ActiveView() ring.View {
 // AntiEntropyView returns the ring layouts by which replicas compare their data. It differs from
 // [PendingLayouts.PendingView] in two ways.
 //
-// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for it. The
-// exception is when several layouts are active: retiring the older ones cannot be paused, and that step
-// measures its progress with the proposal included.
+// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for that layout.
+// A pause has no effect while several layouts are active. The switch to the newest one must finish, and the
+// check for its completion uses a view that includes the proposal.
 //
 // Second, it uses only layouts that are synced to disk. Once a layout is synced, all writes accepted under
 // earlier layouts are committed, so the comparison includes them.

@@ -36,8 +36,8 @@ func TestProposeAgain(t *testing.T) {
 	}
 }
 
-// While rebalancing is paused, anti-entropy must ignore the proposed ring layout, unless an older layout is
-// waiting to be retired.
+// While rebalancing is paused, anti-entropy must ignore the proposed ring layout. The pause has no effect
+// while two layouts are active, because a switch between layouts must finish.
 func TestPause(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
 	p, err := membership.OpenPendingLayouts(new(membershiptest.Disk), views)

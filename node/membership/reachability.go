@@ -91,7 +91,7 @@ const (
 // gossip address is reachable. It is safe for concurrent use.
 type callbackRegistry struct {
 	mu       sync.Mutex
-	expected map[uint64]chan struct{} // by token; the channel is closed when the token arrives
+	expected map[uint64]chan struct{} // maps each awaited token to a channel that is closed when a node sends it back
 }
 
 // ExpectCall returns a channel that is closed when another node sends token to this node's gossip address
@@ -175,8 +175,8 @@ func (p *pingTracker) isSilent(gossipName string, limit time.Duration) bool {
 	return known && time.Since(last) > limit
 }
 
-// PeersWithoutUDP returns the names of the live nodes that have stopped acknowledging UDP pings. Memberlist
-// pings one node per second, so the time allowed grows with the size of the cluster.
+// PeersWithoutUDP returns the names of the live nodes that have not acknowledged a UDP ping for 10 seconds,
+// plus 3 seconds per live node. Larger clusters get longer because memberlist pings only one node per second.
 func (g *Gossip) PeersWithoutUDP() (names []string) {
 	live := g.table.snapshot().livePeers()
 	limit := 10*time.Second + 3*time.Duration(len(live))*time.Second

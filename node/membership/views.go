@@ -40,8 +40,8 @@ var ErrViewNotDurable = errors.New("the cluster layout could not be stored: free
 	"or repair the disk and restart the node")
 
 // ErrNoLayout means that [Views.Learn] or [Views.Change] rejected a change, because it would leave no active
-// ring layout. This can happen after a network partition in which each side continued with its own layout and
-// retired the other's.
+// ring layout. This can happen after a network partition, if each side kept its own layout and marked the
+// other side's layout as obsolete.
 var ErrNoLayout = errors.New("the cluster has split into two sides that have retired each other's layouts: " +
 	"restart the nodes of the smaller side with new, empty data directories, and keep the old directories, " +
 	"which may hold the only copy of data written on that side")
@@ -57,7 +57,7 @@ type Views struct {
 	binder  Binder
 
 	current atomic.Pointer[ring.View] // ring layouts in effect, possibly not yet on disk; written only inside Journal.Update
-	durable atomic.Pointer[ring.View] // ring layouts that are synced to disk; never newer than the field current
+	durable atomic.Pointer[ring.View] // ring layouts that are on disk; may lag behind v.current
 	failed  atomic.Bool
 	foreign atomic.Pointer[func(ring.View) bool]
 
@@ -181,9 +181,9 @@ func (v *Views) Learn(in ring.View) error {
 	}
 }
 
-// Follow merges ring layouts like Learn, but returns as soon as they are in effect, so that a request need
-// not wait for the disk sync. Data that the node stores afterwards cannot become durable before the layouts
-// do.
+// Follow merges ring layouts like Learn, but does not wait for the disk sync. It returns as soon as requests
+// are checked against the new layouts. A crash cannot lose the layouts and keep later writes, because the
+// store syncs in order.
 func (v *Views) Follow(in ring.View) error {
 	learned := make(chan error, 1)
 	for started := false; ; started = true {
@@ -222,9 +222,11 @@ func (v *Views) setCurrent(now *ring.View) {
 // concurrently or afterwards.
 func (v *Views) Wait() { v.followers.Wait() }
 
-// beginLearning elects one caller to store the ring layouts with the given digest. That caller gets first =
-// true and must call endLearning. The others get an event to wait for, and a delay to sleep after it. When
-// many requests bring the same new layouts at once, this saves disk syncs, each of which delays all writes.
+// beginLearning ensures that only one goroutine at a time stores the ring layouts with the given digest. Many
+// requests may bring the same layouts, and each extra disk sync would delay all writes.
+//
+// If first is true, the caller must store the layouts and then call endLearning. Any other caller must wait
+// for attempt to fire, and then sleep for delay.
 func (v *Views) beginLearning(digest uint64) (attempt *staggeredEvent, delay time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -284,7 +286,7 @@ func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 	case err != nil:
 		return fmt.Errorf("learn layouts: %w", err)
 	}
-	v.failed.Store(false) // this update has also stored any ring layouts that an earlier one failed to store
+	v.failed.Store(false) // all ring layouts are on disk now, including any that failed to be stored before
 	v.publishDurable(merged)
 	return nil
 }

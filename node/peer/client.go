@@ -85,7 +85,7 @@ const (
 
 var errEmptyReply = errors.New("the peer sent an empty reply")
 
-// Replica serves requests from this node's own records.
+// Replica is this node's local replica, which reads and writes the records stored here.
 type Replica interface {
 	Fetch(req message.FetchRequest) (message.FetchReply, error)
 	// FetchNow is the non-blocking form of Fetch. If Fetch would block or read a lot of data, FetchNow does
@@ -108,7 +108,7 @@ type Client struct {
 	lastSequence atomic.Uint64
 	repairSlots  chan struct{} // semaphore that limits the repair requests being served
 	lastRepair   atomic.Int64  // when this node last finished a repair request for several keys, in Unix nanoseconds
-	lastRequest  atomic.Int64  // approximate time of the coordinator's last request, in Unix nanoseconds
+	lastRequest  atomic.Int64  // roughly when this node's coordinator last sent a request, in Unix nanoseconds
 	storeBusy    func() bool
 	isMember     func(kv.NodeID) bool
 	running      sync.WaitGroup // tracks the goroutines that run blocking reads of the local replica
@@ -306,8 +306,9 @@ func sendAsync[M encodable](
 	putBuffer(buf)
 }
 
-// buffers pools the buffers in which requests and replies are encoded. The transport copies a message without
-// blocking, so about one buffer per processor exists, and it can be as large as a large value.
+// buffers pools the buffers in which requests and replies are encoded. A buffer is in use only briefly,
+// because the transport copies it without blocking. The pool therefore holds only about one buffer per
+// processor, and can afford large ones.
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // maxPooled is the capacity of the largest buffer that is returned to the pool.
@@ -369,8 +370,8 @@ func (c *Client) FetchAll(
 	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 }
 
-// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns no replies and sets
-// the result waits to true.
+// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns no replies and waits
+// == true.
 func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
 	all = make([]message.FetchReply, len(reqs))
 	for i, req := range reqs {

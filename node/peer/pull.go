@@ -16,8 +16,9 @@ import (
 
 // Merger merges pulled records into this node's store.
 type Merger interface {
-	// MergeParcels merges records that another node has read. fence is the digest of the ring layouts that
-	// applied to that read. It returns one error, or nil, for each record.
+	// MergeParcels merges records that another node has sent. The fence is the digest of the sender's ring
+	// layouts; the merge is refused if this node's layouts differ. The result has one error, or nil, per
+	// record.
 	MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
 		values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)) []error
 	// Sync returns once all merged records are on disk.
@@ -53,14 +54,18 @@ const (
 
 var errSelfPull = errors.New("a node cannot pull records from itself")
 
-// Pull fetches the records of keys from another node and merges them into the local store. If fallback is
-// set, it includes the records that the source holds for other replicas in a sloppy quorum. A node may pull
-// from itself only with fallback set, to merge such records into its own data.
+// Pull fetches the records of keys from another node, the source, and merges them into the local store. If
+// fallback is set, it includes the records that the source holds for other replicas in a sloppy quorum. A
+// node may pull from itself only with fallback set, to merge such records into its own data.
 //
-// held reports for each key whether this node now durably stores everything that the source has. It is false
-// if the source cannot read the key, or if this node does not own the key. It is also false if the source is
-// behind in tombstone garbage collection, and may not catch up until the cluster has acknowledged its
-// startup. After an error, the remaining keys have not been tried.
+// In the result, held[i] is true if this node now durably stores everything that the source has for keys[i].
+// It is false in these cases:
+//
+//   - The source cannot read the key.
+//   - This node does not own the key.
+//   - The source has missed a round of tombstone garbage collection, and cannot catch up because it is still
+//     starting.
+//   - An error ended the pull before the key was tried.
 //
 // If this node or the source is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error) {
@@ -173,9 +178,9 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 	return reply, digest, err
 }
 
-// mergeParcels merges the received records. If one is rejected because the source is behind in tombstone
-// garbage collection, it notes this node's garbage collection round, so that the next request tells the
-// source to catch up.
+// mergeParcels merges the received records. The store rejects a record whose sender has missed a round of
+// tombstone garbage collection. mergeParcels then adds the current round number to p.numbers, which the next
+// request passes to the sender.
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
@@ -196,8 +201,8 @@ func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Par
 	return errs
 }
 
-// requireReapNumber notes that the source must advance the key's partition to the given tombstone garbage
-// collection round before it reads again.
+// requireReapNumber adds a tombstone garbage collection round to the next pull request. The node that serves
+// the request must advance the key's partition to that round before reading records.
 func (p *pull) requireReapNumber(key kv.Key, number uint64) {
 	v := p.views.View()
 	if v.Newest() == nil {
@@ -233,12 +238,12 @@ func fatalError(err error) error {
 	return nil
 }
 
-// PullLeaves fetches from another node all records in the given Merkle tree leaves that this node owns, and
-// merges them. leaves must be in ascending order. If err is nil, all these records are on this node's disk.
-// records and bytes count the received data, including large values. The next page is fetched while the
-// current one is merged.
+// PullLeaves copies the records in some Merkle tree leaves from another node, and merges them into the local
+// store. It copies only keys that this node owns, and fetches the next page while merging the current one.
+// The leaves must be in ascending order.
 //
-// A busy node causes the same error as in [Client.Pull].
+// PullLeaves returns the number of records and bytes received, including large values. If it succeeds, all
+// the records are on disk. A busy node causes the same error as in [Client.Pull].
 func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error) {
 	if from == c.self {
 		return 0, 0, errSelfPull
@@ -392,13 +397,16 @@ func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 	return err
 }
 
-// RequestRepair asks a target node, which may be this node, to pull keys from a source node, as [Client.Pull]
-// does. The arguments to and from name the target and the source. A zero source means this node. At most 4096
-// keys are allowed.
+// RequestRepair asks a target node (to) to pull at most 4096 keys from a source node (from), as [Client.Pull]
+// does. The target may be this node. A zero source means this node.
 //
-// held reports for each key whether the target now durably stores everything that the source has. capacity is
-// the number of keys that the target would accept next; if it is zero, the caller should wait for pause. If
-// the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
+// The results are:
+//
+//   - held: for each key, whether the target now durably stores everything that the source has.
+//   - capacity: how many keys the target would accept next.
+//   - pause: how long to wait before the next request, if capacity is zero.
+//
+// If the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 	held []bool, capacity int, pause time.Duration, err error,
 ) {

@@ -69,7 +69,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 		local, remote uint64
 		stubborn      bool
 		held          bool
-		after         uint64 // the source's expected tombstone garbage collection round after the pull
+		after         uint64 // the garbage collection round that the source must have reached after the pull
 		asked         []string
 	}{
 		{"equal", 5, 5, false, true, 5, []string{"keys"}},

@@ -20,7 +20,7 @@ const (
 	ScriptFind  ScriptVerb = 1 // return the script whose SHA is in the request's Text, or nothing if it is unknown
 	ScriptLoad  ScriptVerb = 2 // compile and cache the script whose source is in the request's Text
 	ScriptFlush ScriptVerb = 3 // remove all cached scripts
-	ScriptKnown ScriptVerb = 4 // report which of the SHAs concatenated in the request's Text are cached
+	ScriptKnown ScriptVerb = 4 // report which scripts are cached; the request's Text holds their SHAs, concatenated
 )
 
 // ScriptRequest queries or changes a node's cache of Lua scripts.
@@ -223,18 +223,18 @@ func (s *Server) handleAudience(req *transport.Request) {
 type Waits interface {
 	// WakeClient makes a blocked client of this node retry its command, and calls done after the retry.
 	WakeClient(ticket uint64, done func())
-	// Heartbeat removes another node's clients that have stopped waiting, identified by the tickets in gone,
-	// from this node's queues. It reports whether that node's remaining clients are still queued here; see
-	// [Heartbeat].
+	// Heartbeat handles the periodic message from a node whose blocked clients are queued here. It removes
+	// the clients listed in gone, which have stopped waiting. It returns false if this node has dropped the
+	// sender's other clients from its queues. The argument visit is the message's [Heartbeat.Number].
 	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 
 // Heartbeat is the message by which a node checks that its blocked Redis clients are still queued at the node
 // that will wake them.
 type Heartbeat struct {
-	// Number identifies the sender's registration at the receiver, which ends when the receiver drops the
-	// sender's blocked clients from its queues. If Number is zero, the receiver does not check that the
-	// registration is still valid.
+	// Number is the value that the receiver returned when it queued the sender's clients. The receiver
+	// changes the value whenever it drops those clients, so a mismatch shows that they are no longer queued.
+	// Zero skips the check.
 	Number kv.HLC
 	Gone   []uint64 // ids (tickets) of the blocked clients that have stopped waiting
 }

@@ -23,7 +23,7 @@ import (
 const (
 	maxPulls       = 8
 	maxMaintenance = 16 // repair and maintenance requests other than pulls
-	maxListings    = 16 // key listings on behalf of clients
+	maxListings    = 16 // requests that list keys for a client
 )
 
 // Source serves this node's records to the nodes that pull them.
@@ -132,9 +132,10 @@ func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announce
 	return callDecoded(ctx, c, to, methodAnnounce, a, recovery.DecodeAnnounceReply)
 }
 
-// ReapNumbers asks a node for each partition's latest tombstone garbage collection round, and returns the
-// nonzero ones in ascending partition order. A node that has lost its own numbers must learn them before it
-// accepts records, because delayed messages from before a round could bring deleted data back.
+// ReapNumbers asks a node for the number of the latest tombstone garbage collection round in each partition.
+// It returns the nonzero numbers, sorted by partition. A node that has lost this information must fetch it
+// before accepting records. Otherwise a delayed message from before a collection could bring deleted data
+// back.
 func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNumber, error) {
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
@@ -192,7 +193,8 @@ func (c *Client) Clocks(ctx context.Context, to kv.NodeID) (Clocks, error) {
 	return callDecoded(ctx, c, to, methodClocks, emptyRequest{}, decodeClocks)
 }
 
-// Confirm asks a member to confirm a round of tombstone garbage collection. The member must not be this node.
+// Confirm asks a member to agree that a set of tombstones may be garbage-collected. The tombstones are
+// removed only after all members have agreed. The member must not be this node.
 func (c *Client) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	return callDecoded(ctx, c, to, methodConfirm, req, reap.DecodeReply)
 }
@@ -318,8 +320,9 @@ func (s *Server) servePull(ctx context.Context, from kv.NodeID, m PullRequest) (
 		return PullReply{}, err
 	}
 	for _, n := range m.Reap {
-		// If this node cannot advance to the requester's tombstone garbage collection round, serve the
-		// records anyway. The requester will see that they are from an earlier round, and reject them.
+		// The requester asks this node to catch up in tombstone garbage collection. A failure here need not
+		// fail the whole pull: each record carries its round number, so the requester rejects just the
+		// outdated ones.
 		if err := s.Source.Raise(ctx, n.Partition, n.Number); err != nil && ctx.Err() != nil {
 			return PullReply{}, err
 		}
@@ -372,9 +375,9 @@ func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairReques
 
 var errWrongAnnouncer = errors.New("the announcement names another node: two processes share a data directory or a name")
 
-// handleAnnouncement serves another node's announcement that it has started. It takes the sender's generation
-// from the connection's handshake. A generation tells a node's newer data directory from an older one that it
-// replaced.
+// handleAnnouncement serves another node's announcement that it has started. It fills in the sender's
+// generation from the connection's handshake. The generation distinguishes a node's current data directory
+// from earlier ones.
 func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)

@@ -17,15 +17,16 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A view (the set of cluster layouts that a node knows) can be large, and a layout change makes many requests
-// fail at the same time. Two nodes therefore send each other a view only once in each direction. Other
-// messages name the view by its digest and wait for it to arrive:
+// A server rejects a request if the client's view (the set of ring layouts that it knows) differs from its
+// own. The two nodes then exchange their views. A view can be large, and a layout change makes many requests
+// fail at once, so each node sends its view only once:
 //
-//   - A server includes its full view in the first rejection, and sends only the digest ([replyStale])
-//     afterwards. If the client does not receive the view in time, it retries with its own full view, which
-//     makes the server send its view again.
-//   - While one request carries the client's view, other requests carry the placeholder [viewInFlight]. A
-//     request that is still rejected is resent with the full view.
+//   - The server attaches its view to the first rejection. Later rejections carry only the view's digest
+//     ([replyStale]), and the client waits for the first one. If it waits too long, the client retries with
+//     its own view attached, and the server then sends its view again.
+//   - The client attaches its view to one request. Concurrent requests carry the placeholder [viewInFlight],
+//     and the server waits for the real view. If the server rejects such a request, the client resends it
+//     with the view attached.
 
 // viewInFlight is a placeholder that a request carries instead of the sender's ring layouts, while another
 // request is already carrying them to the same node.
@@ -64,9 +65,9 @@ type sentView struct {
 	at     time.Time
 }
 
-// resolveError passes a request's error to done. If the error has only the digest of the peer's ring layouts,
-// resolveError first waits for another reply to deliver them, and converts the error to a
-// [message.StaleViewError].
+// resolveError passes a request's error to done. A peer with different ring layouts sends them in only one
+// rejection, and just their digest in the others. For such a digest, resolveError waits until the layouts
+// have arrived, and passes them to done in a [message.StaleViewError].
 func (x *viewExchange) resolveError(err error, done func(error)) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.received.put(stale.View.Digest(), stale.View)
@@ -76,8 +77,8 @@ func (x *viewExchange) resolveError(err error, done func(error)) {
 		done(err)
 		return
 	}
-	// If the peer's ring layouts do not arrive in time, v is empty. The caller then sends its own layouts in
-	// full, which makes the peer resend its layouts.
+	// On a timeout, the error carries an empty view. The request is then retried with this node's layouts
+	// attached, which the peer takes as a sign to send its own again.
 	x.received.await(named.digest, func(v ring.View, _ bool) {
 		done(message.MarkNotRun(&message.StaleViewError{View: v}))
 	})
@@ -113,9 +114,9 @@ func (x *viewExchange) checkInFlight(to kv.NodeID, digest uint64) (inFlight bool
 	return inFlight
 }
 
-// sendViewOnce makes a call, and avoids sending the same ring layouts to a node twice. If another call is
-// already carrying the layouts in f to that node, it sends a placeholder instead. It resends the full layouts
-// only if the node still rejects the call.
+// sendViewOnce makes a call to a node without sending the same ring layouts twice. If a concurrent call is
+// already carrying the layouts in f, this call carries only a placeholder. If the node rejects the
+// placeholder, sendViewOnce repeats the call with the full layouts.
 func sendViewOnce[R any](
 	c *Client, to kv.NodeID, f message.Fence, call func(message.Fence, func(R, error)), done func(R, error),
 ) {
@@ -192,16 +193,16 @@ func (s *repliedViews) markSent(to transport.Peer, digest uint64) bool {
 	return true
 }
 
-// forget discards the note of which ring layouts were sent to a node. The next time that this server rejects
-// a request from that node over differing layouts, the reply includes the full layouts again.
+// forget makes the server treat a node as if it had never been sent this node's ring layouts. The next reply
+// that reports a layout mismatch to that node includes the full layouts.
 func (s *repliedViews) forget(id kv.NodeID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.to, id)
 }
 
-// replyError replies to req with err. If err says that the nodes know different ring layouts, and the peer
-// has already been sent this node's, the reply carries only their digest.
+// replyError replies to req with err. An error about a ring layout mismatch normally includes this node's
+// layouts. If the peer has been sent those layouts before, replyError sends only their digest.
 func (s *Server) replyError(req *transport.Request, err error) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.replied.markSent(req.From, stale.View.Digest()) {
 		req.Reply(binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest()))
@@ -245,7 +246,7 @@ const (
 // is safe for concurrent use.
 type viewWaiters[T any] struct {
 	mu       sync.Mutex
-	recent   []arrival[T] // results for recently received ring layouts, one entry per digest, newest last
+	recent   []arrival[T] // the views that arrived recently, each with the result for its waiters; newest last
 	waiters  []waiter[T]  // blocked requests, oldest first
 	timerSet bool         // a timer for expireWaiters is pending
 }
@@ -277,7 +278,8 @@ func (a *viewWaiters[T]) put(digest uint64, result T) {
 	notifyWaiters(ready, result, true)
 }
 
-// notifyWaiters runs the callbacks of the waiters in order, each on its own timer.
+// notifyWaiters runs the waiters' callbacks asynchronously. It starts them waiterStagger apart, so that their
+// order is deterministic in a simulation.
 func notifyWaiters[T any](waiters []waiter[T], result T, ok bool) {
 	for i, w := range waiters {
 		time.AfterFunc(time.Duration(i+1)*waiterStagger, func() { w.call(result, ok) })

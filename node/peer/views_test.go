@@ -140,8 +140,8 @@ func (m *viewPair) callConcurrently(ctx context.Context) (failed int64) {
 	return failures.Load()
 }
 
-// Ring layouts must be sent to a peer only once, however many requests are rejected because the nodes
-// disagree on them. No request may take longer than if it had carried the layouts itself.
+// When two nodes know different ring layouts, many concurrent requests fail, but only one of them may carry
+// the layouts to the peer. The other requests wait for that one, and the wait must not make them slower.
 func TestViewIsSentOnce(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())

@@ -30,8 +30,10 @@ type HomeBuckets interface {
 }
 
 // HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
-// replica that orders its writes. If a commit fails while this node is the home, the node raises the epoch to
-// end its own term. It must then catch up, because other replicas may have stored the failed write.
+// replica that orders its writes.
+//
+// The epoch also rises when one of this node's commits as the home fails. That forces the node to start a new
+// term and reread the data, because other replicas may have stored the failed write.
 func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
 // HomeEpochs returns the highest epoch (leadership term) that this node knows for each partition. Another
@@ -76,16 +78,17 @@ func (r *Replica) hasPromised(slot kv.Slot, epoch uint64) bool {
 	return epoch == 0 || r.homeEpochs.getStored(slot.Partition) >= epoch && r.isFenced(slot.Key.Bucket)
 }
 
-// isFenced reports whether this node rejects writes to a bucket that bypass the key's home (the replica that
-// orders its writes), and has stored all such writes that it accepted earlier.
+// isFenced reports whether fenceBucket has completed for the bucket. From then on, this node stores a
+// client's write to the bucket only if it comes through the key's home, the replica that orders the key's
+// writes.
 func (r *Replica) isFenced(bucket string) bool {
 	_, fenced := r.fencedBuckets.Load(bucket)
 	return fenced || r.homeBuckets == nil
 }
 
-// fenceBucket makes this node reject writes to a bucket that bypass the key's home, the replica that orders
-// its writes. It also waits until those already accepted are stored, because the first home of a newly
-// linearizable bucket must see all earlier writes.
+// fenceBucket switches this replica to linearizable mode for a bucket. From then on, client writes must come
+// through the key's home, the replica that orders them. fenceBucket also waits until all queued writes are
+// stored, because the bucket's first home must see every earlier write.
 func (r *Replica) fenceBucket(bucket string) error {
 	if !r.homeBuckets.HasHomes(bucket) {
 		r.homesLearned.Store(bucket, r.clock.Time())
@@ -117,10 +120,11 @@ func (r *Replica) drainQueue() error {
 	return clientError(<-done)
 }
 
-// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values, and then
-// waits until all queued writes are stored. A replica that lost its disk requests this before copying from
-// this node. Before the loss, that replica may have acknowledged a write that is still queued here, and the
-// copy must include it.
+// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values.
+//
+// It then waits until all queued writes are stored. A replica that has lost its disk relies on this wait
+// before it copies data from this node: the copy must include every write that the replica once acknowledged,
+// and some may still be queued here.
 func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
 		if err := r.RaiseHomeEpoch(ctx, partition, atLeast[partition]); err != nil {
@@ -149,10 +153,12 @@ func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
 	return r.checkHomeEpoch(slot, epoch)
 }
 
-// submitForHome handles a write from a key's home, the replica that orders its writes. It calls submit once
-// the home's epoch (leadership term) is on disk. A node that is still catching up may have forgotten a higher
-// epoch, so it rejects the writes of all homes. Epoch 0 means that the sender is not a home; submit is then
-// called immediately.
+// submitForHome calls submit to store a write from the key's home, the replica that orders its writes. It
+// first stores the home's epoch (leadership term) on disk. For epoch 0, which marks an ordinary write, it
+// calls submit immediately.
+//
+// While this node recovers from data loss, submitForHome fails for any other epoch. The node may have
+// forgotten the latest epoch, and so cannot recognize a deposed home.
 func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if epoch == 0 {
 		return clientError(submit())
@@ -163,9 +169,9 @@ func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error,
 	return clientError(r.submitAfterEpoch(slot, epoch, submit, done))
 }
 
-// submitAfterEpoch calls submit, which stores a record, once the record's epoch (its writer's leadership
-// term) is on disk. If the record were stored first, this node could still accept a write from a deposed
-// leader, and the record would hide that write.
+// submitAfterEpoch stores a record's epoch (its writer's leadership term), and then calls submit to store the
+// record. In the opposite order, this node could still acknowledge a write from a deposed leader. That write
+// would be lost, because a merge keeps only the record with the higher epoch.
 func (r *Replica) submitAfterEpoch(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if r.homeEpochs.getStored(slot.Partition) >= epoch {
 		return submit()

@@ -93,9 +93,10 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	}
 }
 
-// Two kinds of reader must see a write that the store has accepted but not yet committed. One is a key's home
-// (the replica that orders its writes), on its first read in the bucket. The other is a replica that copies
-// from this node after losing its disk.
+// Two kinds of reader must wait for the writes that are still in the store's queue:
+//
+//   - A new leader (home) of a key, when it first reads from the bucket.
+//   - A replica that has lost its disk and copies data from this node.
 func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, prepare := range map[string]func(*testing.T, *testReplica) error{
@@ -105,7 +106,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
 			r.homeBuckets = &fakeHomeBuckets{}
-			// raise the epoch first, as a request for another bucket in the partition could have done
+			// Store the leader's epoch in advance. This happens in practice, because all buckets in a
+			// partition share one epoch.
 			if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
@@ -184,7 +186,8 @@ func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 	}
 }
 
-// A home skips its catch-up for a key only if the key has no receipts, so a stored receipt must never be overlooked.
+// A receipt is a record that detects retries of an increment. A key's new leader skips fetching receipts from
+// the other replicas only if the key has none, so MayHaveReceipts must never miss a stored one.
 func TestMayHaveReceipts(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	own := slotOf(r.view, key, 0)

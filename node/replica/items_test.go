@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// BenchmarkKinds measures the cost of finding out that a key has no collection items, which every command on
-// such a key pays. It compares the storage format versions before and after lists were added.
+// BenchmarkKinds measures how long it takes to find out that a key has no collection items. Every command on
+// such a key does this check. The benchmark compares the storage formats before and after lists were added.
 func BenchmarkKinds(b *testing.B) {
 	for _, schema := range []kv.Schema{kv.SchemaHomes, kv.SchemaLists} {
 		b.Run(fmt.Sprintf("schema=%d", schema), func(b *testing.B) {

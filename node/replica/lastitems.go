@@ -7,17 +7,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// These constants limit [lastItems], the list of recently written collection items, to 2 MiB of entries and
-// at most 8 MiB of names. If a replica has missed more writes than the list holds, the node that takes over a
-// key must read the whole collection.
+// These constants limit the memory of [lastItems]: 2 MiB for the ring buffer, and up to 8 MiB for the item
+// names. Writes that no longer fit are forgotten, which can only make a failover slower.
 const (
 	maxLastItems    = 1 << 16
 	maxLastItemName = 128
 )
 
-// lastItems remembers the most recently written collection items of linearizable buckets. The replicas of a
-// large collection nearly always differ only in these items. After a failover, the replica that takes over
-// the key therefore need not read the whole collection while clients wait. It is safe for concurrent use.
+// lastItems remembers the most recently written collection items of linearizable buckets, to speed up
+// failover. A key's new leader must reconcile its copy of a collection with the other replicas while clients
+// wait. The copies nearly always differ only in recent items, so the leader fetches those instead of the
+// whole collection. It is safe for concurrent use.
 type lastItems struct {
 	mu    sync.Mutex
 	items []lastItem // ring buffer
@@ -42,7 +42,8 @@ func (r *lastItems) noteWrite(key kv.Key, record *kv.Record) {
 	r.items[r.next], r.next = one, (r.next+1)%maxLastItems
 }
 
-// listPage returns the names of the key's recently written items of one kind, newest first.
+// listPage returns the names of the key's recently written items, newest first. The query selects the
+// collection type and limits the number of names. The page's records are empty.
 func (r *lastItems) listPage(key kv.Key, query message.Range) (page message.Page) {
 	hash, named := key.Hash(), make(map[string]bool)
 	r.mu.Lock()

@@ -29,8 +29,8 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	if !r.tracker.Registered() {
 		return reply, errNotRegistered()
 	}
-	// Check for stale partitions both before and after listing, because the listing misses records that are
-	// merged or lost while it runs.
+	// Find the partitions in which this node's data may be incomplete. Check again after the listing, because
+	// a repair or a data loss may happen while it runs.
 	behind := r.stalePartitions(v, req.N)
 	for after := req.After; len(reply.Names) < req.Limit; {
 		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listBatch, req.Limit-len(reply.Names)))
@@ -98,7 +98,8 @@ func (r *Replica) hasSuspectLeaf(partition uint16) bool {
 func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.verifyLeaf(l.Slot) {
-		// this node's listing of the partition then does not count toward a quorum
+		// Data may be lost here. The mark keeps this node's listing of the partition from counting toward a
+		// quorum.
 		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf())
 		return s, true
 	}
@@ -120,8 +121,8 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 	return s, !l.Record.Absent() || l.Items != nil
 }
 
-// countValues returns the number of values that a client sees in r. Versions written before the time since
-// count as expired.
+// countValues returns the number of values that a client sees in r. The argument since is the time when the
+// key last expired. Older versions do not count.
 func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
 	if !req.LastWriteWins {
 		values, _ := r.Visible(req.At.Time())
@@ -131,7 +132,7 @@ func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
 		}
 	}
 	if n == 0 && (req.LastWriteWins || !r.Plain()) && r.Shows(since) {
-		n = 1 // a counter that was incremented but never set
+		n = 1 // for example, a counter that has only increments still shows one value
 	}
 	return n
 }

@@ -91,7 +91,7 @@ func (q QuarantineStore) moveBatch(ctx context.Context, slots []kv.Slot) (int, e
 		for size := 0; moved < len(slots) && size < stepBytes; moved++ {
 			bytes, err := q.moveRecord(tx, slots[moved])
 			if err != nil && moved > 0 {
-				return nil // commit the moves so far; the next batch retries this record and reports its error
+				return nil // commit the records moved so far; the failed record is retried first in the next batch
 			}
 			if err != nil {
 				return err

@@ -28,8 +28,9 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if err := r.promiseEpoch(own, req.Epoch); err != nil {
 		return message.FetchReply{}, err
 	}
-	// Check for data loss before reading the record. In the opposite order, a repair between the two steps
-	// would make a lost record look as if it had never existed.
+	// Check for data loss first, and read the record second. In the opposite order, the read could miss a
+	// lost record, a repair could then restore it, and the check would pass. The reply would wrongly say that
+	// the key does not exist.
 	agrees := req.ItemQuery != nil || r.verifyLeaf(own)
 	reply, err = r.readKey(v, own, req, false)
 	if err == nil && req.ItemQuery != nil && r.mayHaveLost(v, own, req, &reply) {
@@ -40,13 +41,13 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	return reply, err
 }
 
-// FetchNow is the non-blocking form of [Replica.Fetch]. It sets waits, and the caller must use Fetch instead,
-// in these cases:
+// FetchNow is the non-blocking form of [Replica.Fetch]. If it returns waits == true, the caller must call
+// Fetch instead. That happens in three cases:
 //
-//   - The request carries a newer tombstone garbage collection round or leadership epoch, which must be
-//     stored first.
+//   - This node must first write to disk, because the request has a newer leadership epoch or tombstone
+//     garbage collection round.
 //   - The request needs a scan.
-//   - The record is missing, and its Merkle tree leaf must be verified to rule out data loss.
+//   - The record is missing, and this node must verify its Merkle tree leaf to rule out data loss.
 func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
 	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
@@ -66,13 +67,13 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 	return reply, errors.Is(err, errWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
-// readKey reads a key, and sets reply.InSync if the reply may count toward a quorum. For a missing record,
-// the caller must still rule out data loss. If noWait is set, readKey fails with errWouldBlock instead of
-// doing a slow read.
+// readKey reads a key, and sets reply.InSync if the reply may count toward a quorum. It cannot tell a lost
+// record from one that never existed, so the caller must check a missing record with verifyLeaf. If noWait is
+// set, readKey fails with errWouldBlock instead of doing a slow read.
 func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
-	// Read the number of the last tombstone garbage collection round before the record, so that the record
-	// cannot contain data which that round removed. Check that the node is in sync both before and after the
-	// read, because a repair or a data loss may happen during it.
+	// Read the tombstone garbage collection round first and the record second, so that the record cannot
+	// contain data that this round removed. Check twice that the node is in sync, because a repair or a data
+	// loss may happen during the read.
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log logSnapshot
@@ -111,14 +112,16 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	return reply, nil
 }
 
-// logSnapshot is a group's log record as it was read at one moment, with its digest.
+// logSnapshot is a decoded log record and its digest. A log record commits the atomic changes to a group of
+// keys.
 type logSnapshot struct {
 	record kv.Record
 	digest uint64
 }
 
-// readLog reads a log record. That of a busy group is large, and every read in the group needs it twice. So it
-// is not decoded again if it equals known or, without that, the one that was decoded last.
+// readLog reads the log record of a group of keys. The record can be large, and every read of a key in the
+// group needs it twice. readLog therefore avoids decoding it again: if the stored record still has the digest
+// of known, it returns known. If known is empty, r.busyLog takes its place.
 func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
 	if last := r.busyLog.Load(); last != nil && known.digest == 0 {
 		known = *last
@@ -127,7 +130,7 @@ func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) 
 	if r.noteCorruption(slot, err); digest != 0 && digest == known.digest {
 		return known, nil
 	}
-	if len(record.Pending()) > 0 && kv.SizeHint(record) <= pageBytes { // a huge record would stay in memory
+	if len(record.Pending()) > 0 && kv.SizeHint(record) <= pageBytes { // do not cache a huge record, which would pin its memory
 		r.busyLog.Store(&logSnapshot{record, digest})
 	}
 	return logSnapshot{record, digest}, err
@@ -174,10 +177,13 @@ func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 	}
 }
 
-// isInSync reports whether this node's reply for a record counts toward a quorum. The node must have caught
-// up with all replicas of the partition, not only the request's n, because the record may have been written
-// with a larger n. The record's Merkle tree leaf must also not be suspected of data loss: even a readable
-// record there may be an incomplete replacement for a damaged one.
+// isInSync reports whether this node's reply for a record counts toward a quorum. Besides a completed
+// startup, that requires two things:
+//
+//   - This node has caught up with every possible replica of the partition. The request's n replicas are not
+//     enough, because the record may have been written with a larger n.
+//   - No data loss is suspected in the record's Merkle tree leaf. After a loss, even a readable record may
+//     lack some writes.
 func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
 	return r.tracker.Registered() && r.tracker.InSync(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
 		!r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())

@@ -79,14 +79,14 @@ func (l *fakeTracker) BeforeUnsynced() error {
 // slot returns the storage address of this node's own record of key.
 func (r *testReplica) slot(key kv.Key) kv.Slot { return slotOf(r.view, key, 0) }
 
-// isNotReady reports whether err says that the node has not yet registered its start with the cluster.
+// isNotReady reports whether err is the retryable error of a node that is still starting.
 func isNotReady(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeNotReady && e.Outcome == kv.NotApplied && e.RetryAfter > 0
 }
 
-// Until a node has registered its start with the cluster, it accepts no writes. It still serves reads, but
-// its replies do not count toward a quorum.
+// Until the cluster has acknowledged a node's startup, the node cannot be sure that its disk is current. It
+// must refuse writes, and mark its read replies as not counting toward a quorum.
 func TestUnregistered(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -180,7 +180,7 @@ func TestFetchNow(t *testing.T) {
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.open(storage.Options{}) // reopen the store, so that it cannot tell a key that never existed from a lost one
+	r.open(storage.Options{}) // reopening clears the store's in-memory knowledge of which keys never existed
 	neighbor := r.keyInSameLeaf(key)
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {

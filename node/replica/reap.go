@@ -23,14 +23,15 @@ const (
 	homePrefix = "home/"
 )
 
-// partitionNumber is one of two counters of a partition: its leadership term (home epoch), or its last round
-// of tombstone garbage collection (reap number).
+// partitionNumber is a per-partition number that only grows. It is used for the leadership term (home epoch),
+// and for the latest round of tombstone garbage collection (reap number).
 //
-// A new value enters the field known when the store's commit goroutine applies it, so that all later writes
-// are checked against it. For example, a record that another node read before the last round is rejected,
-// because it may contain data that has since been removed. The value enters the field stored when it is on
-// disk. Outgoing records carry the stored value, because a value that is lost in a crash could be reused for
-// another round.
+// A new value takes effect in two steps:
+//
+//  1. The store's commit goroutine sets the "known" field, and all later writes are checked against it. For
+//     example, a record from before the latest round is rejected, because it may contain removed data.
+//  2. Once the value is on disk, the "stored" field is set. Only this value is sent with records, because a
+//     value that is lost in a crash could be reused for another round.
 //
 // Invariant: stored <= known, and they are equal while no change is pending.
 type partitionNumber struct {
@@ -45,7 +46,7 @@ type numberTable struct {
 	prefix string // prefix of the table's metadata keys
 
 	mu          sync.RWMutex
-	byPartition map[uint16]partitionNumber // counters by partition; zero counters are omitted
+	byPartition map[uint16]partitionNumber // omits the partitions whose number is zero
 }
 
 func (n *numberTable) metaKey(partition uint16) string {
@@ -76,12 +77,13 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 	return n.byPartition[partition]
 }
 
-// getStored returns the on-disk value of a partition's counter, such as its garbage collection round. A
-// record that is sent to another node carries this value. Call getStored before reading that record.
+// getStored returns the partition's epoch or garbage collection round as it is on disk. Records are sent to
+// other nodes with this number. Call getStored before reading a record, so that an old record is never
+// labeled with a newer number.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
-// getKnown returns the latest in-memory value of a partition's counter, and whether that value is also on
-// disk.
+// getKnown returns the partition's latest epoch or garbage collection round, and whether that number is on
+// disk yet.
 func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 	at := n.get(partition)
 	return at.known, at.known == at.stored
@@ -96,8 +98,9 @@ func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	return nil
 }
 
-// beginRaise raises a partition's counter in memory, ahead of the commit. It must be called in the store's
-// commit order, and be followed by finishRaise.
+// beginRaise raises a partition's epoch or garbage collection round in memory. It must be called from the
+// store transaction that writes the new number. Call finishRaise when that transaction has committed or
+// failed.
 func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -131,9 +134,11 @@ func (n *numberTable) finishRaise(partition uint16, to uint64, err error) {
 	n.byPartition[partition] = at
 }
 
-// ReapNumber returns the latest round of tombstone garbage collection that this node knows for a partition.
-// Inside a store transaction, it returns the round as of that transaction. The number may not be on disk yet,
-// so records sent to other nodes must carry the one from [Replica.Read] or [Replica.Parcels].
+// ReapNumber returns the number of the latest tombstone garbage collection round in a partition. Inside a
+// store transaction, the number is current as of that transaction.
+//
+// The number may not be on disk yet, so do not send it with a record. [Replica.Read] and [Replica.Parcels]
+// return a number that is safe to send.
 func (r *Replica) ReapNumber(partition uint16) uint64 { return r.reapNumbers.get(partition).known }
 
 // StoredReapNumber returns a partition's latest tombstone garbage collection round that is on disk. Records
@@ -142,9 +147,9 @@ func (r *Replica) StoredReapNumber(partition uint16) uint64 {
 	return r.reapNumbers.getStored(partition)
 }
 
-// Numbers returns the latest tombstone garbage collection round of each partition that has had one, for a
-// node that has lost this information. The rounds need not be on disk yet, because a higher round only makes
-// that node reject more old records.
+// Numbers returns each partition's [Replica.ReapNumber], omitting zeros. A node that has lost its own numbers
+// recovers them from this result. Some numbers may not be on disk yet. That is safe, because a number that is
+// too high only causes more records to be rejected as outdated.
 func (r *Replica) Numbers() map[uint16]uint64 { return r.reapNumbers.snapshot() }
 
 func (n *numberTable) snapshot() map[uint16]uint64 {
@@ -157,20 +162,21 @@ func (n *numberTable) snapshot() map[uint16]uint64 {
 	return all
 }
 
-// Read returns a stored record, and the number of the partition's last tombstone garbage collection round
-// that was on disk just before the read.
+// Read returns a stored record, and the partition's [Replica.StoredReapNumber] from just before the read.
 func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 	reap := r.reapNumbers.getStored(slot.Partition)
 	rec, err := r.getRecord(slot)
 	return rec, reap, clientError(err)
 }
 
-// Raise advances a partition's tombstone garbage collection round to at least the given number, and returns
-// once that is on disk. This cannot cause data to be collected early: a round completes only if this node
-// confirms it, and the node refuses to confirm a round that it reached through Raise.
+// Raise advances a partition's tombstone garbage collection round to at least the given number, and waits
+// until the number is on disk.
 //
-// Raise fails until the node has registered its start with the cluster, because its disk may have been rolled
-// back and have lost a confirmation.
+// Raise cannot cause tombstones to be removed early. Removal needs every node's confirmation, and a node
+// refuses to confirm a round that it has skipped to with Raise.
+//
+// Raise fails until the cluster has acknowledged this node's startup. Until then, the disk may have been
+// rolled back, and the node may have forgotten a confirmation that it gave.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
 	if r.reapNumbers.getStored(partition) >= to {
 		return nil
@@ -181,9 +187,9 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 	return r.RecoverReapNumber(ctx, partition, to)
 }
 
-// RecoverReapNumber durably advances a partition's tombstone garbage collection round, even before the node
-// accepts writes. Call it only if the disk is known not to have been rolled back, because a rolled-back disk
-// must not appear to have confirmed a round.
+// RecoverReapNumber is like [Replica.Raise], but also works while the node is starting. Call it only if the
+// disk is known not to have been rolled back. With the newer number, a rolled-back disk would seem to have
+// taken part in a garbage collection that it has missed.
 func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to uint64) error {
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
@@ -201,8 +207,9 @@ func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uin
 	}
 }
 
-// tryRaise raises a partition's counter in n to the value that a read request asks for, and waits for at most
-// one commit. It ignores failures, because the reply carries the counter's actual value.
+// tryRaise raises a partition's epoch or garbage collection round, depending on the table, to the value in a
+// read request. It waits for at most one commit. It ignores failures, because the reply reports the actual
+// value.
 func (r *Replica) tryRaise(n *numberTable, partition uint16, to uint64) {
 	if n.getStored(partition) >= to || !r.tracker.Registered() {
 		return
@@ -247,8 +254,8 @@ func decodeNumber(meta []byte) (uint64, error) {
 
 var _ reap.Store = (*Replica)(nil)
 
-// Step implements [reap.Store]. It lets tombstone garbage collection change several records and the
-// partition's round number in one store transaction.
+// Step implements [reap.Store]. It runs fn in one store transaction, so that garbage collection can remove
+// tombstones and record its progress atomically.
 func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) error {
 	s := reapTx{replica: r} // only the store's commit goroutine uses s until Done is called
 	done := make(chan error, 1)
@@ -298,8 +305,9 @@ func (s *reapTx) Put(slot kv.Slot, rec kv.Record) {
 	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: true})
 }
 
-// Session returns the store's current session number. The number changes whenever a dot (version id) may have
-// been lost, which keeps the node from assigning that dot again.
+// Session returns a number that changes whenever this node may have lost a write to which it had assigned a
+// dot (version id). After such a change the node does not continue its old sequence of dots, so the lost dot
+// is never reused.
 func (s *reapTx) Session() uint64 { return s.replica.currentSession(s.Tx.Session()) }
 
 // ReapNumber returns a partition's latest round of tombstone garbage collection.

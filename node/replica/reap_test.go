@@ -56,8 +56,8 @@ func TestNumbersAreDurable(t *testing.T) {
 	}
 }
 
-// If a fetch names a newer tombstone garbage collection round, the replica advances to that round before it
-// reads. A replica that has not registered with the cluster replies with its older round instead.
+// A fetch can name a newer round of tombstone garbage collection, and the replica then advances to that round
+// before it reads. A replica that is still starting must not advance, and reports the round that it has.
 func TestFetchAdoptsReapNumber(t *testing.T) {
 	for _, unregistered := range []bool{false, true} {
 		r := newTestReplica(t, storage.Options{})
@@ -148,9 +148,9 @@ func (r *testReplica) blockStore() (release func()) {
 	}
 }
 
-// A new tombstone garbage collection round applies to later writes in the same commit batch: a record from an
-// older round is rejected. But the round may be sent to other nodes only once it is on disk, so Assign, whose
-// records carry it, waits for the next batch.
+// This test queues several operations behind a step that starts tombstone garbage collection round 5, all in
+// one commit batch. A record from round 4 must already be rejected. Assign must wait for the next batch,
+// because it sends the round number to other nodes, and may do so only once the number is on disk.
 func TestNumbersInOneRound(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -207,8 +207,8 @@ func TestNumberThatIsNotStored(t *testing.T) {
 	r.raiseTo(4)
 }
 
-// For any interleaving of increases and commits, a partition's in-memory counter is never below the one on
-// disk, and they are equal when no commit is pending.
+// However beginRaise and finishRaise are interleaved, a partitionNumber's value in memory is never below its
+// value on disk. The two are equal when no commit is pending.
 func TestNumbersSettle(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := numberTable{byPartition: make(map[uint16]partitionNumber)}

@@ -97,8 +97,8 @@ func TestParcels(t *testing.T) {
 			t.Errorf("fallback %v: %v", fallback, got)
 		}
 	}
-	// A replica that has not registered with the cluster still serves records, but only to nodes with the
-	// same ring layout.
+	// A replica that is still starting serves records too. It still refuses nodes with a different ring
+	// layout.
 	r.fake.set(func() { r.fake.unregistered = true })
 	if _, _, err := r.Parcels(r.view.Digest(), []kv.Key{key}, false); err != nil {
 		t.Error(err)
@@ -267,8 +267,9 @@ func (r *testReplica) keyInSameLeaf(key kv.Key) kv.Key {
 	return other
 }
 
-// In a damaged Merkle tree leaf, a key without a record could be absent or lost. The reply counts toward a
-// quorum only if the store remembers that the key never existed, which it forgets at a restart.
+// If a key in a damaged Merkle tree leaf has no record, the record may have been lost. A "not found" reply
+// may then count toward a quorum only if the store knows that the key never existed. The store keeps that
+// knowledge in memory, so a restart clears it.
 func TestAbsentKeyInDamagedLeaf(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -439,8 +440,9 @@ func TestFetchesAreBounded(t *testing.T) {
 	}
 }
 
-// The first merge into a damaged record marks its Merkle tree leaf as suspected of data loss, and the second
-// replaces the record. Replies do not count toward a quorum while the leaf is marked.
+// Repairing a damaged record takes two merges. The first fails, and marks the record's Merkle tree leaf as
+// suspected of data loss. The second replaces the record. While the leaf is marked, reads of the key do not
+// count toward a quorum.
 func TestDamagedRecordIsReplaced(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
@@ -544,8 +546,8 @@ func TestUnsynced(t *testing.T) {
 	}
 }
 
-// A tombstone garbage collection step changes records and the round number atomically. All later writes are
-// checked against the new round.
+// Step must change records and advance the tombstone garbage collection round in one atomic write.
+// Afterwards, the replica must reject records from an earlier round.
 func TestStep(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)

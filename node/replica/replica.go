@@ -3,14 +3,16 @@
 //
 // It maintains these invariants:
 //
-//   - A request must carry the digest of the replica's current view of the cluster layout (its fence). Writes
-//     are checked again in the store's commit order. New layouts are stored in the same order, so nothing is
-//     written under an old view after the new one was acknowledged.
-//   - A record that was read before a round of tombstone garbage collection (reaping) is rejected after that
-//     round, so deleted data cannot return.
-//   - In a linearizable bucket, only the key's home node with the highest known epoch may write.
-//   - The replica accepts no writes until the cluster has registered its start. Its replies count toward a
-//     quorum only while it is in sync and the key's Merkle tree leaf is not suspected of data loss.
+//   - The sender of a request must know the same ring layouts as the replica. Each request carries a digest
+//     of the layouts, called the fence. A write is checked again when it commits, so nothing is written under
+//     old layouts once new ones are acknowledged.
+//   - Deleted data cannot return. After tombstones are garbage-collected (reaped), the replica rejects any
+//     record that was read before the collection.
+//   - In a linearizable bucket, only the key's current leader (its home) may write. The replica recognizes
+//     that leader by the highest epoch, or leadership term.
+//   - After a start, the replica accepts no writes until the cluster has ruled out a rollback of its disk.
+//   - A reply counts toward a quorum only if the replica has caught up and suspects no data loss in the key's
+//     Merkle tree leaf.
 package replica
 
 import (
@@ -53,7 +55,7 @@ type Replica struct {
 	fencedBuckets sync.Map // buckets known to accept only linearizable writes; see [Replica.isFenced]
 	homesLearned  sync.Map // a time.Time by bucket; see [Replica.HomesLearnedAt]
 
-	busyLog atomic.Pointer[logSnapshot] // the last log record with pending writes that a read has decoded
+	busyLog atomic.Pointer[logSnapshot] // caches the record that readLog decoded last, if it had pending writes
 
 	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
 }
@@ -76,8 +78,9 @@ type SyncTracker interface {
 	// MarkSuspect marks a Merkle tree leaf as having lost data. It must be called before anything in the leaf
 	// is repaired.
 	MarkSuspect(partition uint16, leaf uint8)
-	// BeforeUnsynced records on disk that a crash may lose acknowledged writes. It must succeed before any
-	// write is acknowledged without an fsync. Only the first call in a process waits for the disk.
+	// BeforeUnsynced stores a marker that tells the node, after a crash, that it may have lost acknowledged
+	// writes. It must succeed before any write is acknowledged without an fsync. Only the first call in a
+	// process waits for the disk.
 	BeforeUnsynced() error
 }
 
@@ -127,8 +130,8 @@ func (r *Replica) Lease(req message.LeaseRequest) error {
 	return r.leases.Handle(req, time.Now())
 }
 
-// ReusedDots counts the writes received since startup that carry one of this node's version vector ids
-// (actors), although this node never made them. Such a write means that another process runs on a copy of its
+// ReusedDots counts the writes received since startup that bear one of this node's version vector ids, but
+// that this node never made. A nonzero count means that another process is running on a copy of this node's
 // data directory.
 func (r *Replica) ReusedDots() uint64 { return r.reused.Load() }
 
@@ -171,8 +174,9 @@ func (r *Replica) checkFence(digest uint64) (ring.View, error) {
 	return v, nil
 }
 
-// admitWrite checks a write's ring layout digest, like checkFence. It also rejects the write until the node
-// has registered its start with the cluster, because its disk may have been rolled back.
+// admitWrite checks a write's ring layout digest, like checkFence. It also rejects all writes until the
+// cluster has acknowledged this node's startup. Only the other members can tell whether this node's disk was
+// rolled back while it was down.
 func (r *Replica) admitWrite(digest uint64) (ring.View, error) {
 	if !r.tracker.Registered() {
 		return ring.View{}, errNotRegistered()
@@ -192,9 +196,9 @@ func ownsKey(v ring.View, key kv.Key, n uint8, id kv.NodeID) bool {
 	return v.Owns(id, v.Partition(key.Hash()), int(n))
 }
 
-// slotsOf returns the storage addresses (slots) at which this node may hold a key. The first is that of its
-// own record. If fallback is set, those of the hinted copies for other nodes follow, even for nodes that have
-// ceased to own the key.
+// slotsOf returns the storage addresses (slots) at which this node may hold a key. The first slot is for the
+// node's own record. If fallback is set, slotsOf adds a slot for each node for which this node keeps hinted
+// copies, even if that node no longer owns the key.
 func (r *Replica) slotsOf(v ring.View, key kv.Key, fallback bool) []kv.Slot {
 	list := []kv.Slot{slotOf(v, key, 0)}
 	if !fallback {

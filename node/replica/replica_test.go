@@ -224,8 +224,8 @@ func TestStoreMerges(t *testing.T) {
 	}
 }
 
-// A replica holds the merge of all writes, in whatever order they arrive. It never mistakes its own writes
-// for those of another process that runs on a copy of its disk.
+// A replica holds the merge of all writes, in whatever order they arrive. When the replica's own writes come
+// back from other nodes, they must not count as [Replica.ReusedDots].
 func TestStoreIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newTestReplica(t, storage.Options{})
@@ -284,7 +284,8 @@ func TestStoreAsksForValues(t *testing.T) {
 	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, a); err != nil {
 		t.Fatal(err)
 	}
-	// The value is stored now, so a later record need not include it.
+	// The replica has the large value now. A later record that still refers to it can be sent without its
+	// bytes.
 	b, _ := withValue(a, 2, "small", 3)
 	if err := r.put(message.StoreRequest{}, b); err != nil {
 		t.Error(err)
@@ -380,7 +381,7 @@ func TestHints(t *testing.T) {
 func TestFence(t *testing.T) {
 	old, next := viewOf(t, 3, 1), viewOf(t, 3, 2)
 	rec, blob := withValue(kv.Record{}, 1, "v", 3)
-	for _, changeAt := range []int{1, 2} { // the layout changes on arrival (1) or at commit time (2)
+	for _, changeAt := range []int{1, 2} { // the layout changes before the request arrives (1), or just before it commits (2)
 		r := newTestReplica(t, storage.Options{})
 		fence := message.Fence{Digest: old.Digest()}
 		calls := map[string]func() error{

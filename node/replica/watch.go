@@ -33,8 +33,8 @@ func (r *Replica) Changes(ctx context.Context, req watch.ChangesRequest) (reply 
 	return reply, clientError(err)
 }
 
-// enableWatch makes the store record when each record changes, for the change feed. It fails if the node has
-// not registered with the cluster yet.
+// enableWatch turns on the store's change tracking, which the change feed needs. It fails while the node is
+// still starting.
 func (r *Replica) enableWatch() error {
 	if !r.tracker.Registered() {
 		return errNotRegistered()
@@ -61,15 +61,15 @@ func (r *Replica) ListRecords(bucket, after string, limit int, fn func(name stri
 	return more, err
 }
 
-// Touch implements [watch.Store]. It rewrites each record unchanged but with a new sequence number, so that a
-// disconnected watcher finds it in its next scan for changes. The writes are not synced, because after a
-// crash the records are touched again.
+// Touch implements [watch.Store]. It makes expired keys appear in the change feed. It rewrites each record
+// unchanged but with a new sequence number, so that even a watcher that is disconnected now finds it later.
+// The writes are not synced, because package watch touches the keys again after a crash.
 func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	done := make(chan error, len(keys))
 	for _, key := range keys {
 		slot := r.slotOf(key)
 		err := r.store.SubmitStep(storage.Step{
-			FreesSpace: true, // rewriting a record needs no extra space
+			FreesSpace: true, // allow the step on a nearly full disk, because it does not enlarge the record
 			Run: func(tx *storage.Tx) error {
 				record, err := tx.Get(slot)
 				if err == nil && !record.Absent() {

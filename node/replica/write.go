@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// errNumberPending reports that the number of the partition's latest tombstone garbage collection round is
-// not on disk yet.
+// errNumberPending means that a write must wait, because a new round of tombstone garbage collection has
+// begun in its partition and is not recorded on disk yet.
 var errNumberPending = errors.New("a tombstone garbage collection round is being confirmed")
 
 // Assign runs the coordinator's read-modify-write function, req.Decide, atomically in the store's commit
@@ -42,7 +42,7 @@ type assignCall struct {
 
 	// Only the store's commit goroutine uses the following fields.
 	held    []kv.Record
-	inline  [1]kv.Record // backing array of held, since most writes touch one record
+	inline  [1]kv.Record // initial storage for a.held; avoids an allocation for single-record writes
 	decided bool
 }
 
@@ -105,10 +105,9 @@ func (a *assignCall) otherKeyIsSuspect() bool {
 	return false
 }
 
-// finish reports the result of the commit to the coordinator. If the write failed only because the
-// partition's garbage collection round number is not on disk yet, finish queues the write again instead. The
-// number must be durable first, because the write's records carry it to other replicas without waiting for
-// the local commit.
+// finish reports the result of the commit to the coordinator. On errNumberPending it queues the write again
+// instead. A write sends the partition's garbage collection round to the other replicas before the local
+// commit, so it must wait until that round is on disk.
 func (a *assignCall) finish(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submitStep(); err == nil {
@@ -125,9 +124,9 @@ func (a *assignCall) finish(err error) {
 	a.req.Done(clientError(err))
 }
 
-// currentSession returns the session number, which changes whenever a dot (version id) may have been lost. It
-// is the store's session plus the number of writes that got a dot but were not stored. Other replicas may
-// hold such a dot, so it must never be assigned to another value.
+// currentSession returns a number that changes whenever this node may have lost a write to which it had
+// assigned a dot (version id). Other replicas may hold that dot, so the change tells the node not to assign
+// it again. The number is the store's session id, plus one for each write that failed after getting a dot.
 func (r *Replica) currentSession(store uint64) uint64 { return store + r.abortedWrites.Load() }
 
 // Store merges the records of a write into this node's store. If the request names a target node, the records
@@ -188,7 +187,7 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 		return step, err
 	}
 	if !ownsKey(v, s.req.Key, incoming.NMax, cmp.Or(s.req.Target, s.self)) {
-		return step, message.ErrNotOwner // no read or repair would ever find the record here
+		return step, message.ErrNotOwner // reads and repairs never look on a node that is not a replica
 	}
 	sync, err := s.needsSync(s.req.Durability)
 	if err != nil {
@@ -251,7 +250,9 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	over := key.Over(s.clock.Now())
 	conflict, all := &message.SiblingError{Oldest: true}, true
 	for _, d := range s.req.Extra.ExclusiveDots {
-		alone, first := false, false // both stay false if no record contains this write
+		// alone means that write d has no competing write, and first that d is older than all its
+		// competitors. Both stay false if d is in none of the records.
+		alone, first := false, false
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)
 			if err != nil {

@@ -121,8 +121,8 @@ func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 		needs = access.Write
 	case cmd.Flags&command.NoAuth != 0, c.passesWhileLoading(cmd):
 		return nil
-	// The command needs no role. It still needs a valid token, and authentication may have been turned on
-	// since the client connected.
+	// The command needs no role, but does need a valid token. Check the token for each command, because
+	// authentication may have been turned on since the client connected.
 	case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) == 0:
 		return c.client.visitor.Authenticate()
 	}

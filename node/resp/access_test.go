@@ -172,8 +172,8 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 			t.Errorf("%.10s = %s, want LOADING", line, got)
 		}
 	}
-	// Commands such as SELECT and MULTI must succeed even now, because a pipelining client relies on their
-	// effect on its later commands.
+	// Commands such as SELECT and MULTI must succeed while the node is loading, because a pipelining client
+	// relies on their effect on its later commands.
 	for _, c := range []struct{ line, want string }{
 		{"SELECT 0", "+OK"}, {"MULTI", "+OK"}, {"DISCARD", "+OK"}, {"MULTI", "+OK"}, {"SET a 1", "-LOADING "}, {"EXEC", "-EXECABORT "},
 	} {

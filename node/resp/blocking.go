@@ -29,7 +29,7 @@ const maxBlockingKeys = 65_536
 func (c *call) runBlocking(cmd *command.Spec) error {
 	err := c.validateArgs(cmd)
 	if err == nil {
-		err = c.client.ensureDatabase(c.Ctx) // must precede splitByKey, because it may change the name of the client's bucket
+		err = c.client.ensureDatabase(c.Ctx) // may change the client's bucket, which splitByKey uses
 	}
 	if err != nil {
 		return err
@@ -48,8 +48,8 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 		deadline, _ = c.ParseTimeoutMillis(at)
 	}
 	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
-		// First try to read all streams in one command. Once the client is in the wait queues, each stream is
-		// read separately, which is not atomic and is not undone if another stream fails.
+		// First try to read all streams in one atomic command. A waiting client reads each stream separately,
+		// so XREADGROUP could consume entries from one stream and then fail on another.
 		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, proto.IsNull); replied || err != nil {
 			return err
 		}
@@ -77,10 +77,11 @@ func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Ti
 	return err
 }
 
-// popAtTimeout tries a blocking command once more when its timeout expires, bypassing the wait queue, and
-// returns errWaitTimeout if there is no data. The keys may have data although the client was never woken. The
-// node that holds the wait queue may be paused or replaced, or may have reserved an element for a client
-// whose own node is paused.
+// popAtTimeout tries a blocking command one last time when its timeout expires, bypassing the wait queue. It
+// returns errWaitTimeout if there is no data.
+//
+// This catches data for which the client was never woken. For example, the node with the wait queue might
+// have stalled or been replaced, or might have reserved an element for a client on a stalled node.
 func (c *call) popAtTimeout(cmd *command.Spec, homeKey kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
@@ -154,8 +155,8 @@ func (c *call) waitUntilServed(wait *waiter, deadline time.Time) error {
 	}
 }
 
-// retryDueKeys tries a blocked command again on each key that may have data, and then acknowledges the
-// wake-ups.
+// retryDueKeys tries a blocked command again on each key that may have data. It then reports the attempt to
+// the nodes that woke the client.
 func (c *call) retryDueKeys(wait *waiter, first bool) error {
 	due, callbacks, unblocked := c.server.Waits.takeDueEntries(wait)
 	defer runCallbacks(callbacks)
@@ -305,7 +306,8 @@ func (c *call) validateArgs(cmd *command.Spec) error {
 	var one call
 	one.copyFrom(c)
 	one.Reply, one.store, one.coroutine = new(proto.Reply), new(command.KeyProbe), nil
-	// the handler stops with this error once it has accepted the arguments
+	// KeyProbe fails the first access to a key with ErrKeyNeeded. A handler that gets that far has accepted
+	// its arguments.
 	if err := cmd.Run(&one.Call); !errors.Is(err, command.ErrKeyNeeded) {
 		return err
 	}
@@ -345,9 +347,9 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	return nil
 }
 
-// checkConsumerGroups validates an XREADGROUP whose streams cannot be read in one atomic operation. It runs
-// the command on each stream with an ID that delivers nothing. If one stream fails, the client gets that
-// error before any other stream has delivered entries.
+// checkConsumerGroups does a dry run of an XREADGROUP whose streams must be read one at a time. It runs the
+// command on each stream with an entry ID for which nothing is delivered. An error, such as a missing
+// consumer group, thus surfaces before any entries are consumed.
 func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
 	if len(all) < 2 || !c.IsOption(0, "XREADGROUP") {
 		return false, nil
@@ -380,14 +382,14 @@ func (a *partialReplies) addReply(reply []byte, kind kv.ItemKind) (enough bool) 
 		*a = append(*a, reply)
 		return false
 	}
-	if len(*a) == 0 { // drop an error if other streams have delivered entries, or those would be lost
+	if len(*a) == 0 { // an error must not replace the entries that other streams have already delivered
 		*a = partialReplies{reply}
 	}
 	return true
 }
 
-// writeCombined writes the reply of a blocking command. For several streams, it replaces the one-element
-// header of each partial reply with a common header.
+// writeCombined writes the reply of a blocking command. A command on several streams has one reply per
+// stream, each with a single element. writeCombined joins these elements into one reply.
 func (c *call) writeCombined(all partialReplies) {
 	if len(all) == 1 {
 		c.Buf = append(c.Buf, all[0]...)

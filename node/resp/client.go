@@ -209,7 +209,7 @@ func (c *client) parseCommands() error {
 		}
 		a := parsedCommand{err: c.parser.Rejection}
 		if a.err != nil && access.IsTransient(c.visitor.Authenticate()) {
-			a.err = c.visitor.Authenticate() // report that the node is still starting, so that the client retries
+			a.err = c.visitor.Authenticate() // Authenticate fails transiently while the node starts; clients retry on that error
 		}
 		if a.err == nil {
 			first := len(c.argBuffer)

@@ -15,18 +15,22 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Each Redis database is a bucket. Keys can change together atomically only if they are in the same group.
-// With the default bucket names, keys that share a {tag} form a group in databases 0 to 7, and all keys form
-// one group in each database from 8 on. A database keeps the bucket that an earlier release created for it,
-// because the bucket's name determines where keys are placed.
+// Each Redis database is a bucket. One command can change several keys atomically only if they are in the
+// same group. With the default bucket names:
+//
+//   - In databases 0 to 7, keys with the same {tag} form a group.
+//   - From database 8 on, all keys of a database form one group.
+//
+// Buckets from earlier releases keep their names, because renaming a bucket would move its keys to other
+// nodes.
 
-// firstSingleGroupDB is the first database in which any keys can change together atomically, without sharing
-// a {tag}.
+// firstSingleGroupDB is the lowest database that needs no {tag}: from here on, one command can change any set
+// of keys atomically.
 const firstSingleGroupDB = 8
 
-// bucketOf returns the name of a database's bucket. Successive Starling releases name that bucket
-// differently, so it picks the oldest release's name under which a bucket exists. If there is none, it
-// returns the name to create.
+// bucketOf returns the name of a database's bucket. Starling releases have used different names, so it tries
+// them from oldest to newest and returns the first that exists. If none exists, it returns the name to
+// create.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
 		e, exists := t.Get(name)
@@ -52,9 +56,10 @@ func (s Settings) allBuckets(t bucket.Table) []string {
 	return names
 }
 
-// ensureDatabase creates the bucket of the client's database if it is missing, because reads and writes
-// follow the bucket's conflict policy. Linearizability and atomic multi-key changes are chosen at creation,
-// so a temporary failure must not create the bucket without them.
+// ensureDatabase creates the bucket of the client's database if it is missing. Without the bucket's settings,
+// commands would not resolve conflicts by last write wins. After a temporary failure it returns the error
+// instead of creating a simpler bucket, because linearizability and atomic multi-key changes are chosen at
+// creation.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -74,16 +79,15 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // fall back to a bucket without atomic key groups: the default w is too low for them
+		c.bucket = s.Buckets[c.db] // the default w is too low for atomic multi-key changes, so use a plain bucket
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	return err
 }
 
 // createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
-// atomically. It uses the name that Starling 0.3 gives the bucket while a member still runs 0.3, and the
-// current release's name otherwise. Another node may already have created the bucket under either name
-// without this node knowing.
+// atomically. The bucket's name ends in "~slot", or in "~tag" if a member still runs Starling 0.3. Another
+// node may have chosen the other name already, so each request applies only if that name is unused.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -106,7 +110,9 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
 	_, err := s.Properties.Put(ctx, name, made)
-	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the default w is too low for linearizability
+	// A bad request here means that the default w is too low for a linearizable bucket. Create an ordinary
+	// one.
+	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) {
 		made.Home = false
 		_, err = s.Properties.Put(ctx, name, made)
 	}

@@ -26,7 +26,8 @@ func (c *call) runAndReply() {
 		c.err = c.Guard(c.runOrQueue)
 	}
 	if c.err != nil {
-		c.Buf = c.Buf[:min(start, len(c.Buf))] // drop the partial reply; a blocking command may have flushed the buffer, hence min
+		// Drop the partial reply. The buffer may be shorter than start if a blocking command has flushed it.
+		c.Buf = c.Buf[:min(start, len(c.Buf))]
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
@@ -38,7 +39,7 @@ func (c *call) runOrQueue() error {
 	inTransaction := c.client.transaction != nil
 	switch {
 	case err != nil && inTransaction:
-		if c.IsUnsupported() { // queue an unsupported command: at EXEC it fails without aborting the others
+		if c.IsUnsupported() { // do not abort the transaction: only this command fails, at EXEC
 			return c.queueCommand()
 		}
 		c.client.transaction.aborted = true
@@ -96,8 +97,8 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 			return err
 		}
 		if atHome {
-			// A replica with a full disk cannot become the keys' home (the replica that orders their writes).
-			// Reads must keep working, so on that error they fall through to the local handler.
+			// Forwarding fails with CodeDiskFull if a full disk keeps a replica from becoming the keys' home,
+			// which orders their writes. Reads must keep working, so a read then runs on this node instead.
 			if err := c.ForwardToHome(homeKey); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
 				return err
 			}
@@ -109,7 +110,7 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 // withAdmission waits until the node's limit on concurrent requests admits the command, makes sure that the
 // client's bucket exists, and calls the function do.
 func (c *call) withAdmission(do func() error) error {
-	if c.admitted { // the command's batch has already passed the request limit and ensured the bucket
+	if c.admitted { // the whole batch was admitted together, and its bucket exists
 		return do()
 	}
 	if err := c.server.awaitAdmission(); err != nil {
@@ -148,9 +149,9 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	return homeKey, nil
 }
 
-// groupHomeKey returns the key that represents the named keys' group, the set of keys that can change
-// together atomically. Unlike commonHomeKey, it does so even for a single name, because a script may use
-// undeclared keys of the group.
+// groupHomeKey returns the key by which a script is routed. If the named keys belong to a group of keys that
+// can change together atomically, the result stands for the whole group. Unlike commonHomeKey, this holds
+// even for a single name, because a script may also use keys that it did not list.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	homeKey, err := c.client.commonHomeKey(names)
 	if group, ok := homeKey.Group(); ok {

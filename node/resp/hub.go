@@ -17,9 +17,9 @@ import (
 
 // Messages sends pub/sub messages and queries to the other live nodes.
 type Messages interface {
-	// Publish has the nodes deliver a message, and returns the number of receivers. Channels are shared by
-	// all databases; the bucket is that of the sender's database, and only determines who may receive the
-	// message.
+	// Publish sends a message to the subscribers on all nodes, and returns the number of receivers. All
+	// databases share the same channels. The sender's bucket is used only to decide which clients may receive
+	// the message.
 	Publish(ctx context.Context, bucket string, channel, message []byte) int
 	// PublishBatches has the other nodes deliver batches of pub/sub messages in order, and returns when they
 	// have replied or timed out.
@@ -161,7 +161,7 @@ func (m *delivery) releaseAll() {
 // messageFormat holds the properties of a subscription that affect how a message is encoded.
 type messageFormat struct {
 	resp3   bool
-	matched bool // the subscription is to a pattern
+	matched bool // the message matched a pattern subscription (PSUBSCRIBE)
 	pattern string
 }
 
@@ -225,8 +225,8 @@ type subscriberCounts map[string]map[string]int64
 // maxCountsBytes limits the encoded subscriberCounts that one node sends to another.
 const maxCountsBytes = 16 << 20
 
-// Audience counts this node's subscribers for a PUBSUB command on another node. The request holds the encoded
-// arguments that follow PUBSUB. The result is empty if it would be too large.
+// Audience returns this node's subscriber counts to another node that is running a PUBSUB command. args
+// encodes the command's arguments after the word PUBSUB. The result is empty if it would be too large.
 func (h *Hub) Audience(args []byte) []byte {
 	p, err := executor.DecodeProcedure(args)
 	if err != nil {
@@ -261,7 +261,7 @@ func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // check the pattern here, because a sender on Starling 0.3 has not
+		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // Starling 0.3 nodes forward patterns without checking them
 			break
 		}
 		for name, clients := range h.subscribers[0] {

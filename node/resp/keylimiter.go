@@ -15,9 +15,9 @@ import (
 // and meanwhile do not count against its limit on concurrent requests (they give up their admission). A busy
 // key therefore takes no capacity from other keys, either here or at the home.
 const (
-	maxBlockedAttempts = 16               // limit per key on blocked clients that retry their command concurrently
+	maxBlockedAttempts = 16               // how many blocked clients may retry their command on one key concurrently
 	maxQueuedPerKey    = 1000             // limit per key on commands that wait or are in flight
-	maxAdmittedPerKey  = 64               // limit per key on queued commands that keep their slot in the node's request limit
+	maxAdmittedPerKey  = 64               // how many commands may wait for one key while they count against the node's request limit
 	keyQueueTimeout    = 10 * time.Second // maximum wait for a turn at a busy key; longer than most client timeouts
 )
 
@@ -30,7 +30,7 @@ type keyLimiter struct {
 // keyQueue is the semaphore of one key.
 type keyQueue struct {
 	permits  chan struct{}
-	admitted atomic.Int32 // number of queued commands that hold a request slot
+	admitted atomic.Int32 // number of queued commands that count against the node's request limit
 }
 
 // joinQueue registers a request for a key and returns the key's entry, or nil if the queue is full. The first

@@ -63,8 +63,8 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	})
 }
 
-// Pipelined commands still count against the node's request limit while they wait for a busy key, so only a
-// few of them may wait.
+// Pipelined commands count against the node's request limit even while they queue for a key. The server must
+// refuse all but maxAdmittedPerKey of them, so that one overloaded key cannot use up the limit.
 func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{Options: Options{Procedures: limitedProcedures{}}, base: t.Context()}

@@ -27,8 +27,8 @@ type Settings struct {
 	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
 	// Buckets names the bucket of each database, starting with database 0. By default, database N uses the
-	// bucket redis-N if that exists. Otherwise it uses redis-N with a suffix that enables atomic changes to
-	// several keys.
+	// bucket redis-N if that exists. Otherwise the name gets a suffix such as "~slot" or "~one", which tells
+	// the cluster to place related keys together so that they can change atomically.
 	Buckets []string
 	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
 	N          int
@@ -40,7 +40,7 @@ type Settings struct {
 	// per connection. It is the flag redis-memory. The default is 64 MiB.
 	HeldBytes int
 
-	grouped  bool                 // the buckets have default names, so new ones allow atomic multi-key changes
+	grouped  bool                 // the operator named no buckets, so the server creates buckets that allow atomic multi-key changes
 	defaults coordinator.Defaults // the cluster's default quorum settings
 }
 
@@ -132,8 +132,8 @@ const (
 	unauthenticatedMaxArgBytes = 16 << 10
 )
 
-// A client must send the rest of a command, or read its replies, within a grace period plus the time that the
-// bytes take at a minimum rate.
+// These constants set the timeout for a slow client to finish sending a command or to read its replies. The
+// timeout for n bytes is transferGrace plus n/minTransferRate seconds.
 const (
 	transferGrace   = 10 * time.Second
 	minTransferRate = 64 << 10 // bytes per second

@@ -71,8 +71,8 @@ func (c *client) concurrentPrefix(n int, argsAt func(i int) [][]byte) int {
 	if n < 2 {
 		return 0
 	}
-	// If the database's bucket is missing, the first command must run alone: it creates the bucket, possibly
-	// under another name.
+	// If the database's bucket is missing, the first command must run alone. It creates the bucket and may
+	// change c.bucket, which the other commands use.
 	if exists, err := c.server.checkBucket(c.bucket); !exists || err != nil {
 		return 0
 	}
@@ -144,16 +144,19 @@ func (c *client) runConcurrently(calls []call) {
 
 // lane is a sequence of commands that run in order.
 type lane struct {
-	homeKey kv.Key // the commands' key, or the key that represents their atomic group of keys
+	homeKey kv.Key // the key that all the calls use, or a key that stands for their group of keys
 	calls   []*call
 }
 
-// assignLanes distributes commands over lanes (sequences that run in order), by key. Commands on the same
-// atomic group of keys share a lane, unless all of them are single-key reads. The order matters, for example,
-// if a client writes a job and then pushes its ID onto a list: a worker that pops the ID must find the job.
+// assignLanes splits pipelined commands into lanes. The commands of a lane run in order, and lanes run
+// concurrently.
+//
+// Commands on the same key share a lane. So do commands on the same group of keys, such as one {tag}, unless
+// they are all single-key reads. For example, a client may write {q}job and then push its ID onto {q}list. A
+// worker that pops the ID must find the job.
 func (c *client) assignLanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
-	var whole map[string]bool // key groups (such as one {tag}) whose commands must all run in order
+	var whole map[string]bool // names of the key groups that need a single lane for the whole group
 	for i := range calls {
 		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
@@ -211,9 +214,9 @@ const (
 	maxSeriesBytes    = 1 << 20
 )
 
-// buildSeries returns the lane's first commands that can be forwarded in one request and committed together.
-// It returns nil unless there are at least two and one of them writes. It stops at a read that may be slow,
-// because all writes to the key would wait for it.
+// buildSeries returns the longest prefix of l.calls that can be forwarded in one request and committed
+// together. The prefix ends before any read that may be slow, because all writes to the key would wait for
+// that read. The result is nil unless it has at least two commands and one of them writes.
 func (l lane) buildSeries() (all []executor.Procedure) {
 	if len(l.calls) < 2 || !l.calls[0].HasHomes() {
 		return nil
@@ -242,8 +245,8 @@ func (l lane) buildSeries() (all []executor.Procedure) {
 	return all
 }
 
-// runSeries sends the lane's first commands in one request to the replica that orders their keys' writes, and
-// returns how many got a reply. If it returns 0, the first command must run on its own.
+// runSeries sends a prefix of l.calls in one request to the replica that orders their keys' writes. It
+// returns how many commands got a reply. If it returns 0, the first command must run on its own.
 func (l lane) runSeries() (n int) {
 	commands := l.buildSeries()
 	if commands == nil {

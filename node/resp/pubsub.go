@@ -89,8 +89,8 @@ func subscribeHandler(patterns bool) func(*call) error {
 	}
 }
 
-// subscriptionBytes returns the memory to reserve for a subscription. The first 256 bytes of a name need no
-// reservation, because maxChannels limits the number of subscriptions.
+// subscriptionBytes returns the memory to reserve for a subscription to the given name. The first 256 bytes
+// are free. They add up to little, because a client has at most maxChannels subscriptions.
 func subscriptionBytes[Name string | []byte](name Name) int {
 	const free = 256
 	return max(0, len(name)-free)
@@ -192,7 +192,9 @@ func (c *call) Publish(messages [][]byte) (receivers int64) {
 // publishReturned publishes the pub/sub messages that came back with the reply of a forwarded script or
 // transaction.
 func (c *call) publishReturned(b executor.Batch) {
-	if b.ID == 0 { // not sent yet: the bucket is not linearizable, or the script ran on Starling 0.3
+	// Without an ID, the node that ran the script has left the publishing to this node. It does so if the
+	// bucket is not linearizable, or if it runs Starling 0.3.
+	if b.ID == 0 {
 		c.Publish(b.Parts)
 		return
 	}

@@ -153,8 +153,8 @@ func (s *Server) dropSlowestSubscriber(n int) bool {
 	return true
 }
 
-// flushBeforePushes calls fn and sends all buffered replies, including those of fn, before any message that
-// is published meanwhile.
+// flushBeforePushes calls fn, and then sends all buffered replies to the client. It holds back pub/sub
+// messages until it is done, so that they arrive after any reply that fn writes.
 func (c *client) flushBeforePushes(fn func()) error {
 	c.pushes.writing.Lock()
 	defer c.pushes.writing.Unlock()

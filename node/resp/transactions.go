@@ -45,7 +45,7 @@ type transaction struct {
 	size     int  // bytes of the redis-memory budget reserved for the commands
 	aborted  bool // a command was rejected while being queued, so EXEC must fail
 
-	watched *watchSet // the keys that were watched when the transaction ended, or nil
+	watched *watchSet // the client's watched keys, moved here when it leaves MULTI mode; nil if none
 }
 
 func handleMulti(c *call) error {
@@ -136,7 +136,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		cmd, concerned := c.server.table.FindWithKeys(args)
 		switch {
 		case cmd != nil:
-		case c.server.table.Find(args) == nil: // an unsupported command fails on its own without affecting the others
+		case c.server.table.Find(args) == nil: // an unsupported command gets an error reply, and the other commands still run
 			continue
 		default:
 			return kv.Key{}, errCrossGroup
@@ -254,7 +254,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	w := c.client.watched
 	if w == nil {
 		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
-	} else if err == nil { // the watched keys share an atomic group, so checking against one of them is enough
+	} else if err == nil { // all watched keys must be in one group, so compare a new key with an old one
 		_, err = c.client.commonHomeKey([][]byte{w.names[0], names[0]})
 	}
 	if err != nil {
@@ -320,7 +320,9 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 			c.noteScript(script)
 		}
 	}
-	if w == nil && len(args) == 2 { // every command on a key was refused, so do not even create the bucket
+	// No command was added to args, so there is nothing to send. Skip withAdmission, which would create the
+	// database's bucket.
+	if w == nil && len(args) == 2 {
 		c.execSeparately(calls)
 		return nil
 	}

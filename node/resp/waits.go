@@ -25,10 +25,11 @@ type Waits struct {
 	retained   map[*waiter]time.Time // blocking commands that timed out but keep their queue places, with the time of the timeout
 	lastTicket uint64                // last number assigned to a wait queue entry (ticket)
 	entries    map[uint64]*waitEntry
-	// visits holds the latest generation number from each node in whose wait queues this node's clients are.
-	// A higher number from that node shows that it has dropped the clients, which must then be queued again.
+	// visits holds the latest number that each node returned when it queued one of this node's clients. A
+	// node raises its number when it drops this node's clients from its wait queues. They must then be queued
+	// again.
 	visits     map[kv.NodeID]kv.HLC
-	abandoned  map[kv.NodeID][]uint64 // canceled queue entries not yet reported, by the node that holds them
+	abandoned  map[kv.NodeID][]uint64 // for each node, the canceled entries that it must still be told to remove
 	changed    chan struct{}          // signals that w.abandoned has new entries to report
 	monitoring bool                   // whether the monitorHomes goroutine is running
 }
@@ -39,12 +40,13 @@ type Homes interface {
 	// Wake asks a node to let a blocked client try its command again. It does not block. It calls done after
 	// the client's attempt, or with an error if the outcome is unknown.
 	Wake(to kv.NodeID, ticket uint64, done func(error))
-	// Heartbeat tells a node that holds wait queues which of this node's tickets (queue entries) were
-	// abandoned. It reports whether the other tickets are still queued there. visit is the generation number
-	// that the receiver returned when it queued them.
+	// Heartbeat asks a node to remove the wait queue entries listed in gone. It reports whether that node
+	// still has the other entries of this node's clients. The node checks this by comparing visit with the
+	// number that it returned when it queued them.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
-	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The result
-	// stays the same for as long as the method Reached returns the same value.
+	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The home
+	// can change only when the ring layout or the set of reachable nodes changes. Reached returns a hash of
+	// both.
 	HomeOf(key kv.Key) kv.NodeID
 	Reached() uint64
 }
@@ -76,10 +78,10 @@ type waitEntry struct {
 
 	ticket       uint64
 	waiter       *waiter
-	served       bool      // an attempt on this key has produced a reply
+	served       bool      // the command has found data or failed on this key, and has a reply
 	due          bool      // the client must try its command on this key again
 	lastAttempt  time.Time // time of the last attempt that left the client queued
-	expectedHome kv.NodeID // node believed to hold the key's wait queue when the last attempt began
+	expectedHome kv.NodeID // the node to which this node expected the command's latest try to go
 }
 
 // waiter is one blocking command of a client. All fields are guarded by Waits.mu.
@@ -88,13 +90,14 @@ type waiter struct {
 	entries   []*waitEntry // one entry per key, in the order of the command's keys
 	kind      kv.ItemKind
 	replies   partialReplies // replies from the keys that had data
-	onAttempt []func()       // callbacks that acknowledge wake-ups after the next attempt
+	onAttempt []func()       // called after the command's next try, to notify the nodes that woke the client
 	unblocked error          // set by CLIENT UNBLOCK to the error that ends the wait
-	retained  bool           // timed out, but keeps its places in the wait queues; see endWait
+	retained  bool           // the command timed out, but stays queued in case the client repeats it
 }
 
-// beginWait registers a blocking command. The command must then be tried on every key, except where the
-// client is still queued from its previous command.
+// beginWait registers a blocking command, and marks each of its keys as due for a try. A client stays queued
+// briefly after a timeout, so it may still have entries from its previous command. beginWait reuses those,
+// and does not mark their keys.
 func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -114,8 +117,8 @@ func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *wait
 	return wait
 }
 
-// retainedEntries returns, by key, the wait queue entries that a client still has from its previous,
-// timed-out command. See endWait.
+// retainedEntries returns, by key, the wait queue entries that a client's new command can reuse. A command
+// that times out keeps its entries briefly, because most clients repeat it.
 func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*waitEntry {
 	if previous == nil || previous.kind != kind {
 		return nil
@@ -129,8 +132,8 @@ func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*
 	return kept
 }
 
-// releaseEntries gives up a blocking command's wait queue entries, except for those that the client's next
-// command has taken over.
+// releaseEntries gives up a blocking command's wait queue entries. It skips any entry that beginWait has
+// reassigned to the client's next command.
 func (w *Waits) releaseEntries(wait *waiter) {
 	if wait == nil {
 		return
@@ -145,15 +148,16 @@ func (w *Waits) releaseEntries(wait *waiter) {
 	wait.client.waiter = nil
 }
 
-// endWait ends a blocking command. After a timeout the client briefly keeps its wait queue entries, because
-// most clients repeat the command and then need not join the queues again. Otherwise the nodes that hold the
-// queues are soon asked to remove the entries. A node that served the client has already done so.
+// endWait ends a blocking command. If the command timed out, the client stays in the wait queues briefly,
+// because most clients repeat the command. In all other cases, the nodes that hold the queues are soon asked
+// to remove the client. A node that gave the client data removes it without being asked.
 func (w *Waits) endWait(wait *waiter, timedOut bool) {
 	runCallbacks(w.retainOrRelease(wait, timedOut))
 }
 
-// retainOrRelease is the part of endWait that holds the lock. It returns the callbacks of unacknowledged
-// wake-ups.
+// retainOrRelease keeps a finished command's wait queue entries for reuse, or gives them up, as described at
+// endWait. It returns the callbacks of the nodes that woke the client and still await a response. The caller
+// must run them.
 func (w *Waits) retainOrRelease(wait *waiter, timedOut bool) (callbacks []func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -195,7 +199,7 @@ func (w *Waits) WakeClient(ticket uint64, done func()) {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waiting { // the client is not waiting; acknowledging now makes the sender drop its queue entry
+	if !waiting { // calling done without a retry makes the waking node remove the client from its queue
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
@@ -236,7 +240,7 @@ func (w *Waits) takeDueEntries(wait *waiter) (entries []*waitEntry, callbacks []
 	return entries, callbacks, wait.unblocked
 }
 
-// markDueAgain schedules another retry on the entries' keys after an attempt has failed.
+// markDueAgain makes a blocked client retry its command on the given keys, after the previous try failed.
 func (w *Waits) markDueAgain(entries []*waitEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -260,8 +264,7 @@ func (w *Waits) isUnblocked(wait *waiter) bool {
 	return wait.unblocked != nil
 }
 
-// procedureArgs returns the arguments of the internal request that tries a blocking command once on the
-// entry's key.
+// procedureArgs builds the internal request that tries a blocking command once on one of its keys.
 func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
 	claim := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
 	return append([][]byte{[]byte(executor.ProcWait), claim.Encode()}, p.args...)
@@ -322,9 +325,9 @@ func (w *Waits) recordStatus(p *waitEntry, status executor.WaitStatus) {
 	}
 }
 
-// retryStaleEntries makes blocked clients retry after the given node has dropped them from its wait queues.
-// The argument visit is that node's current generation number, and entries with a lower one were dropped. The
-// caller must hold w.mu.
+// retryStaleEntries makes blocked clients retry after a node has dropped them from its wait queues. The node
+// raises its visit number whenever it drops clients, so the dropped entries are those with a lower number.
+// The caller must hold w.mu.
 func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 	for _, p := range w.entries {
 		if p.Home == home && p.Visit < visit {
@@ -337,14 +340,14 @@ const (
 	// homeCheckInterval is how often the node checks whether the keys of its blocked clients have a new home
 	// (the replica that holds their wait queue). The check sends no message.
 	homeCheckInterval = 250 * time.Millisecond
-	// heartbeatInterval is how often the node asks other nodes whether its blocked clients are still in their
-	// wait queues. heartbeatTimeout limits that request.
+	// heartbeatInterval is how often this node checks that its blocked clients are still queued on the other
+	// nodes. heartbeatTimeout limits each check.
 	heartbeatInterval = 3 * time.Second
 	heartbeatTimeout  = 2 * time.Second
 	// retainPeriod is how long a client keeps its queue entries after its blocking command has timed out.
 	retainPeriod = 500 * time.Millisecond
-	// maxEntryAge limits the reuse of a timed-out command's wait queue entry. If its last attempt is older
-	// than this, the entry is not reused, because the key's type may have changed.
+	// maxEntryAge limits how long a client can reuse a wait queue entry without running its command on the
+	// key. Only running the command reveals that the key now has the wrong type.
 	maxEntryAge = 10 * time.Second
 )
 
@@ -382,16 +385,17 @@ func (w *Waits) monitorHomes(ctx context.Context) {
 	}
 }
 
-// heartbeat is a message to a node that holds wait queues. It lists the abandoned tickets (queue entries),
-// and has the generation number (visit) that the receiver returned when it queued the sender's clients.
+// heartbeat is a message to a node on which this node's blocked clients are queued. It lists the queue
+// entries to remove (gone). It also echoes the number that the node returned when it queued the clients
+// (visit), which lets the node tell whether it has dropped them since.
 type heartbeat struct {
 	visit kv.HLC
 	gone  []uint64
 }
 
-// collectHeartbeats returns the heartbeats to send: to the nodes that hold abandoned wait queue entries, or
-// to all nodes with entries if periodic is true. It sets done if monitoring must stop, because no client is
-// blocked or the node is stopping.
+// collectHeartbeats returns the heartbeats to send, by node. A node gets one if it must remove canceled wait
+// queue entries. If periodic is true, every node on which a client waits gets one too. The second result
+// tells monitorHomes to exit, because no client is blocked or this node is stopping.
 func (w *Waits) collectHeartbeats(periodic, stopping bool) (all map[kv.NodeID]heartbeat, done bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -446,8 +450,8 @@ func (w *Waits) followMovedHomes() {
 	}
 }
 
-// releaseRetained gives up the wait queue entries of clients whose command timed out and was not repeated in
-// time.
+// releaseRetained gives up the wait queue entries of commands that timed out more than retainPeriod ago. The
+// entries were kept in case the client repeated the command.
 func (w *Waits) releaseRetained() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -32,8 +32,8 @@ const (
 	None       Fault = iota
 	BeforeBind       // the method Bind fails without storing the cluster id
 	BeforeView       // Update fails without calling its function
-	DuringView       // Update calls its function, then fails without storing the result
-	AfterView        // Update stores the result, then fails
+	DuringView       // Update computes the new view, but fails before storing it
+	AfterView        // Update stores the new view, but still returns an error
 )
 
 // ErrFault is the error that an injected [Fault] causes.

@@ -26,8 +26,10 @@ type List struct {
 	readAhead int // number of chunks that the last read fetched; each read fetches more
 }
 
-// A list consists of numbered parts: the front elements stored in the head record, then the chunks, then the
-// back elements stored in the head record.
+// A list is stored as one head record and any number of chunk records. The head record holds the metadata and
+// a few elements from each end of the list. A part is one such sequence of elements, and has a number. In
+// list order, the parts are the head's front elements (frontPart), each chunk, and the head's back elements
+// (backPart).
 const (
 	frontPart    = 0
 	initialChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides
@@ -50,8 +52,7 @@ func (c *List) HasDeadChunks() bool { return len(c.dead) > 0 }
 // Chunks returns the number of chunks.
 func (c *List) Chunks() int { return c.runs.chunkCount() }
 
-// outermostPart returns the number of the list's first or last part, that is, the front or back elements
-// stored in the head record.
+// outermostPart returns frontPart for the front of the list, and backPart for the back.
 func outermostPart(end End) uint64 {
 	if end == Back {
 		return backPart
@@ -59,8 +60,8 @@ func outermostPart(end End) uint64 {
 	return frontPart
 }
 
-// nextPart returns the number of the next part (a chunk, or the head record's elements at one end) in the
-// given direction. ok is false if no part follows.
+// nextPart returns the number of the neighboring part in the given direction. The order of parts is
+// frontPart, the chunks, backPart. ok is false at the end of the list.
 func (c *List) nextPart(at uint64, to End) (next uint64, ok bool) {
 	if to == Front {
 		return c.previousPart(at)
@@ -88,9 +89,9 @@ func (c *List) previousPart(at uint64) (uint64, bool) {
 	return frontPart, true
 }
 
-// readPart returns the elements of a part, without those that were popped. A part is a chunk, or the head
-// record's elements at one end. When readPart has to load a chunk, it also prefetches the next chunks in the
-// given direction, and more of them each time.
+// readPart returns the elements of a chunk, or of frontPart or backPart, except those that were popped. When
+// it has to load a chunk, it also prefetches the following chunks in the given direction. The prefetch grows
+// with each load.
 func (c *List) readPart(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:
@@ -212,9 +213,9 @@ func (c *List) Pop(end End, n int) (popped [][]byte, err error) {
 	return popped, nil
 }
 
-// shortenPart removes n elements from the given end of the list. They all belong to the part numbered at,
-// whose remaining elements are in rest. If that part is a chunk, its record is not rewritten. Instead, the
-// head record counts the chunk's removed elements until the chunk is empty.
+// shortenPart removes n elements from one end of the list. All n must be in the given part, and rest must
+// hold that part's remaining elements. To save a write, a chunk is not rewritten until it is empty. The
+// list's head record counts the removed elements instead.
 func (c *List) shortenPart(at uint64, end End, n int, rest [][]byte) {
 	switch {
 	case at == frontPart || at == backPart || len(rest) == 0:
@@ -331,7 +332,7 @@ func (c *List) Range(first, end int) (all [][]byte, err error) {
 // locateIndex returns the part (a chunk, or one end in the head record) that contains the i-th element, and
 // the element's offset in it. It walks the list from the nearer end.
 func (c *List) locateIndex(i int) (at uint64, offset int, err error) {
-	to, before := Back, 0 // the variable before counts the elements that precede the current chunk
+	to, before := Back, 0 // "before" is the index of the current part's first element
 	at = frontPart
 	if i >= c.length/2 {
 		to, at, before = Front, backPart, c.length
@@ -457,9 +458,9 @@ func (c *List) Trim(first, end int) error {
 	return c.truncateAt(Front, at, len(all)-offset, end-first)
 }
 
-// truncateAt removes elements from the given end of the list. It drops all chunks between that end and the
-// part numbered at without reading them, and leaves keep elements in that part. length is the new length of
-// the list.
+// truncateAt shortens the list from the given end, so that the given part becomes the outermost one. The
+// chunks in between are dropped without being read. The argument keep is the number of elements that remain
+// in that part, and length is the number that remain in the list.
 func (c *List) truncateAt(end End, at uint64, keep, length int) error {
 	for from := outermostPart(end); from != at; {
 		here := from

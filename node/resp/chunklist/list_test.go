@@ -176,7 +176,7 @@ func checkContents(t *rapid.T, s *fakeStore, want [][]byte) {
 // A queue through which many elements pass leaves no records behind, and its operations do not become more
 // expensive.
 func TestQueueStaysSmall(t *testing.T) {
-	for _, stuck := range []int{0, 1} { // number of elements that stay at the front forever
+	for _, stuck := range []int{0, 1} { // with 1, the queue's first element is never consumed, like a stuck job
 		s := newFakeStore()
 		do := func(do func(*List) error) {
 			c := s.openList(t)

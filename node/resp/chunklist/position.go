@@ -58,9 +58,10 @@ func (c *List) Splice(p Position, n int, elements ...[]byte) error {
 	return c.spillOverflow(p.part)
 }
 
-// compactChunks merges a nearly empty chunk, and the nearly empty chunks that follow it, into their
-// predecessors where they fit. Otherwise each element that outlives its neighbors would occupy a whole chunk.
-// Gaps between chunk numbers would also enlarge the head record, or cost reads of chunks that do not exist.
+// compactChunks merges a nearly empty chunk into the preceding chunk, and continues with the following chunks
+// while they are nearly empty too. Without this, deletions in the middle of a list could leave one chunk per
+// element. It also closes gaps in the chunk numbers, because each gap costs either space in the list's head
+// record or reads of missing chunks.
 func (c *List) compactChunks(at uint64) error {
 	for n := 0; n < maxCompacted && at != frontPart && at != backPart; n++ {
 		c.readAhead = 0
@@ -81,8 +82,9 @@ func (c *List) compactChunks(at uint64) error {
 
 const maxCompacted = 8
 
-// moveDown appends the elements of chunk number at to the preceding chunk, whose number is the argument to.
-// If they do not fit, it gives their chunk the number to+1 instead, which closes the gap in the numbering.
+// moveDown moves the few elements of chunk "at" to the end of the preceding chunk, "to". If they do not fit
+// there, it renumbers their chunk to directly follow the preceding one, which closes the gap in the
+// numbering.
 func (c *List) moveDown(at, to uint64, few [][]byte) error {
 	c.readAhead = 0
 	all, err := c.readPart(to, Front)
@@ -135,7 +137,7 @@ func (c *List) searchChunks(before func(element []byte) bool) (part uint64, err 
 		c.readAhead = 0 // a binary search gains nothing from reading ahead
 		var all [][]byte
 		next := at
-		for ; len(all) == 0 && next < high; next++ { // a range of chunk numbers may include empty chunks
+		for ; len(all) == 0 && next < high; next++ { // skip empty chunks, which have no element to compare
 			if all, err = c.readPart(c.runs.nthChunk(next), Back); err != nil {
 				return 0, err
 			}

@@ -155,8 +155,9 @@ func TestSurvivorsAreCompacted(t *testing.T) {
 	}
 }
 
-// If more chunks are emptied than one write can remove, their records remain for a while. The deleted
-// elements in those records must not reappear, even if two ranges of chunk numbers are merged across them.
+// One write removes only a limited number of emptied chunks, so the records of the others remain for a while.
+// Their deleted elements must not reappear. The risk arises when the list saves space by joining two ranges
+// of chunk numbers, because the joined range includes the emptied chunks.
 func TestDeadChunksStayEmpty(t *testing.T) {
 	s := newFakeStore()
 	c := s.openList(t)
@@ -178,8 +179,9 @@ func TestDeadChunksStayEmpty(t *testing.T) {
 	}
 }
 
-// Deletions in random order leave so many gaps in the chunk numbers that the head record merges ranges across
-// the gaps. The missing chunks in such a range must be looked up only once, not by every later search.
+// A list tracks its chunks as a limited number of ranges. Random deletions leave so many gaps that some
+// ranges must include missing chunks. Each missing chunk must be looked up only once, and not again by every
+// later search.
 func TestEmptyChunksAreReadOnce(t *testing.T) {
 	const all = 150 * chunkElements
 	s := newFakeStore()

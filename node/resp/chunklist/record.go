@@ -12,7 +12,7 @@ import (
 // These constants define the record format and its limits. A list's chunks and head record normally stay
 // below 4 KiB, the size up to which the store keeps a value inline.
 const (
-	chunkElements      = 64      // maximum elements in a new chunk, and at each list end in the head record
+	chunkElements      = 64      // maximum elements in a new chunk; also limits the front and the back of the head record
 	chunkBytes         = 3 << 10 // maximum bytes in a new chunk or head record; a larger element gets its own chunk
 	maxRuns            = 32
 	maxDecodedElements = 1 << 20 // limit on the number of elements when decoding a record
@@ -52,8 +52,8 @@ func (h *head) lastChunk() uint64 {
 	return h.runs[len(h.runs)-1].end - 1
 }
 
-// splitIntoChunks splits elements into pieces that each fit into a chunk. The pieces are ordered in the given
-// direction, and the last piece may not be full.
+// splitIntoChunks splits elements into pieces that each fit into a chunk. For Back it starts with the first
+// element, and for Front with the last. The final piece holds the remainder, and can be smaller.
 func splitIntoChunks(elements [][]byte, to End) (parts [][][]byte) {
 	for len(elements) > 0 {
 		n, size := 0, 0
@@ -162,9 +162,10 @@ type Record struct {
 	Data   []byte
 }
 
-// Changes returns the changed records, which the caller must store atomically. One call removes at most
-// [MaxRemovedChunks] emptied chunks, and later changes remove the rest. Once they are gone, an empty list has
-// no records, unless it has a Note.
+// Changes returns the changed records, which the caller must store atomically.
+//
+// One call deletes the records of at most [MaxRemovedChunks] emptied chunks, and leaves the others to later
+// calls. An empty list ends up with no records at all, unless its Note field is set.
 func (c *List) Changes() []Record {
 	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))
@@ -195,8 +196,8 @@ func (c *List) Changes() []Record {
 	return all
 }
 
-// reopenGaps removes the chunks that turned out to be empty from the list's ranges of chunk numbers, so that
-// later readers do not read them again.
+// reopenGaps removes the chunks that were found to be empty from c.runs, so that later readers skip them.
+// This restores the gaps that were lost when two ranges of chunk numbers were joined.
 func (c *List) reopenGaps() {
 	var empty []uint64
 	for at, elements := range c.chunks {
@@ -301,7 +302,8 @@ func (rs runs) chunkCount() (n int) {
 	return n
 }
 
-// nthChunk returns the number of the i-th chunk, or backPart if there are not that many chunks.
+// nthChunk converts a position among the chunks, counted from 0, to that chunk's number. Past the last chunk
+// it returns backPart, the part that follows all chunks.
 func (rs runs) nthChunk(i int) uint64 {
 	for _, r := range rs {
 		if n := int(r.end - r.first); i >= n {

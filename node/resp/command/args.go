@@ -59,7 +59,7 @@ func deadlineAfter(ms float64, err error, number string) (end time.Time, _ error
 	switch {
 	case err != nil:
 		return end, proto.Errorf("timeout is not %s or out of range", number)
-	case ms < 0, ms >= math.MaxInt64: // Redis reports a timeout that overflows as negative
+	case ms < 0, ms >= math.MaxInt64: // Redis also says "negative" for a timeout that is too large
 		return end, proto.Errorf("timeout is negative")
 	case ms == 0, ms > 1e12: // more than 30 years counts as no timeout
 		return end, nil

@@ -1,11 +1,14 @@
 // Package command defines what all Redis command handlers share: the command table, the [Call] that a handler
 // receives, and the [Session] through which it reaches the data.
 //
-// A handler runs in one of two places. On the client's node, each of its reads and writes is a separate
-// request to the cluster. In a procedure, it runs at the key's home (the replica that orders the key's
-// writes) with exclusive access, and all its writes are stored atomically. A handler that writes depending on
-// what it has read must run in a procedure: either its [Spec] has the flag [RunsAtHome], or it calls
-// [Call.ForwardToHome] unless [Call.InProcedure] is set.
+// A handler runs in one of two places:
+//
+//   - On the client's node. Each read and write is then a separate request to the cluster.
+//   - At the key's home, the replica that orders the key's writes. This is called a procedure. The handler
+//     has exclusive access to the key, and all its writes are stored atomically.
+//
+// A read-modify-write command must run as a procedure. Usually its [Spec] has the flag [RunsAtHome]. A
+// handler can also forward itself, by calling [Call.ForwardToHome] when [Call.InProcedure] is false.
 //
 // # Adding a command
 //

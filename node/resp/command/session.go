@@ -21,8 +21,8 @@ type Session interface {
 	// HasHomes reports whether commands can be forwarded to a key's home, the replica that orders its writes
 	// in a linearizable bucket. It is false for a command that has already been forwarded.
 	HasHomes() bool
-	// HasOldMember reports whether a cluster member still runs Starling 0.3. Only the client's node checks
-	// this: in a command that was forwarded to a replica, the result is always false.
+	// HasOldMember reports whether a cluster member still runs Starling 0.3. It works only on the node to
+	// which the client is connected. In a forwarded command it always returns false.
 	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
@@ -30,8 +30,9 @@ type Session interface {
 	// the encoded reply. If the bucket is not linearizable, a replica runs the command under a lease instead.
 	// A command that was itself forwarded must not call RunAtHome.
 	RunAtHome(key kv.Key, args ...[]byte) ([]byte, error)
-	// Parallel calls do for each i below n, concurrently if the session allows that, and returns the first error. The
-	// function must use the Call that it is given for its requests, and must not write a reply.
+	// Parallel runs a function n times, with i from 0 to n-1, and returns the first error. The runs are
+	// concurrent if the session allows that. The function must make its requests through the Call that it is
+	// given, and must not write a reply.
 	Parallel(n int, do func(one *Call, i int) error) error
 	// Publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of
 	// receivers. In a script or other atomic procedure, it defers the messages until the writes are stored,
@@ -54,9 +55,9 @@ type Storage interface {
 	ClearItems(key kv.Key) (removed int, err error)
 }
 
-// Store provides the operations from which commands are built. On a connection it is the cluster's
-// coordinator. In a procedure (a command that runs atomically at one replica) it is a write buffer, whose
-// reads reflect the procedure's own writes.
+// Store provides the reads and writes from which commands are built. It has two main implementations. A
+// command on the client's node uses the coordinator, which sends each operation to the replicas. A command
+// that runs atomically at one replica uses a write buffer, whose reads see the buffered writes.
 type Store interface {
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
 	Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error)
@@ -69,9 +70,9 @@ type Store interface {
 	List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error)
 }
 
-// KeyProbe is a [Store] without data. Every operation records the requested key and fails with
-// [ErrKeyNeeded]. It is used to run a script that declares no keys, and to validate a command's arguments
-// without running it.
+// KeyProbe is a [Store] that stops a command at its first access to a key. Every operation records the key
+// and fails with [ErrKeyNeeded]. This validates a command's arguments without side effects. It also reveals
+// which key a script uses when the script declares none, so that the script can be sent to the right replica.
 type KeyProbe struct{ Key kv.Key }
 
 // ErrKeyNeeded is the error of every [KeyProbe] operation. It wraps [context.Canceled], so that it aborts a
@@ -125,13 +126,13 @@ func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _
 
 // List implements [Store].
 func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
-	// A listing names no key, so record a placeholder. If all keys of the bucket form one atomic group, any
-	// name routes the script to the replica that orders their writes.
+	// The caller needs a key by which to route the script, but a listing has none. Make one up: in a bucket
+	// where all keys can change together atomically, every key leads to the same replica.
 	return coordinator.ListResult{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 
-// Savepoint reports that there are no changes. With Rollback, Pending and Commit it lets a KeyProbe replace a
-// write buffer.
+// Savepoint returns false, because a KeyProbe never holds uncommitted writes. Savepoint, Rollback, Pending
+// and Commit exist so that a KeyProbe can be used as a script's write buffer.
 func (u *KeyProbe) Savepoint() bool { return false }
 
 // Rollback does nothing.

@@ -41,7 +41,7 @@ const (
 	NoMulti                          // runs immediately inside MULTI instead of being queued
 	ChangesSession                   // changes the meaning of later commands on the connection
 	ScansKeys                        // visits all keys of a database
-	RunsAtHome                       // reads before it writes, so it always runs atomically at one replica
+	RunsAtHome                       // is a read-modify-write, and runs atomically at the replica that orders the key's writes
 	NeedsRead                        // requires read access to the database although it reads no key
 	NeedsWrite                       // requires write access to the database although it writes no key
 	NeedsWriteAll                    // requires write access to all buckets
@@ -63,14 +63,16 @@ var flagNames = []struct {
 }
 
 // KeySpec says which arguments of a command are keys: every Step-th argument from First to Last, where a
-// negative Last counts from the end. If CountAt is set, the argument at that position gives the number of
-// keys that follow it, and First may name one more key before it.
+// negative Last counts from the end.
+//
+// If CountAt is set, the argument at that position is a count, and that many keys follow it. A nonzero First
+// is then the position of one extra key, such as the destination of ZUNIONSTORE.
 type KeySpec struct {
 	First, Last, Step, CountAt int
 	Streams                    bool // the keys are the first half of the arguments after the option STREAMS
 }
 
-// Common positions of keys.
+// These KeySpecs describe the usual positions of keys among a command's arguments.
 var (
 	OneKey      = KeySpec{First: 1, Last: 1, Step: 1}
 	AllKeys     = KeySpec{First: 1, Last: -1, Step: 1}
@@ -203,8 +205,8 @@ func (t *Table) FindWithOneKey(args [][]byte) (*Spec, []byte) {
 	return cmd, names[0]
 }
 
-// Blocking describes how a command blocks. The command's handler never blocks itself: it replies with a null
-// if there is no data.
+// Blocking describes a command that can wait for data, such as BLPOP. The server does the waiting. The
+// command's handler just replies with a null if there is no data.
 type Blocking struct {
 	Kind kv.ItemKind // type of the collection that the command waits for
 	// TimeoutAt is the position of the timeout in seconds, counted from the end if it is negative. If it is

@@ -10,8 +10,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Apply applies operations of one type to a key. It fails if the key holds only other types. Operations that
-// do not fit into one atomic write are split over several.
+// Apply applies operations to a key. They must all be for the same data type, such as a hash. Apply fails if
+// the key exists but has no data of that type. Operations that do not fit into one atomic write are split
+// over several.
 func (c *Call) Apply(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDone, err error) {
 	for len(ops) > 0 {
 		n := OpsPerStep(ops)
@@ -29,11 +30,12 @@ var errCommandTooLarge = &kv.Error{
 	Message: fmt.Sprintf("one command may change at most %d MiB, names included: split the change", coordinator.ObjectBytes>>20),
 }
 
-// ForwardIfLarge forwards a command to the key's home (the replica that orders its writes) if its items do
-// not fit into one ordinary write, so that it stays atomic. Each item takes argsPerItem arguments.
+// ForwardIfLarge keeps a command atomic when its items do not fit into one ordinary write. It forwards such a
+// command to the key's home, the replica that orders its writes. Each item takes argsPerItem arguments.
 //
-// If done is false, the caller must apply the changes itself, in several writes if necessary. That happens if
-// the command is small, the bucket is not linearizable, or a member may still run Starling 0.3.
+// It does not forward if the command is small, the bucket is not linearizable, or a member may still run
+// Starling 0.3. It then returns done == false, and the caller must apply the changes itself, in several
+// writes if necessary.
 func (c *Call) ForwardIfLarge(argsPerItem int) (done bool, err error) {
 	if c.InProcedure {
 		return false, nil
@@ -66,8 +68,8 @@ func OpsPerStep(ops []coordinator.Op) int {
 	return len(ops)
 }
 
-// ReplaceValue replaces all data of a key with a string value, and reports whether it did. If op is exclusive
-// (create-only), it succeeds only if the key does not exist.
+// ReplaceValue sets a key to a string value, and removes any collection that the key holds. It reports
+// whether it wrote the value. With op.Exclusive, it writes only if the key does not exist.
 func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 	_, err := c.overwriteKey(key, op)
 	if proto.HasCode(err, kv.CodePrecondition) {
@@ -111,7 +113,8 @@ func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
 	}
-	args := c.Args // the client's own SET, SETEX or PSETEX; needed only if it sets an expiry
+	// To set an expiry, forward the original SET, SETEX or PSETEX command. Otherwise a plain SET is enough.
+	args := c.Args
 	if op.Ends == 0 {
 		args = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
@@ -157,12 +160,13 @@ const ProcClear = "\x00clear"
 // command again.
 const ClearAgain = "more"
 
-// clearAtHome deletes all data of a key at its home, the replica that orders its writes. A long list or
-// stream appears empty after the first request, but deleting all of its records takes several requests.
+// clearAtHome deletes all data of a key at its home, the replica that orders its writes. It repeats the
+// ProcClear request until all records are gone. A long list or stream needs several requests, but looks empty
+// to clients after the first.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		reply, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
-		if err == nil && proto.IsError(reply) { // the key is too large to delete atomically
+		if err == nil && proto.IsError(reply) { // ProcClear replies with an error only if the key is too large to delete atomically
 			return removed, errCommandTooLarge
 		}
 		if err == nil && string(reply) != ":0\r\n" {

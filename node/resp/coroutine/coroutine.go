@@ -29,10 +29,10 @@ type coroutineState uint8
 
 const (
 	stateIdle          coroutineState = iota
-	stateStarted                      // running; its first request can still join the batch
+	stateStarted                      // running, and can still add a read or write to the shared batch of requests
 	stateAwaitingBatch                // suspended until the batch that contains its request is complete
-	stateResumed                      // running again with the result of its request
-	stateDetached                     // has its own goroutine, or is suspended until it gets one
+	stateResumed                      // running again, after the batch has completed
+	stateDetached                     // the coroutine has left the batch to run on its own goroutine, which may not have started yet
 )
 
 func newCoroutine() *Coroutine {
@@ -49,8 +49,9 @@ func newCoroutine() *Coroutine {
 	return s
 }
 
-// CanBatch reports whether the coroutine's next read or write can join the batch of requests to the cluster.
-// It returns false for a nil Coroutine, which stands for an ordinary goroutine.
+// CanBatch reports whether the coroutine's next read or write can be sent to the cluster in one batch with
+// those of the other coroutines. Code that runs outside a coroutine has a nil Coroutine, for which CanBatch
+// returns false.
 func (s *Coroutine) CanBatch() bool { return s != nil && s.state == stateStarted }
 
 // Query adds a read to the batch and suspends the coroutine until the batch is complete.

@@ -215,7 +215,8 @@ func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*
 	return items, err
 }
 
-// pointersTo returns a pointer to each item. A million random draws take 8 MB as pointers, and over 100 MB as copies.
+// pointersTo returns a pointer to each item. Sampling pointers saves memory: SRANDMEMBER can ask for a
+// million items with repeats, which take 8 MB as pointers and over 100 MB as copies.
 func pointersTo(items []coordinator.Entry) []*coordinator.Entry {
 	pointers := make([]*coordinator.Entry, len(items))
 	for i := range items {

@@ -9,23 +9,26 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// A name longer than 2 KiB is stored as its first 2 KiB plus a hash (see [kv.StoredName]), and the cluster
-// lists items in the order of their stored names. That is the order of Redis, except within a tie: a set of
-// long names that share the first 2 KiB and, in a listing by score, the same score. This file restores the
-// order of Redis by reading the rest of a tie at either end of a selection and sorting by full name.
+// A field or member name longer than 2 KiB is stored as its first 2 KiB plus a hash (see [kv.StoredName]).
+// The cluster sorts by stored name, so long names with the same first 2 KiB end up in hash order, which
+// differs from Redis. Such names form a tie. In a listing by score, a tie also requires equal scores.
+//
+// This file restores the order of Redis. If a requested range begins or ends inside a tie, it reads the whole
+// tie and sorts by full name.
 
 // isLongName reports whether a field or member name exceeds 2 KiB and is therefore stored shortened. It
 // accepts the stored or the full name.
 func isLongName(name string) bool { return len(name) > kv.MaxItemBytes }
 
-// tieRange returns the range of stored names that share their first 2 KiB with a long name.
+// tieRange takes a field or member name longer than 2 KiB. It returns the range that contains all such names
+// with the same first 2 KiB.
 func tieRange(name string) coordinator.Range {
 	prefix := name[:kv.MaxItemBytes]
 	return coordinator.Range{From: prefix + "\x00", To: prefix + strings.Repeat("\xff", kv.LongNameBytes-kv.MaxItemBytes+1)}
 }
 
-// mayExist reports whether a field or member with this name can exist. Names over 2 KiB cannot while a node
-// still runs Starling 0.3, and that node would fail a request for one.
+// mayExist reports whether a field or member with this name can exist. Starling 0.3 does not support names
+// over 2 KiB, and fails requests that contain them. While a member runs 0.3, no such name can exist.
 func mayExist(c *command.Call, name []byte) bool {
 	return len(name) <= kv.MaxItemBytes || !c.HasOldMember()
 }
@@ -50,8 +53,8 @@ func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bo
 }
 
 // inRedisOrder corrects a range of sorted set members for long names, which are stored shortened and may sort
-// differently. It returns the members that Redis would have at the same ranks, under their full names. Set
-// skipped if other members precede the range, and set cut if others follow it.
+// differently. It returns the members that Redis would have at the same ranks, under their full names. The
+// flags skipped and cut say whether the set has more members before and after the range, respectively.
 func inRedisOrder(
 	c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool,
 ) ([]coordinator.ScoredMember, error) {
@@ -119,7 +122,8 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
-	// The limit may have cut off names with the same first 2 KiB as the last one.
+	// The limit may have ended the page amid long names that share their first 2 KiB. Read all of those, so
+	// that they can be sorted.
 	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) {
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
@@ -135,7 +139,8 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	return items, err
 }
 
-// listTie returns all items whose names share their first 2 KiB with a long name.
+// listTie takes a name longer than 2 KiB, and returns all items with such a name and the same first 2 KiB.
+// These items are stored in hash order, so they must be sorted together.
 func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Entry, error) {
 	tie := tieRange(name)
 	tie.Kind = kind

@@ -15,7 +15,7 @@ import (
 
 const storeFlags = command.Writes | command.RunsAtHome
 
-// MultiKeyCommands are the commands that change a key depending on other keys.
+// MultiKeyCommands are the commands that write to a key after reading other keys, such as COPY and RENAME.
 var MultiKeyCommands = []command.Spec{
 	{
 		Name: "copy", Syntax: "source destination [REPLACE]", Arity: -3, Flags: command.Writes | command.RunsAtHome, Keys: command.TwoKeys,

@@ -197,14 +197,15 @@ func forEachKeyPage(c *command.Call, bucket string, pattern []byte, visit func([
 	}
 }
 
-// canScanAtHome reports whether a command on all keys of a bucket can be forwarded to run atomically. That
-// requires one replica, the bucket's home, to order all its writes.
+// canScanAtHome reports whether a whole-database command, such as KEYS or FLUSHDB, can be forwarded to one
+// replica and run there atomically. This is possible only if a single replica, the home, orders the writes of
+// every key in the bucket.
 func canScanAtHome(c *command.Call, bucket string) bool {
 	return !c.InProcedure && kv.IsOneGroup(bucket) && !c.HasOldMember()
 }
 
-// fitsOnePage reports whether the keys that can match a pattern fit into one page of a listing. An atomic
-// listing blocks the bucket, and only a short one does not delay other clients for long.
+// fitsOnePage reports whether the keys that can match a pattern fit into one page of a listing. Listing keys
+// atomically blocks all other clients of the bucket, so callers do that only for a single page.
 func fitsOnePage(c *command.Call, bucket string, pattern []byte) (bool, error) {
 	page, err := ListKeys(c, bucket, pattern, "", MaxScanCount)
 	return page.Next == "", err
@@ -263,7 +264,8 @@ func handleKeys(c *command.Call) error {
 	return err
 }
 
-// handleRandomKey picks a key from the page that follows a random name, which avoids reading all keys.
+// handleRandomKey avoids reading all keys. It generates a random string, lists one page of the keys that sort
+// after that string, and picks one of them.
 func handleRandomKey(c *command.Call) error {
 	after := strconv.FormatUint(rand.Uint64(), 36)
 	for _, from := range []string{after, ""} {
@@ -283,9 +285,11 @@ func handleRandomKey(c *command.Call) error {
 	return nil
 }
 
-// EmptyBucket deletes all keys of a bucket. It does so atomically if the bucket is small and allows atomic
-// changes across all keys. Otherwise it deletes key by key. In a bucket that allows it, a final atomic flush
-// then catches keys that were renamed or moved meanwhile.
+// EmptyBucket deletes all keys of a bucket.
+//
+// If the bucket supports atomic changes across all keys and is small, EmptyBucket deletes the keys
+// atomically. If such a bucket is large, it deletes them one by one, and then atomically deletes any that
+// were renamed or moved meanwhile. In other buckets it only deletes the keys one by one.
 func EmptyBucket(c *command.Call, bucket string) error {
 	if !canScanAtHome(c, bucket) {
 		return DeleteAllKeys(c, bucket)
@@ -305,7 +309,7 @@ func EmptyBucket(c *command.Call, bucket string) error {
 	if refused, err := flushAtHome(c, bucket); !refused {
 		return err
 	}
-	return nil // the final flush was refused, but every listed key is deleted
+	return nil // DeleteAllKeys succeeded, so a refusal of the extra atomic pass is not an error
 }
 
 // flushAtHome deletes all keys of a bucket atomically at its home, the replica that orders its writes. If
@@ -313,7 +317,9 @@ func EmptyBucket(c *command.Call, bucket string) error {
 func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		return false, err // do not delete key by key instead: this flush may still run and delete newer keys
+		// The flush may still run later. Do not report a refusal, or the caller would delete the keys itself
+		// and report success, and the late flush would delete newer keys.
+		return false, err
 	}
 	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }

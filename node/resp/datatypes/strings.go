@@ -278,8 +278,9 @@ func handleMGet(c *command.Call) error {
 		}
 		return err
 	}
-	// Postpone fetching large values only on a client's connection. A command that runs atomically at one
-	// replica loads whole values in any case.
+	// The first pass reads only small values, and reserves memory for the large ones, which a second pass
+	// fetches. In a procedure (a command that runs atomically at one replica), the first pass reads
+	// everything, because whole values are loaded anyway.
 	err := c.Parallel(len(values), func(one *command.Call, i int) error {
 		return read(one, i, &command.Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
 	})

@@ -19,7 +19,7 @@ type selection struct {
 	first, last int64 // inclusive range of ranks
 	scores      kv.Scores
 	names       coordinator.Range
-	empty       bool // the range of names cannot contain any member
+	empty       bool // the bounds exclude every possible name
 
 	withScores    bool
 	limited       bool
@@ -127,7 +127,7 @@ func parseScoreBound(arg []byte, inward float64) (float64, error) {
 	switch {
 	case excluded:
 		f = math.Nextafter(storedScore(f), inward)
-	case f == inward: // infinite scores are stored as finite numbers, which this infinite bound must match
+	case f == inward: // a minimum of +Inf or a maximum of -Inf must match infinite scores, which are stored as finite
 		f = storedScore(f)
 	}
 	return f, nil
@@ -150,8 +150,8 @@ func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err erro
 }
 
 // parseNameBound parses one bound of a lexicographic range. It returns the name in its stored form, and the
-// bound's first byte, such as '[' or '('. If that byte equals the parameter named after, the returned name is
-// the next one in byte order.
+// bound's first byte, such as '[' or '('. If that byte equals the second argument, parseNameBound appends a
+// zero byte to the name, which moves the bound just past the name.
 func parseNameBound(arg []byte, after byte) (name string, kind byte, err error) {
 	switch {
 	case len(arg) == 1 && (arg[0] == '-' || arg[0] == '+'):
@@ -241,8 +241,8 @@ func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, limit int64
 	return inRedisOrder(c, key, q, found, offset > 0, int64(len(found)) == limit)
 }
 
-// selectAll returns all members in the order of q. Listing them by name and sorting them here takes one round
-// trip to the replicas instead of two.
+// selectAll returns all members in the order of q. It lists them by name and sorts them here, which takes one
+// round trip to the replicas. A query by score would take two.
 func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.ScoredMember, error) {
 	items, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	if err != nil {

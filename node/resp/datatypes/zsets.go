@@ -346,7 +346,7 @@ func handleZRandMember(c *command.Call) error {
 // Adding an ordinary number to it leaves it unchanged.
 const maxStoredScore = 0x1.ffffffffffffep+1023
 
-// storedScore converts a client's score to its stored form, in which infinities are finite.
+// storedScore converts a client's score to its stored form. It replaces ±Inf by ±maxStoredScore.
 func storedScore(f float64) float64 { return max(-maxStoredScore, min(maxStoredScore, f)) }
 
 // clientScore is the inverse of storedScore.

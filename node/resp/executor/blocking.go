@@ -66,8 +66,9 @@ func DecodeWaitStatus(b []byte) (s WaitStatus, ok bool) {
 
 const errTooManyBlocked = proto.Error("TRYAGAIN too many clients are blocked at the key's home node")
 
-// runBlocking runs one attempt of a blocking command, and queues the client if there is no data for it. The
-// key cannot change meanwhile, so no wake-up is missed. If failed is true, the changes must be discarded.
+// runBlocking tries a blocking command such as BLPOP once, and adds the client to the key's wait queue if
+// there is no data. It has exclusive access to the key, so no write can slip in before the client is queued.
+// If failed is true, the caller must discard the command's writes.
 func (e *execution) runBlocking(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	claim, err := decodeClaim(p.Args[1])
 	if err != nil {
@@ -112,11 +113,12 @@ type attemptResult struct {
 	lastID    string // for XREAD with "$", the ID after which the client waits
 }
 
-// tryPop runs a blocking pop, unless all items are reserved for the clients that are ahead in the queue.
+// tryPop tries to pop an element for a blocked client. Each client ahead of it in the wait queue has a claim
+// to one element, so tryPop pops only if the collection has more elements than that.
 func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before int, waited bool) (o attemptResult, err error) {
 	if before > 0 || waited {
 		available, err := e.countItems(ctx, at)
-		if err != nil || available <= before && (available > 0 || waited) { // a key of another type counts as empty here
+		if err != nil || available <= before && (available > 0 || waited) { // countItems returns 0 for a key of the wrong type
 			return attemptResult{mustWait: true, itemsLeft: available > 0}, err
 		}
 	}
@@ -164,8 +166,9 @@ func (e *execution) countItems(ctx context.Context, at kv.Key) (int, error) {
 	return n, err
 }
 
-// WaitQueues holds the blocked clients, of any node, that wait for keys whose writes this node orders as
-// their home. It is safe for concurrent use.
+// WaitQueues holds the clients that are blocked in commands such as BLPOP, with one queue per key. A key's
+// queue is on the node that orders the key's writes, but the clients may be connected to any node. It is safe
+// for concurrent use.
 type WaitQueues struct {
 	Self  kv.NodeID
 	Clock *kv.Clock
@@ -182,7 +185,8 @@ type WaitQueues struct {
 // Stored wakes the clients that a changed record may unblock. The node calls it for every record that it
 // stores.
 func (l *WaitQueues) Stored(key kv.Key, r kv.Record) {
-	// Ignore deleted items, except those of a stream, whose deletion unblocks its consumers.
+	// A deleted item gives waiting clients nothing to pop, so ignore it. Streams are the exception: deleting
+	// a stream must unblock its consumers.
 	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) {
 		return
 	}
@@ -209,9 +213,10 @@ func listLength(head kv.Record) int {
 	return chunklist.Length(v.Value.Inline)
 }
 
-// Heartbeat handles a heartbeat from a node whose clients are queued here. It removes the tickets (queue
-// entries) listed in gone, and reports whether the node's other tickets are still queued. visit is the
-// generation number that the node received with its tickets; it becomes outdated if they are dropped.
+// Heartbeat handles the periodic message from a node whose blocked clients are queued here. It removes the
+// queue entries listed in gone, and reports whether the sender's other entries still exist. The sender got
+// the visit number when its clients were queued. That number no longer matches if they have been dropped
+// since.
 func (l *WaitQueues) Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
 	l.updateAndWake(func(all *waitqueue.Queues) {
 		for _, number := range gone {
@@ -249,8 +254,9 @@ func (l *WaitQueues) updateAndWake(change func(*waitqueue.Queues)) {
 	l.waking = false
 }
 
-// finishWake handles the result of a wake-up. If the client's node was unreachable, all of that node's
-// clients are dropped from the queues. The node learns that from its next heartbeat.
+// finishWake is called when an attempt to wake a blocked client has ended. If the client's node was
+// unreachable, finishWake drops all clients of that node from the queues. The reply to that node's next
+// heartbeat tells it so.
 func (l *WaitQueues) finishWake(c waitqueue.Wakeup, err error) {
 	l.updateAndWake(func(all *waitqueue.Queues) {
 		if err != nil {
@@ -272,12 +278,13 @@ func (l *WaitQueues) beginAttempt(claim *Claim, at kv.Key) (before int, ok bool)
 	return before, ok
 }
 
-// parkClient leaves a client in the queue, and returns the encoded [WaitStatus] for the client's node.
+// parkClient makes a client that found no data wait in the key's queue. It returns the encoded [WaitStatus]
+// for the node to which the client is connected.
 func (l *WaitQueues) parkClient(claim Claim, at kv.Key, o attemptResult) []byte {
 	s := WaitStatus{Home: l.Self, Since: claim.Since, LastID: o.lastID}
 	now := l.Clock.Stamp()
 	l.updateAndWake(func(all *waitqueue.Queues) {
-		all.BeginAttempt(claim.Ticket, at, claim.Since, now) // queue the client again if it was dropped during the attempt
+		all.BeginAttempt(claim.Ticket, at, claim.Since, now) // queue the client again, in case it was removed while its command ran
 		all.Wait(claim.Ticket, o.itemsLeft)
 		s.Visit = all.Visit(claim.Node)
 	})

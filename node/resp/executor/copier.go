@@ -50,8 +50,9 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		ops = ops[n:]
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-			// In the last write, set the expiry instead of the marker. Omit an expiry of 0 (never) if the
-			// value exceeds MaxMutationBytes, because such a value must be the only operation of its write.
+			// The last write sets the expiry, and does not mark the key as partly copied. A value above
+			// MaxMutationBytes must be the only operation of its write, so skip the expiry for such a value
+			// if the key never expires.
 		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
@@ -107,7 +108,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 // contents is all data of one key, in the form of operations that recreate it.
 type contents struct {
 	items  []coordinator.Op
-	value  coordinator.Op // sets the key's value, or removes it if there is none
+	value  coordinator.Op // a VerbSet with the key's value, or a VerbRemove if the key has no value
 	expiry int64
 }
 
@@ -124,9 +125,9 @@ func equalOps(a, b coordinator.Op) bool {
 		a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
 }
 
-// diffOps returns the operations that turn a key's current contents (the argument has) into k, except for the
-// expiry. The head (metadata) records of lists and streams come first, so that clients can append before the
-// copy is complete. The value comes last.
+// diffOps returns the operations that change the given contents into k, except for the expiry. The head
+// (metadata) records of lists and streams come first, so that clients can append before the copy is complete.
+// The value comes last.
 func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	left := make(map[coordinator.Item]coordinator.Op, len(has.items))
 	for _, op := range has.items {
@@ -244,9 +245,12 @@ func (e *execution) runRead(ctx context.Context, args [][]byte) (reply []byte, e
 	return message.AppendOps(reply, ops), nil
 }
 
-// These are the write modes of a copy (see procWrite). writeAlways writes unconditionally. writeFirst writes
-// only to a key that is missing or marked as partly copied, and writeNext only to a key that is marked as
-// partly copied.
+// Copying a large key takes several writes, and the destination is marked as partly copied until the last
+// one. These modes say when such a write applies:
+//
+//   - writeAlways: unconditionally.
+//   - writeFirst: if the destination is missing or has the mark.
+//   - writeNext: only if the destination has the mark.
 const (
 	writeAlways = "always"
 	writeFirst  = "first"
@@ -256,8 +260,9 @@ const (
 // unfinishedType is the content type of the value that marks a key as only partly copied.
 const unfinishedType = "application/x-starling-unfinished-copy"
 
-// runWrite applies operations to a key and replies whether it did. Except in mode writeAlways, it preserves
-// data that clients have written to the key.
+// runWrite performs one write of a key copy. Its arguments are the key, the write mode and the encoded
+// operations. The reply says whether anything was written. Only the mode writeAlways may overwrite data that
+// clients have written to the destination.
 func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, err error) {
 	key := kv.Key{Bucket: e.bucket, Name: string(args[0])}
 	ops, err := message.DecodeOps(args[2])
@@ -271,9 +276,11 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 	return wire.AppendBool(nil, true), err
 }
 
-// missingItemOps returns those ops that apply to the key's value or to items that do not exist yet. It does
-// so only if the key is marked as partly copied, or if first is true and the key is missing. Otherwise it
-// returns none.
+// missingItemOps filters the operations of a key copy, so that they overwrite no client's data. It drops the
+// operations on collection items that already exist.
+//
+// It returns no operations at all unless the key is marked as partly copied. For the first write of a copy,
+// the key may also be missing.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {

@@ -9,14 +9,16 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// The node that runs a script also sends the script's pub/sub messages, because only it knows the order in
-// which scripts ran. It stores the messages with the script's reply, which is kept to answer retries. A
-// client's node that gets such a stored reply sends the messages again, because the first sender may have
-// crashed. Each node drops batches that it has already delivered.
+// The node that runs a script also sends the script's pub/sub messages, as one [Batch], because only that
+// node knows the order in which scripts ran.
+//
+// That node may crash before sending them. The messages are therefore stored with the script's reply, which
+// is kept to answer retries. If a retry returns a stored reply, the node to which the client is connected
+// sends the batch again. Receivers ignore a batch that they have already delivered.
 
 // Batch holds the pub/sub messages of one script or transaction.
 type Batch struct {
-	ID     uint64 // random nonzero number that identifies duplicates
+	ID     uint64 // random and nonzero; lets a receiver recognize a batch that it has already delivered
 	Bucket string
 	Parts  [][]byte // alternating channels and payloads
 }
@@ -65,7 +67,8 @@ func (o *outbox) newEffect(b Batch) coordinator.Effect {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.queue = append(o.queue, queuedBatch{b, sent})
-		// Sending has its own deadline, and must not be canceled with the request that happens to perform it.
+		// This request may also send other requests' messages, so its cancellation must not stop the sending.
+		// The sending has its own deadline.
 		return func(ctx context.Context) { o.sendUntil(context.WithoutCancel(ctx), sent) }
 	}
 }
@@ -87,7 +90,8 @@ func (o *outbox) sendUntil(ctx context.Context, sent <-chan struct{}) {
 	}
 }
 
-// sendNext sends the batches at the front of the queue, which must not be empty.
+// sendNext sends the oldest queued pub/sub messages: at least one [Batch], and more up to outboxBytes. The
+// queue must not be empty.
 func (o *outbox) sendNext(ctx context.Context) {
 	var batches []Batch
 	o.mu.Lock()

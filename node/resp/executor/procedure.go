@@ -13,7 +13,9 @@ type Procedure struct {
 	RESP3 bool // the client expects replies in RESP3
 	Args  [][]byte
 
-	restored bool // the request had SHAs in place of script sources, and the sources were found in the cache
+	// restored is true if the request named its scripts by SHA, and this node found them in its cache. The
+	// reply must then begin with scriptsFound.
+	restored bool
 }
 
 // Encode returns the procedure's wire format.
@@ -29,7 +31,7 @@ func (p Procedure) Encode() []byte {
 // so no client can call them.
 const (
 	ProcWatch = "\x00watch" // for WATCH: returns a digest of the state of each key in its arguments
-	ProcExec  = "\x00exec"  // for EXEC: takes the encoded watched keys (may be empty) and the commands
+	ProcExec  = "\x00exec"  // runs a transaction; its arguments are the encoded watched keys (may be empty) and the commands
 	procRead  = "\x00read"  // reads the contents of a key; see runRead
 	procWrite = "\x00write" // applies operations to a key; see runWrite
 )
@@ -58,7 +60,7 @@ func readProcedure(rd *wire.Reader) (p Procedure) {
 type result struct {
 	reply    []byte
 	messages [][]byte // channels and payloads that the client's node must publish after the commit
-	batchID  uint64   // ID of the [Batch] in which this node tried to send the messages; 0 if it did not
+	batchID  uint64   // ID of the [Batch] if this node has tried to publish the messages itself, and otherwise 0
 }
 
 // encode returns the reply, followed by the messages and the number of replicas that acknowledged the commit.
@@ -77,8 +79,8 @@ func (d result) encode(acked int) []byte {
 const hasMessages = 0x80
 
 // DecodeResult splits the result of a forwarded command into the reply, the number of replicas that
-// acknowledged the commit, and the pub/sub messages to publish. The returned batch has no bucket, and has an
-// ID only if the node that ran the command tried to send it.
+// acknowledged the commit, and the pub/sub messages to publish. The caller must fill in published.Bucket. A
+// nonzero published.ID means that the node that ran the command has already tried to publish the messages.
 func DecodeResult(reply []byte) (text []byte, acked byte, published Batch, err error) {
 	if len(reply) == 0 {
 		return nil, 0, published, nil

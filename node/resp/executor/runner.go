@@ -29,8 +29,8 @@ type Runner struct {
 
 var _ coordinator.Runner = (*Runner)(nil)
 
-// MaxValueBytes limits the size of a value that a forwarded command or script creates, regardless of the
-// limit on the client's node.
+// MaxValueBytes limits the size of a value that a forwarded command or script creates. The value size limit
+// configured on the forwarding node does not apply.
 const MaxValueBytes = 16 << 20
 
 // New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
@@ -38,8 +38,8 @@ func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *
 	return &Runner{env: &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log}, scripts: scripts, queues: lines}
 }
 
-// Connect makes the runner send the pub/sub messages of scripts itself, in order. It must be called before
-// [Runner.Run].
+// Connect makes the runner publish the pub/sub messages of scripts, in the order in which the scripts ran.
+// Without it, each client's node publishes them. Connect must be called before [Runner.Run].
 func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
@@ -82,11 +82,11 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if first && err != nil {
 		return false, err
 	}
-	// If e.changed is set, p was a series of pipelined commands and has set a savepoint, so Rollback cannot
-	// revert it. The series has already checked that it fits into the commit.
+	// Keep p's writes if they fit into this commit. If e.changed is set, they must be kept: p is a series of
+	// pipelined commands, some of which can no longer be rolled back. Such a series checks its own size.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Rollback()
-		return fits, nil // p runs again at the start of the next batch, which reports any error
+		return fits, nil // the procedure runs again as the first of the next batch, where an error is reported
 	}
 	if failed { // a failed command or script stores and publishes nothing
 		e.buffer.Rollback()
@@ -99,8 +99,8 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	return true, nil
 }
 
-// recordResult protects the changes of a finished command or script from rollback, and records its reply and
-// pub/sub messages.
+// recordResult records the reply and pub/sub messages of a finished command or script. It also sets a
+// savepoint, so that rolling back a later command of the batch does not undo this command's writes.
 func (e *execution) recordResult(one result) {
 	var effect coordinator.Effect
 	if len(one.messages) > 0 && e.outbox != nil && e.txn.AtHome() {
@@ -169,16 +169,16 @@ type execution struct {
 	results  []result
 	messages [][]byte              // channels and payloads that the current script or transaction has published
 	replied  int                   // bytes of the replies and messages so far in the current transaction
-	changed  bool                  // the current series of pipelined commands has changes that Rollback cannot revert
-	reserved int                   // bytes that the current command has reserved, plus those of earlier replies in its transaction
-	clearing *queues.ClearProgress // non-nil while a DEL may spread a long list's or stream's removal over several commits
+	changed  bool                  // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
+	reserved int                   // memory reserved by the current command, and for earlier replies in its transaction
+	clearing *queues.ClearProgress // non-nil while a DEL is allowed to remove a long list or stream in several commits
 }
 
 // runProcedure runs one command, script, transaction or internal request. If failed is true, its changes must
 // be discarded.
 func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	switch string(p.Args[0]) {
-	case procBySHA: // the script sources could not be restored from their SHAs: one is not in the cache
+	case procBySHA: // still in SHA form, which means that one of the scripts is not in the cache
 		return []byte{scriptsMissing}, true, nil
 	case ProcWatch:
 		reply, err = e.keyStates(ctx, p.Args[1:])
