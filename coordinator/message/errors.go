@@ -72,10 +72,10 @@ type StaleHomeError struct{ Epoch uint64 }
 // Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// SiblingError reports that the value of an exclusive (set-if-absent) write has a concurrent sibling. Unlike
-// other errors, it means that the replica has stored the whole request.
+// SiblingError is a replica's reply to a set-if-absent write when the replica also holds a concurrent
+// writer's value. It reports a conflict, not a failure: the replica has stored the write.
 type SiblingError struct {
-	Oldest bool // the request's value is older than all its siblings, and so wins the conflict
+	Oldest bool // this write has the earliest timestamp; among concurrent set-if-absent writes, the first wins
 }
 
 // BadRequest returns the error for an invalid request.
@@ -85,14 +85,14 @@ func BadRequest(format string, args ...any) *kv.Error {
 
 // The first byte of an encoded error identifies its type.
 const (
-	errorStale    = 1 // followed by the replica's cluster view
+	errorStale    = 1 // payload: the replica's cluster view
 	errorNotOwner = 2
-	errorClient   = 3 // followed by the retry delay in ms, and a kv.Error as JSON
-	errorOther    = 4 // followed by the error text
-	errorBlobs    = 5 // followed by the dots (versions) of the large values that the replica lacks
-	errorReap     = 6 // followed by the replica's tombstone garbage collection round
-	errorSibling  = 7 // followed by SiblingError.Oldest
-	errorHome     = 8 // followed by the epoch (term number) of the key's newer leader
+	errorClient   = 3 // payload: the retry delay in ms, and a kv.Error as JSON
+	errorOther    = 4 // payload: the error text
+	errorBlobs    = 5 // payload: the dots (versions) of the large values that the replica lacks
+	errorReap     = 6 // payload: the replica's current round of tombstone garbage collection
+	errorSibling  = 7 // payload: SiblingError.Oldest
+	errorHome     = 8 // payload: the epoch (term number) of the key's newer leader
 )
 
 // AppendError appends the encoding of an error in a reply.

@@ -29,9 +29,11 @@ func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.RandomStart)), r.Digest)
 	}
 	dst = appendScores(wire.AppendBool(appendKinds(dst, u.Counts), u.CountIfEmpty), u.Scores)
-	if u.Leaves != 0 { // never sent to a node whose release lacks this field
+	// Leaves and Recent are encoded only if they are set. Do not set them in a query for a node whose release
+	// predates these fields.
+	if u.Leaves != 0 {
 		dst = append(dst, tagLeaves, u.Leaves)
-	} else if u.Recent { // never sent to a node whose release lacks this field
+	} else if u.Recent {
 		dst = append(dst, tagRecent)
 	}
 	return dst
@@ -45,8 +47,8 @@ const (
 
 // Size limits for the item queries in a message.
 const (
-	// MaxItems limits the number of collection items in one message, including the hidden ones that
-	// deduplicate retries. It also limits the number of records in one page.
+	// MaxItems limits the number of collection items in one message, and in one [Page] of a reply. It is
+	// larger than MaxOps because a write may add internal items, such as deduplication records.
 	MaxItems     = 4 * MaxOps
 	MaxRanges    = 16
 	maxSkip      = math.MaxInt32

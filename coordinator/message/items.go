@@ -14,24 +14,25 @@ type ItemQuery struct {
 	Items  []Item
 	Ranges []Range
 	Counts []kv.ItemKind // the kinds of collections whose items to count
-	// CountIfEmpty makes the replica count the collections in Counts only if none of the other requested data
-	// exists.
+	// CountIfEmpty makes the replica skip Counts if it finds any of the requested Items or Ranges. If none
+	// were requested, the replica skips Counts if the key has a value.
 	CountIfEmpty bool
-	Scores       *kv.Scores // the members of the sorted set to list, or nil
-	// Leaves, if not 0, requests the leaves of the partition's Merkle tree. Its value is a replication
-	// factor: the tree covers the records whose n is at least that.
+	Scores       *kv.Scores // a range of scores; if not nil, the replica lists the sorted-set members in that range
+	// Leaves, if not 0, asks for the leaf hashes of the partition's Merkle tree. The number selects the tree:
+	// for example, 3 selects the tree over the records that were written with n of 3 or more.
 	Leaves uint8
-	// Recent changes what the replica returns for each range: the names of the items that it has stored most
-	// recently, newest first and without their records. The list may be incomplete.
+	// Recent asks for the most recently stored items of each range, newest first. The replica returns only
+	// their names, and the list may be incomplete.
 	Recent bool
 	// ByHome is set when a node reads its own store and knows it to be up to date, as a key's home (leader
-	// replica) does. Pages may then omit tombstones, and counts by score must be exact. ByHome is not
-	// encoded.
+	// replica) does. No other reply will be merged with this one. So the reply may omit tombstones, but its
+	// counts of sorted-set members in a score range must be exact. ByHome is never sent over the network.
 	ByHome bool
 }
 
-// ShouldCount reports whether a replica must count the collections that u lists in Counts. The argument found
-// holds the replica's other results for u, and value says whether the key has a visible value there.
+// ShouldCount reports whether a replica must count the collections in u.Counts. It always must, unless
+// u.CountIfEmpty is set and the query has found data. found holds the items that the replica has found so
+// far, and value says whether the key has a visible value.
 func (u *ItemQuery) ShouldCount(value bool, found *ItemResult) bool {
 	isVisible := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
@@ -50,9 +51,9 @@ type Range struct {
 	From  string // the inclusive lower bound of the names
 	To    string // the exclusive upper bound of the names; empty for no bound
 	Limit int    // the maximum number of records to return
-	// RandomStart, if not 0, makes the listing begin at a random item, whose index each replica derives from
-	// this number. Replicas that hold different items may begin at different names. The merged result may
-	// then be stale, so the caller must reread the listed items by name.
+	// RandomStart, if not 0, makes the listing begin at a random item. Each replica derives the item's index
+	// from this number, so replicas with different contents may list different items. An item that only some
+	// replicas list may be stale, so the caller must reread the listed items by name.
 	RandomStart uint32
 	// Digest, if not 0, is a checksum of the sender's own copy of the collection. A replica with the same
 	// checksum sets [Page.DigestMatch] and lists no items.
@@ -79,8 +80,8 @@ type ItemResult struct {
 	// members follow.
 	Places     []kv.Place
 	MorePlaces bool
-	// ScoreCount is the number of members in the score range, if the query has a limit of 0. It is valid only
-	// if HasScoreCount is set.
+	// ScoreCount is the number of sorted-set members in the range [ItemQuery.Scores]. A query asks for this
+	// count, instead of the members, by setting Scores.Limit to 0. It is valid only if HasScoreCount is set.
 	ScoreCount    uint64
 	HasScoreCount bool
 	Leaves        []merkle.Node // all leaves of the Merkle tree, if the query requested them
@@ -96,8 +97,8 @@ type Page struct {
 	DigestMatch bool
 }
 
-// WithRecords returns a copy of t that holds the records of all changes except the first, which travels in
-// the [StoreRequest] itself.
+// WithRecords returns a copy of t whose Records are those of all[1:]. It omits all[0], because the
+// [StoreRequest] carries that record in its own field.
 func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	t.Records = make([]EncodedRecord, 0, len(all)-1)
 	for _, m := range all[1:] {
@@ -106,8 +107,9 @@ func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	return &t
 }
 
-// ForNode returns the query to send to a node. If self is set, that node is the sender itself. The returned
-// query then has no checksums, because a matching checksum would make the node omit its items.
+// ForNode returns the query to send to a node; self says that the node is the sender itself. Other replicas
+// omit their items if they match the sender's checksums, and the sender then uses its own items. So the
+// sender's own query must not have checksums, or no reply would contain the items.
 func (u *ItemQuery) ForNode(self bool) *ItemQuery {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
@@ -145,9 +147,9 @@ func (p *Page) FindRecord(name string) kv.Record {
 	return kv.Record{}
 }
 
-// LogSummary returns the summary of the key's commit log record, which shows whether an atomic change is in
-// flight. A replica appends it after the requested items (see [FetchRequest.WantsLogSummary]). asked is the
-// number of requested items.
+// LogSummary returns a record that shows whether the replica has an unfinished atomic change of the key. The
+// replica sends it as one extra element at the end of f.Items (see [FetchRequest.WantsLogSummary]). asked is
+// the number of items that the query requested. ok is false if there is no extra element.
 func (f *ItemResult) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// With CountIfEmpty, a replica counts items only if none of the other requested data is visible.
+// With CountIfEmpty, a replica counts a key's items only if the query finds no visible value or item.
 func TestShouldCount(t *testing.T) {
 	value, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 	deleted, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})

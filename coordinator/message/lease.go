@@ -21,8 +21,9 @@ type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
 	ID    uint64 // identifies the lease; random, and never zero
-	// Holder identifies the requesting process. A process never uses two leases on a key at once, so a
-	// replica may grant it a new lease before the message that releases the previous one has arrived.
+	// Holder identifies the requesting process. A replica grants a process a new lease even while that
+	// process's previous lease is on record, because the release message may just be late. That is safe,
+	// because a process never uses two leases on one key at once.
 	Holder  uint64
 	Release bool // release the lease instead of acquiring it
 }
@@ -35,7 +36,7 @@ var ErrLeased = errors.New("another node is running a procedure on the key")
 type LeaseTable struct {
 	mu      sync.Mutex
 	granted map[kv.Key]grant
-	swept   int // the size of the table after expired leases were last dropped
+	swept   int // len(granted) after the last call of dropExpired that swept the map
 	// NotBefore is the earliest time to grant a lease. All leases from before the node's restart have expired
 	// by then.
 	NotBefore time.Time
@@ -44,8 +45,8 @@ type LeaseTable struct {
 type grant struct {
 	id, holder uint64 // both are zero if nobody holds the lease
 	until      time.Time
-	// next is the process that was refused the lease most recently, at the time refusedAt. It has priority
-	// over the current holder for the next lease.
+	// For fairness, the lease is reserved for the process that was refused most recently, so that the current
+	// holder cannot keep renewing it. next is that process, and refusedAt is the time of the refusal.
 	next      uint64
 	refusedAt time.Time
 }

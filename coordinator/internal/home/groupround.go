@@ -15,29 +15,30 @@ import (
 // It is large enough for the largest value.
 const MaxStepBytes = message.ObjectBytes + 1<<20
 
-// logRound is one replication round of a [groupLog]: a single write, which every replica stores atomically.
-// It applies the writes that earlier rounds have committed, and commits new steps (atomic changes) by adding
-// them to the log record.
+// logRound is one write that a [groupLog] sends to all replicas. Each replica stores it atomically. A change
+// takes two rounds. The first commits the change, by listing its writes in the commit log record. A later
+// round applies those writes, by storing them in the data records. One round can do both jobs, for different
+// changes.
 type logRound struct {
 	log     *groupLog
 	steps   []*logStep
 	applies []kv.PendingWrite
-	// skipsSuperseded allows the round to leave out writes in applies that its own steps replace. No reply may
-	// be waiting for those writes.
+	// skipsSuperseded lets the round skip a write in applies if a new change overwrites the same record. Set
+	// it only if no client's reply is waiting for the skipped writes.
 	skipsSuperseded bool
 
-	keys  []kv.Key       // keys that the round reads; the commit log's key is first, unless the round only applies writes
+	keys  []kv.Key       // keys to read from the store; log.key comes first, unless there are applies and no steps
 	index map[kv.Key]int // maps each key to its position in keys
 
-	// Decide sets the remaining fields.
+	// The fields below are filled in by [logRound.Decide].
 	records  []kv.Record       // each key's record after the writes and changes that were processed so far
-	blobs    []kv.Blob         // new large values that belong to the commit log's own key, and are stored outside its record
-	added    []kv.PendingWrite // the newest write of each record that this round's changes modify
+	blobs    []kv.Blob         // large values newly written to log.key itself; they are stored outside its record
+	added    []kv.PendingWrite // writes that the accepted steps make; only the newest is kept for each record
 	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
 	size     int               // total size of the accepted changes, in bytes
 	accepted []*logStep
 	deferred []*logStep // changes that did not fit, and wait for the next replication round
-	decided  int        // number of changes that were refused, accepted or deferred so far
+	decided  int        // how many elements of steps Decide has processed so far
 }
 
 func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
@@ -46,8 +47,9 @@ func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logR
 		keys += len(s.keys)
 	}
 	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
-	// A replication round that only applies committed writes does not read the commit log record. Reading its
-	// long list of writes in every such round would take quadratic time.
+	// Skip the commit log record if the round only copies committed writes to their data records. A large
+	// change needs many such rounds, and rereading its long list of writes each time would take quadratic
+	// time.
 	if len(steps) > 0 || len(applies) == 0 {
 		r.addKey(l.key)
 	}
@@ -104,12 +106,12 @@ func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
 	return size, onlyRemoves
 }
 
-// Decide returns the records that this replication round stores. The local store calls it serially with other
-// updates.
+// Decide computes the records to write, from the stored records in at. The local store runs no other update
+// during the call.
 func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]message.RecordChange, error) {
 	hr := homeRequestOf(rep)
-	// If this node has lost leadership, the commit log record may list writes that this groupLog does not
-	// know, so the record must not be rewritten. Applying committed writes is always safe.
+	// Only the current leader may rewrite the commit log record. A former leader could erase writes that its
+	// successor has listed there. Copying committed writes to their data records is always safe.
 	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
@@ -132,8 +134,8 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
 	}
-	// Keep the writes that this round applies in the commit log record. If they were removed now, a repair
-	// could spread the trimmed record before a quorum has the writes.
+	// The commit log record must still list the writes in r.applies. Otherwise a repair could spread a log
+	// record without them before a quorum has stored them as data records.
 	listed := append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
 	listed = slices.DeleteFunc(listed, func(w kv.PendingWrite) bool {
 		_, replaced := r.addedAt[w.Key]
@@ -144,15 +146,15 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
-	if !log.SameDataAs(stored) { // readers must not see this change of the log record's own key before it is committed
+	if !log.SameDataAs(stored) { // the log record also holds user data: stop lock-free reads until the new data is committed
 		r.log.window.setOpen(false)
 	}
 	return slices.DeleteFunc(made, r.maySkip), nil
 }
 
-// maySkip reports whether the round need not store a data record, because the log record lists a newer
-// version. This matters for lists and streams, whose every step rewrites a head record of some kilobytes.
-// Other records are always stored, so that watchers at every replica see each of their versions.
+// maySkip reports whether storing m can be skipped, because a newer version of the record is being committed.
+// Only lists and streams are skipped, since their every change rewrites some kilobytes of metadata. Other
+// records are always stored, so that watchers at every replica see each version.
 func (r *logRound) maySkip(m message.RecordChange) bool {
 	_, superseded := r.addedAt[m.Slot.Key]
 	return r.skipsSuperseded && superseded && (m.Slot.Key.Kind == kv.ItemList || m.Slot.Key.Kind == kv.ItemStream)
@@ -161,14 +163,14 @@ func (r *logRound) maySkip(m message.RecordChange) bool {
 // applyWrite returns the data record that results from applying a committed write to the stored record.
 func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.RecordChange {
 	m := message.RecordChange{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
-	if !w.Record.Covers(stored) { // a repair has added to the stored record's version vector, or raised its n
+	if !w.Record.Covers(stored) { // a repair gave the stored record newer versions or a larger n: keep those
 		m.Record = w.Record.Merge(stored)
 		m.Encoded = kv.AppendRecord(nil, m.Record)
 	}
 	return m
 }
 
-// decideStep adds an atomic change to this replication round, defers it to the next round, or refuses it.
+// decideStep runs the atomic change s, and then accepts it, refuses it, or postpones it to the next write.
 func (r *logRound) decideStep(s *logStep, at message.SlotState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -231,11 +233,11 @@ func fitsLog(writes []kv.PendingWrite) bool {
 			return false
 		}
 	}
-	return size <= MaxStepBytes // a change of this many bytes also has far fewer records than kv.MaxPendingWrites
+	return size <= MaxStepBytes // this limit also keeps the number of records far below kv.MaxPendingWrites
 }
 
-// addWrite makes w the newest write of its record in this round. If w still refers to large values of the
-// write that it supersedes, they are added to w.Blobs, because the superseded write may never reach a quorum.
+// addWrite adds w to the writes to commit, and drops any earlier write of the same record. The dropped write
+// may never reach a quorum, so w takes over those of its large values that w.Record still refers to.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
 	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)

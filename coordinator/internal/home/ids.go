@@ -39,8 +39,8 @@ func (s *idSource) buildID(n uint64) kv.WriteID {
 	})
 }
 
-// endID records that the request with the given id has ended at its sender. If an attempt is still in flight,
-// replicas refuse it: see [kv.Home.Dropped].
+// endID records that this process has finished the request with the given id, and will not retry it. Replicas
+// refuse any delayed copy of the request: see [kv.Home.Dropped].
 func (s *idSource) endID(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -49,7 +49,7 @@ func (s *idSource) endID(id kv.WriteID) {
 	}
 }
 
-// oldestOpen returns an id such that all requests of this process with earlier ids have ended.
+// oldestOpen returns the id of this process's oldest unfinished request, or the next id if there is none.
 func (s *idSource) oldestOpen() kv.WriteID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -66,8 +66,8 @@ type senders struct {
 	lastRequest map[uint64]time.Time
 }
 
-// maxSenders bounds the table of senders. It is far more than the number of processes whose replies a record
-// keeps. A full table is cleared, which only resets the durations that [senders.silentFor] returns to zero.
+// maxSenders bounds the table of senders. A record stores replies for far fewer processes than this. A full
+// table is cleared, which is harmless: [senders.silentFor] just starts counting from zero again.
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {

@@ -10,14 +10,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// keyLock is a fair readers-writer lock on one key. A shared lock has the weight 1.
+// keyLock is a fair readers-writer lock on one key. A reader takes 1 unit of the semaphore; a writer takes
+// all.
 type keyLock = keytable.Entry[*semaphore.Weighted]
 
 const (
 	// exclusiveWeight is the semaphore weight that locks a [keyLock] exclusively: its whole capacity.
 	exclusiveWeight = 1 << 20
-	// maxCaughtUp bounds each of the two maps in which [homeState] remembers the keys that it has merged from
-	// a quorum.
+	// maxCaughtUp bounds the size of each of the maps caughtUp and caughtUpOlder in [homeState]. They cache
+	// which keys are known to be up to date on this node.
 	maxCaughtUp = 1 << 15
 )
 
@@ -32,13 +33,13 @@ type heldLock struct {
 // can change atomically with it).
 type heldLocks struct{ own, group heldLock }
 
-// lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
+// lock locks the request's key and the key's group, first come first served. It gives up when ctx ends.
 func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 	return hr.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
 		if l.Value.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
-		defer hr.noteResume() // requests that waited for a key group's lock all resume at once; let the simulation order them
+		defer hr.noteResume() // waiters may all wake together; this hook lets simulation tests fix their order
 		return l.Value.Acquire(ctx, weight) == nil
 	})
 }
@@ -69,7 +70,7 @@ func (h *homeState) lockWith(key kv.Key, exclusive bool, acquire func(*keyLock, 
 func (h *homeState) lockKey(key kv.Key, weight int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
 	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // a key group's lock gets a high limit: many keys share it, and each already limits its own queue
+		limit = exclusiveWeight / 2 // allow far more waiters on a group's lock, because it serves many keys, each with its own limit
 	}
 	l := h.locks.Join(key, limit, func() *semaphore.Weighted { return semaphore.NewWeighted(exclusiveWeight) })
 	if l == nil {

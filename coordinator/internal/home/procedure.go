@@ -40,7 +40,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err != nil {
 		return nil, err
 	}
-	if p.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
+	if p.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
 		b.Factors = 0
 	}
 	if p.Options, err = sq.ResolveOptions(p.Key, p.Options); err != nil {
@@ -60,9 +60,9 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode}, done)
 	}
-	// A large atomic change may take longer than the timeout. While the key's leader works on one, keep
-	// resending the request under the same id. Resend it once more afterwards, because the change may have
-	// ended just as an attempt timed out.
+	// A large atomic change may outlast the timeout. So resend the request, under the same id, as long as the
+	// key's leader is busy with a large change. When the leader is no longer busy, resend one last time: the
+	// change may have finished just as the previous attempt timed out.
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.WithTimeout(ctx, p.Timeout)
 		err = sq.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
@@ -79,16 +79,16 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
-// ProceduresPerKey returns how many procedures (scripts or commands) on one key this node should have in
-// flight. A higher number lets the key's leader commit larger batches. It is limited because the key's record
-// stores each reply for retries, and has room for only a fixed number from all members together.
+// ProceduresPerKey returns how many scripts or commands this node should have in flight on one key. More of
+// them let the key's leader commit larger batches. But the key's record keeps only [kv.MaxAnswers] replies
+// for retries, so each cluster member gets a share of that number.
 func (sq *Sequencer) ProceduresPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
 }
 
-// minProceduresPerKey is the lower bound of ProceduresPerKey. It keeps a job queue fast in a large cluster,
-// where few of the members use the same key at one time.
+// minProceduresPerKey is the lower bound of ProceduresPerKey. In a large cluster, an equal share per member
+// would throttle a busy key such as a job queue, although few members use that key at one time.
 const minProceduresPerKey = 16
 
 func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
@@ -182,7 +182,7 @@ type queuedProcedure struct {
 	since   kv.WriteID // the sender's requests with ids before this one have ended, and will not be retried
 	isRetry bool
 	mode    message.RunMode
-	next    chan struct{} // closed when this request has its reply, or must run the next batch itself
+	next    chan struct{} // closed when the reply is ready, or when it is this request's turn to run the key's queue
 	done    bool
 	reply   []byte
 	err     error
@@ -200,8 +200,8 @@ type procedureQueues struct {
 	byKey map[kv.Key][]*queuedProcedure
 }
 
-// joinQueue queues a procedure. If no procedure runs on the key, it returns true instead, and the procedure
-// may run immediately.
+// joinQueue returns true if the key is idle, so that the procedure q may run immediately. Otherwise it
+// appends q to the key's queue.
 func (qs *procedureQueues) joinQueue(q *queuedProcedure) (first bool, err error) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -238,7 +238,8 @@ func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []
 	defer qs.mu.Unlock()
 	rest := qs.byKey[first.Key][:0:0]
 	for _, q := range qs.byKey[first.Key] {
-		// keep a retry out of its original's batch, so that it finds the stored reply and does not run
+		// Never batch two requests with the same id. The retry must run later, to find the original's stored
+		// reply.
 		same := func(o *queuedProcedure) bool { return !q.ID.IsZero() && o.ID == q.ID }
 		if len(batch) < more && q.Options == first.Options && !same(first) && !slices.ContainsFunc(batch, same) {
 			batch = append(batch, q)
@@ -283,7 +284,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 			if sq.homes.procedures.leaveQueue(q) {
 				return nil, fanout.ErrQueueTimeout
 			}
-			<-q.next // a running batch already includes this request, and ends by its own deadline
+			<-q.next // too late to leave: a batch is running this request; the batch's deadline bounds this wait
 		}
 	}
 	if !q.done {
@@ -330,7 +331,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	if err != nil {
 		return err
 	}
-	if len(fresh) < len(all) { // a retry's stored reply may be an uncommitted copy from a repair, so check with a quorum
+	if len(fresh) < len(all) { // some are retries; their stored replies may be uncommitted, so ask a quorum first
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}
@@ -388,8 +389,8 @@ func procedureBodies(all []*queuedProcedure) [][]byte {
 	return list
 }
 
-// findStoredReply reports whether q is a retry that must not run because it has, or may have, run before. It
-// then sets q's reply to the stored one, or to an error if the record may have forgotten it.
+// findStoredReply reports whether q must be skipped because an earlier attempt may have run. If so, it sets
+// q.reply to that attempt's stored reply, or sets q.err if the reply may no longer be stored.
 func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {

@@ -92,24 +92,24 @@ func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok 
 	return records, true
 }
 
-// Reads of one key at its home (leader replica) run in batches, one batch at a time. A batch shares one quorum
-// check that this node is still the home. Outside a [readWindow] it also shares the key's exclusive lock. If
-// each read took that lock separately, it would split the queued writes into small batches.
+// A key's home (leader replica) runs concurrent reads of the key in batches, one batch at a time. Each batch
+// needs only one quorum check that this node is still the home, and locks the key at most once (see
+// [readWindow]). Locking for each read would interrupt the queued writes, so fewer could commit together.
 
 // maxBatchedReads bounds the reads of one batch, and so how long the batch blocks writers of its key.
 const maxBatchedReads = 128
 
-// readBatch is a set of reads of one key that arrived before the first of them read the store.
+// readBatch is a set of reads of one key that run together. Reads may join until the batch starts reading.
 type readBatch struct {
 	id      readBatchID
 	queries []*message.ItemQuery // guarded by readBatches.mu until the batch is sealed
 	sealed  bool                 // guarded by readBatches.mu
-	after   <-chan struct{}      // closed when the key's previous batch has ended; nil if there was none
+	after   <-chan struct{}      // closed when the previous readBatch of the key has ended; nil if there was none
 
 	done    chan struct{} // closed once the fields below are set
 	replies []message.FetchReply
 	err     error
-	expired bool // the read that ran the batch has timed out; the other reads may have time left to retry
+	expired bool // the goroutine that ran this batch hit its deadline; reads with later deadlines may retry
 }
 
 // readBatchID identifies the reads that may share a batch: they must have the same key and need the same
@@ -120,7 +120,7 @@ type readBatchID struct {
 	n, maxN int
 }
 
-// readBatches holds the latest batch of each key until that batch ends. The zero value is ready, and safe for
+// readBatches tracks the newest unfinished [readBatch] of each key. The zero value is ready, and safe for
 // concurrent use.
 type readBatches struct {
 	mu     sync.Mutex
@@ -145,8 +145,8 @@ func (r *readBatches) joinBatch(id readBatchID, query *message.ItemQuery) (b *re
 	return b, len(b.queries) - 1
 }
 
-// sealBatch closes a batch to further reads. A read that arrives later must see the writes that follow this
-// batch.
+// sealBatch stops further reads from joining b, which is about to read the store. A read that joined later
+// could miss a write that was acknowledged before that read began.
 func (r *readBatches) sealBatch(b *readBatch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -224,7 +224,7 @@ func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBa
 	})
 }
 
-// readBatchLocally seals a batch, and runs its reads in this node's store.
+// readBatchLocally stops further reads from joining b, and runs b's reads against this node's store.
 func (hr *homeRequest) readBatchLocally(ctx context.Context, b *readBatch) error {
 	hr.homes.reads.sealBatch(b)
 	b.replies = b.replies[:0]
@@ -263,7 +263,7 @@ func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) 
 		if calls.Open == 0 || tally.Progress() == quorum.Lost {
 			return nil, message.NotStarted(list.ShortfallError(ctx, pl, tally))
 		}
-		a := <-calls.Results // every call ends with ctx
+		a := <-calls.Results // cannot block forever, because each call returns when ctx ends
 		if stale := message.NewerView(pl, a.Err); stale != nil {
 			return nil, stale
 		}

@@ -9,27 +9,27 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A readWindow tells readers when they may read a busy group without locking their key; see DESIGN.md.
+// A readWindow tells readers when they may skip the lock of a key that is being written; see DESIGN.md.
 //
-// While the window is open, this node's store shows every acknowledged step of the group, no uncommitted
-// change, and no half-applied step. A read is valid if the window stays open from its start to its end. Readers
-// never block the group's log. The zero value is closed, and safe for concurrent use.
+// The window is open while this node's store holds every acknowledged change of the key's group, and nothing
+// uncommitted or half applied. A read is valid if the window stays open from its start to its end. Readers
+// never block writers. The zero value is closed, and safe for concurrent use.
 type readWindow struct {
 	mu       sync.Mutex
-	openings uint64 // how often the window has opened
+	openings uint64 // number of calls of setOpen(true)
 	isOpen   bool
-	paused   chan struct{} // not nil while the window is expected to reopen soon; closed when that is decided
+	paused   chan struct{} // created by pause; the next setOpen closes it to wake the waiting readers
 }
 
-// pause closes the window while committed writes are applied to the local store. Readers wait for the next
-// call of setOpen.
+// pause suspends lock-free reads while committed writes are applied to the local store. Readers wait for the
+// next call of setOpen.
 func (w *readWindow) pause() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.isOpen, w.paused = false, make(chan struct{})
 }
 
-// setOpen opens or closes the window, and ends a pause.
+// setOpen allows or forbids lock-free reads, and wakes the readers that wait after [readWindow.pause].
 func (w *readWindow) setOpen(open bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -42,8 +42,8 @@ func (w *readWindow) setOpen(open bool) {
 	}
 }
 
-// currentOpening returns a number that identifies the period for which the window has been open, or 0 if it
-// is closed. During a pause it also returns a channel that is closed when the pause ends.
+// currentOpening returns 0 if lock-free reads are forbidden, and otherwise a number that changes each time
+// they are allowed anew. After [readWindow.pause], it also returns a channel that the next setOpen closes.
 func (w *readWindow) currentOpening() (opening uint64, paused <-chan struct{}) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -53,12 +53,12 @@ func (w *readWindow) currentOpening() (opening uint64, paused <-chan struct{}) {
 	return w.openings, nil
 }
 
-// maxUnlockedReads is how often a read tries to fit into a [readWindow] before it locks its key.
+// maxUnlockedReads is how many times a read is tried without the key's lock before it takes the lock.
 const maxUnlockedReads = 3
 
-// readUnlocked runs the reads of a batch in this node's store without locking the key, so that they do not
-// wait for the writes in flight. It reports whether that was possible. If so, the caller must still have a
-// quorum confirm the epoch.
+// readUnlocked tries to run the reads in b against this node's store without locking the key, so that they do
+// not wait for writes in flight. It reports whether it succeeded. If so, the caller must still ask a quorum
+// whether this node is the key's leader.
 func (hr *homeRequest) readUnlocked(ctx context.Context, b *readBatch) bool {
 	window := hr.joinBusyLog()
 	if window == nil {
@@ -85,8 +85,8 @@ func (hr *homeRequest) readUnlocked(ctx context.Context, b *readBatch) bool {
 	return false
 }
 
-// joinBusyLog adds the request to this node's current term, and returns the window of the key's group. It
-// returns nil if this node is not committing steps of that group.
+// joinBusyLog prepares hr for a lock-free read, and returns the [readWindow] that guards the key. It returns
+// nil unless this node is the key's leader and is committing changes to the key's group.
 func (hr *homeRequest) joinBusyLog() *readWindow {
 	t := hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition)))
 	if t == nil {
@@ -103,8 +103,8 @@ func (hr *homeRequest) joinBusyLog() *readWindow {
 	return &l.window
 }
 
-// mayReadUnlocked reports whether this node has caught up with the key, and the key is not about to expire. A
-// step in flight may have extended the expiry just in time, and a reader must not see the key expire first.
+// mayReadUnlocked reports whether this node's copy of the key is up to date and not about to expire. Near the
+// expiry, a lock-free read could report the key as gone although a write in flight has extended its TTL.
 func (hr *homeRequest) mayReadUnlocked() bool {
 	own, err := hr.readLocal(hr.key)
 	if err != nil || hr.CheckCaughtUp(own) != nil {
@@ -113,7 +113,7 @@ func (hr *homeRequest) mayReadUnlocked() bool {
 	return !expiresBefore(own, hr.Clock.Time().Add(hr.Defaults.Timeout))
 }
 
-// expiresBefore reports whether the key with the record own, or one of its values, expires before t.
+// expiresBefore reports whether a key, or one of its values, expires before t. own is the key's record.
 func expiresBefore(own kv.Record, t time.Time) bool {
 	if end := own.End(); end != 0 && end <= t.UnixMilli() {
 		return true

@@ -24,8 +24,8 @@ func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 	return message.Item{Kind: at.Kind, Name: at.Item}
 }
 
-// exclusiveReceipt is the content type that marks the receipt (stored reply) of a script or command that
-// wrote an exclusive (set-if-absent) value.
+// exclusiveReceipt is a content type for stored replies. It marks the reply of a script or command that made
+// a set-if-absent write.
 const exclusiveReceipt = "exclusive"
 
 // MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If a reply does not
@@ -46,8 +46,8 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 		b = nil
 	}
 	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
-	// A set-if-absent write is undone if it loses a race. Mark the receipt (the stored reply) so that it is
-	// undone too.
+	// A set-if-absent write is undone if it loses a race. Its receipt must then be removed too, or a retry
+	// would return the reply of the undone write. Marking the receipt as exclusive ensures that.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
 		receipt.ContentType = exclusiveReceipt
@@ -55,9 +55,9 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeatFromReceipt returns the stored reply of a script or command that has already run, once enough
-// replicas have its changes. If it wrote an exclusive (set-if-absent) value, a concurrent writer may still
-// win, so the retry must compete for that value again.
+// repeatFromReceipt answers a retry with the stored reply of the earlier attempt, once enough replicas have
+// that attempt's changes. A set-if-absent write may be stored and still lose to a concurrent writer, so the
+// retry repeats the check for such writers.
 func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)

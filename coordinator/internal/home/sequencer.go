@@ -47,8 +47,8 @@ var errRivals = &kv.Error{
 	Message: rivalsPrefix + ": there may be a partial network partition; try again",
 }
 
-// maxTerms bounds how often one request may make this node the key's home (leader) again. Two nodes that both
-// act as the home depose each other until one learns that it can reach the other.
+// maxTerms bounds how many times one request may make this node the key's home (leader). Without a bound, two
+// nodes that cannot reach each other could keep taking the leadership from each other.
 const maxTerms = 5
 
 // homeRequest is the state of one request at its key's home, the replica that orders the key's writes. It
@@ -70,17 +70,17 @@ type homeRequest struct {
 
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
-	readsAll bool // reads that normally need a quorum need every replica: see [homeRequest.mergeReceipts]
+	readsAll bool // makes quorum reads wait for all replicas; set during [homeRequest.mergeReceipts]
 
 	ownBytes int // size of the key's main record; scales the timeouts of calls that copy the key
-	// parent is set if this value accesses one key on behalf of a multi-key script. It is the script's own
-	// request, which has locked all those keys.
+	// A script that uses several keys gets one homeRequest for each extra key. In those, parent points to the
+	// script's original request, which holds the locks. Otherwise parent is nil.
 	parent *homeRequest
 }
 
-// runAsHome locks a key, and runs the callback with this node as the key's home (leader). If the callback
-// fails without having done anything, runAsHome removes the cause and tries again: it takes the lock
-// exclusively, recommits the log of an earlier home, or begins a new term of leadership.
+// runAsHome locks a key, and calls do with this node as the key's home (leader). It retries after three
+// errors, which all mean that do changed nothing. Depending on the error, it first takes the lock
+// exclusively, finishes the previous leader's last commit, or becomes the leader again.
 func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
 	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
 	for terms := 0; ; {
@@ -129,7 +129,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.isCaughtUp(hr.key)
-	if hr.exclusive { // with only a shared lock, the check that the local copy is up to date is left to the write
+	if hr.exclusive { // update the local copy now; under a shared lock, the write in do checks for staleness itself
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -146,32 +146,33 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
-	hr.noteResume() // the new epoch depends on which request goes first, so make that deterministic in the simulation
+	hr.noteResume() // lets simulation tests fix which of several waiting requests begins the term
 	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
 	return nil
 }
 
-// noteResume lets the simulation order the requests that are woken at the same instant.
+// noteResume calls the test hook OnResume after a wait. Simulation tests use it to run requests in a fixed
+// order.
 func (hr *homeRequest) noteResume() {
 	if hr.OnResume != nil {
 		hr.OnResume(hr.arrival)
 	}
 }
 
-// TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports
-// whether the lock is exclusive. This saves the first write of a key from restarting to get that lock.
-// TryLock fails if this node is no longer the key's home (leader), because the lock's previous holder may
-// just have given up the leadership.
+// TryLock upgrades the request's lock to exclusive if no other request holds the key, and reports whether the
+// lock is now exclusive. An upgrade is cheaper than restarting the request, which the first write of a key
+// would otherwise need. TryLock fails if this node is no longer the key's leader: another request may have
+// ended the leadership just before it unlocked the key.
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
 }
 
-// prepareKey brings this node's copy of a key up to date, by merging the key's records from a quorum. The
-// request must have locked the key exclusively. If the key's record is a commit log with unapplied writes of
-// an earlier leader, prepareKey also commits it again under this node's epoch.
+// prepareKey brings this node's copy of a key up to date, by merging in the records of a quorum. If the key's
+// record lists writes that an earlier leader left unfinished, prepareKey finishes them: see
+// [homeRequest.takeOver]. The request must have locked the key exclusively.
 func (hr *homeRequest) prepareKey(ctx context.Context) error {
 	own, err := hr.readLocal(hr.key)
 	if err != nil || hr.CheckCaughtUp(own) != nil {
@@ -186,7 +187,8 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		// remember this, because requests for other keys of the group need it and do not read this record
+		// Cache that the key is up to date. Requests for other keys of its group check the cache, not its
+		// record.
 		hr.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own
@@ -211,8 +213,8 @@ func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
 	return nil
 }
 
-// handleError returns the error to report for a request. It ends this node's term as the home (leader) if err
-// shows that there is a newer home, or that this node no longer knows what a quorum holds.
+// handleError returns the error to report for a request. It ends this node's leadership if err shows that
+// there is a newer leader, or if a write failed and may or may not have reached a quorum.
 func (hr *homeRequest) handleError(err error) error {
 	if err == nil || errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errTakeOver) {
 		return err
@@ -259,8 +261,8 @@ func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
 	return q
 }
 
-// confirmEpoch returns nil if the request's reads of this node's store were up to date. That requires that a
-// quorum knows no newer leader, and that no repair has delivered another leader's commit log record.
+// confirmEpoch checks that this node is still the key's leader, so that its local reads were up to date. It
+// fails if a quorum knows a newer leader, or if the local commit log record is from another leader.
 func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
@@ -279,10 +281,10 @@ func (hr *homeRequest) checkOwnLog() error {
 	return nil
 }
 
-// confirmUnchanged checks, for a request that has changed nothing, that this node was still the key's home
-// (leader) when it computed the result. If so, it returns err, which is a refusal or nil.
+// confirmUnchanged ends a request that wrote nothing; err is its result, and may be nil. It returns err if
+// this node is still the key's leader. Otherwise the result may be stale, and it returns another error.
 func (hr *homeRequest) confirmUnchanged(ctx context.Context, err error) error {
-	if !hr.exclusive { // the result may depend on a write that no quorum has yet
+	if !hr.exclusive { // under a shared lock, the request may have read another request's uncommitted write
 		return write.ErrNeedsLock
 	}
 	if failed := hr.confirmEpoch(ctx); failed != nil {
@@ -315,15 +317,15 @@ func (hr *homeRequest) NoteDeposed() { hr.deposed = true }
 // HoldsLock implements [write.Home].
 func (hr *homeRequest) HoldsLock() bool { return hr.exclusive }
 
-// homeRequestOf returns the request for which this package has started the write rep.
+// homeRequestOf returns the homeRequest that started the write rep.
 func homeRequestOf(rep *write.Replication) *homeRequest {
-	hr, _ := rep.Request.Home.(*homeRequest) // write.Home has no other implementation
+	hr, _ := rep.Request.Home.(*homeRequest) // safe: only *homeRequest implements write.Home
 	return hr
 }
 
-// markLarge marks the request as a large atomic change until it ends, so that this node reports progress and
-// is not replaced as the key's home (leader). Such a change computes for seconds between its replication
-// rounds, and the next home would take as long.
+// markLarge flags the request as a large atomic change, which may compute for seconds. While the request
+// runs, this node keeps reporting progress, so that other nodes do not replace it as the key's leader. A
+// failover would not help, because the new leader would need just as long.
 func (hr *homeRequest) markLarge() {
 	if root := hr.rootRequest(); !root.large {
 		root.large = true

@@ -11,22 +11,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file keeps a retried write from being applied twice while an existing bucket gets homes. Without homes,
-// increments and procedures leave receipts: hidden records under their write ids. A repair may copy the data
-// without its receipt, so a quorum can hold an attempt whose receipt is only on the replica that made it. See
-// "Turning homes on" in DESIGN.md.
+// This file keeps a retried write from being applied twice while a bucket switches from leaderless to
+// linearizable. A leaderless increment or script stores a receipt, a hidden record that marks its write id as
+// applied. A repair may copy the data without the receipt, so a quorum read can miss the receipt of an
+// applied write. See "Turning homes on" in DESIGN.md.
 
 // switchTime bounds how long a node may go on coordinating leaderless writes after a bucket was made
 // linearizable.
 const switchTime = time.Minute
 
-// switchEnd returns the time until which the bucket may be in the process of getting homes. A bucket records
-// only when it was last changed, so every change counts. A node that has learned of the homes from another
-// home's request may not have received that time yet.
+// switchEnd returns the time by which all nodes should know that the bucket is linearizable. That is
+// switchTime after the last change of any bucket setting, since only that time is recorded. If this node
+// learned the news later, from another leader's request, switchTime counts from then.
 func (hr *homeRequest) switchEnd() time.Time {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {
-		return hr.Clock.Time().Add(switchTime) // assume the worst, that the switch has just begun
+		return hr.Clock.Time().Add(switchTime) // assume the worst: the bucket became linearizable just now
 	}
 	begun := b.Last.At.Time()
 	if learned := hr.Local.HomesLearnedAt(hr.key.Bucket); learned.After(begun) {
@@ -35,12 +35,12 @@ func (hr *homeRequest) switchEnd() time.Time {
 	return begun.Add(switchTime)
 }
 
-// isNearSwitch reports whether a request may have begun before all nodes knew that the bucket is
-// linearizable.
+// isNearSwitch reports whether id was issued before [homeRequest.switchEnd]. If so, some node may have run
+// the request without knowing that the bucket had become linearizable.
 func (hr *homeRequest) isNearSwitch(id kv.WriteID) bool { return id.Issued().Before(hr.switchEnd()) }
 
-// needsAllReceipts reports whether a key needs a catch-up although a quorum holds the same records, because
-// another replica may hold further receipts.
+// needsAllReceipts reports whether the key may have deduplication records from before its bucket became
+// linearizable. If so, the leader must read all replicas, even if a quorum of them agree.
 func (hr *homeRequest) needsAllReceipts(key kv.Key) bool {
 	return hr.Local.MayHaveReceipts(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 }
@@ -76,15 +76,15 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 	if err != nil || found.Tally.Progress() == quorum.Reached {
 		return true, err
 	}
-	return true, &kv.Error{ // busyPrefix prevents a failover, since the next home would have to wait too
+	return true, &kv.Error{ // busyPrefix tells the sender not to try another leader, which would need the same replicas
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: busyPrefix + ": the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
 			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost",
 	}
 }
 
-// tryAllReplicas reads every replica, and returns the replies that arrive soon. The result's tally says
-// whether all have replied.
+// tryAllReplicas reads every replica, but waits for slow ones only briefly (see [read.Request.BestEffort]).
+// The result's tally says whether all have replied.
 func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
 	q := hr.quorumRequest(query)
 	q.Need, q.AwaitAll = quorum.All, true
@@ -104,10 +104,10 @@ func (hr *homeRequest) mergeReceipts(ctx context.Context) error {
 	})
 }
 
-// voidRepeatedIncrements corrects counters to which several replicas applied the same increment before the
-// bucket was made linearizable. The increment's receipt (its deduplication record) lists all those attempts.
-// When the receipt is stored together with the counter, all but one are discounted. This must happen before a
-// leader writes the counter, because a receipt cannot correct it afterwards.
+// voidRepeatedIncrements corrects counters that counted one increment twice, because two replicas applied it
+// before the bucket became linearizable. The increment's receipt (deduplication record) lists both attempts.
+// Rewriting the receipt together with the counter cancels the duplicates. This works only until a leader
+// first writes the counter.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
 		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
@@ -125,25 +125,25 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 	return nil
 }
 
-// checkReceipts returns an error if the mutation's increment was already applied before the bucket was made
-// linearizable. A replica then holds a receipt (a deduplication record) for it.
+// checkReceipts keeps a retried increment from being counted twice. It returns an error if a replica has a
+// receipt (deduplication record) for the increment, from before the bucket became linearizable.
 //
-// If the mutation began before the end of the switch, every replica must reply, because a silent one may have
-// the receipt. A mutation that began later waits only for a quorum. Waiting for all would usually fail, since
-// a stopped replica is the usual reason for a retry.
+// A request that began before [homeRequest.switchEnd] needs replies from all replicas, because any one may
+// have the receipt. A later request needs only a quorum. Waiting for all would usually fail, since most
+// retries are caused by a stopped replica.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.ReplyID))
 	in.ReceiptsChecked = err == nil
 	return err
 }
 
-// checkNoRunUnderLease returns [write.ErrAttemptedWithoutHome] if another attempt at a procedure may have run
-// under a lease.
+// checkNoRunUnderLease keeps a script from running twice while its bucket becomes linearizable. It returns
+// [write.ErrAttemptedWithoutHome] if q may already have run the leaderless way, under a lease on the key.
 func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProcedure) error {
-	// If the sender knew of no homes, even its first attempt must be checked, because a later one may have
-	// overtaken it. The replicas that reply store no further attempt without a home. If the sender knew of the
-	// homes, only a node of release 0.3 can have run an attempt under a lease, and a quorum finds it if it was
-	// acknowledged.
+	// If the sender thought that the bucket was leaderless, ask all replicas. Do so even for a first attempt,
+	// which a retry may have overtaken. Once a replica has replied, it refuses leaderless attempts.
+	// If the sender knew better, only a node of the older release 0.3 can have run a leaderless attempt. A
+	// quorum finds any such attempt that was acknowledged.
 	if q.ID.IsZero() || q.mode != message.RunUnderLease && (!q.isRetry || !hr.isNearSwitch(q.ID)) {
 		return nil
 	}

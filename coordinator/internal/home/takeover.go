@@ -12,24 +12,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A commit log record that an earlier home (leader replica) wrote may or may not be committed. Equal copies
-// on a quorum prove nothing, because a repair may have made them equal. Before a new home relies on such a
-// record, it takes the record over: it commits the record again under its own epoch.
+// A new home (leader replica) cannot tell whether its predecessor's last change was committed. Even if a
+// quorum has the change, a repair may have copied it there. So before the new home relies on the change, it
+// commits the change again under its own epoch. This is called a takeover.
 
-// errTakeOver says that an earlier home (leader replica) may have written the key's commit log record. This
-// home must commit that record again before it can serve the request.
+// errTakeOver says that an earlier leader may have left an uncommitted change to the key. This leader must
+// commit that change before it can serve the request.
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
-// isForeign reports whether the commit log record exists and was written in another term of leadership than
-// the current one.
+// isForeign reports whether the record log exists and was written under an epoch (leadership number) other
+// than the request's.
 func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record, and this leader must
-// recommit it before making a new change. No separate recommit is needed if the new change rewrites that
-// record anyway, the record lists no unapplied writes, and no repair has replaced it since the request read
-// the key.
+// CheckLog returns errTakeOver if an earlier leader wrote the record log, which may then be uncommitted and
+// must be committed first. As a shortcut, it returns nil if the request's own write will commit the record.
+// For that, log must be the record of the request's key, list no unapplied writes, and be unchanged since the
+// request read it.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -40,8 +40,8 @@ func (hr *homeRequest) CheckLog(log kv.Record) error {
 	return nil
 }
 
-// takeOverGroup locks all keys that share a commit log record with key, and commits that record again if an
-// earlier leader wrote it.
+// takeOverGroup finishes any change that an earlier leader left in the key's group (the keys that can change
+// atomically with it). It locks the whole group meanwhile.
 func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
 	return sq.runAsHome(ctx, pl, key.Log(), true, func(hr *homeRequest) error {
 		log, err := hr.readLocal(hr.key)
@@ -56,15 +56,16 @@ func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.K
 // for which it may have to read 100,000 keys from a quorum.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver commits an earlier leader's commit log record, and the unapplied writes in it, under this node's
-// epoch. The caller must have locked the record's key exclusively, and merged it from a quorum.
+// takeOver finishes an earlier leader's last change, by committing the record log and the writes that it
+// lists under this node's epoch. The caller must hold the key's exclusive lock, and have an up-to-date copy
+// of log.
 func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := hr.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)
 	}
 	size := storedBytes(writes)
-	if size > largeStepBytes { // recommitting a large change may outlast any request, and its keys are blocked until then
+	if size > largeStepBytes { // this may outlast any request, and the keys are unusable until it ends, so allow more time
 		var cancel context.CancelFunc
 		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
 		defer cancel()
@@ -94,9 +95,9 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	return err
 }
 
-// catchUpWith brings key, which shares the request's commit log, up to date from a quorum, unless this leader
-// has already done so. A takeover must call it before it applies a logged write to that key. The write stamps
-// the key with this leader's epoch, after which the key would be assumed to be up to date.
+// catchUpWith updates the local copy of another key of the group from a quorum, unless the copy is known to
+// be current. Call it before applying an earlier leader's write to that key. Applying the write marks the key
+// as current, so a stale copy would never be noticed afterwards.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	if key == hr.key || hr.isCaughtUp(key) {
 		return nil
@@ -130,9 +131,8 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue returns the bytes of v, a value that an unapplied write in the commit log record refers to. It
-// returns nil if v is small enough to be stored inline, or if the write only keeps v from an earlier write
-// that is already applied.
+// pendingValue loads the bytes of v, a large value in the unapplied write pending. It returns nil if there is
+// nothing to load: v is small and stored inline, or an earlier write has already stored v.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil
@@ -149,12 +149,12 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 	return hr.FetchValueFrom(ctx, hr.pl, hr.key, log.Live[i], read.Source{ID: hr.Self})
 }
 
-// reissueWrites returns an earlier leader's commit log record, held[0], and its unapplied writes under new
-// versions. The other elements of held are the records that those writes change.
+// reissueWrites gives new versions, in this leader's epoch, to an earlier leader's commit log record and its
+// unapplied writes. held[0] is the log record, and held[1+i] is the stored record that writes[i] changes.
 //
-// Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If one
-// of those records is from a later leader than the log record, that leader never saw the writes, so they were
-// never committed and all are dropped. If a record is newer than the write to it, that write is obsolete.
+// Data from release 0.3 or from a restored backup needs two more rules. If any stored record is from a later
+// leader than the log record, the writes were never committed, and all are dropped. A single write is dropped
+// if its stored record is newer.
 func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.RecordChange {
 	made := []message.RecordChange{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
 	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {

@@ -26,12 +26,12 @@ import (
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
-	// caughtUp and caughtUpOlder map the hashes of keys to the epoch in which this node merged them from a
-	// quorum. Most keys need no entry, because their records carry the epoch. When caughtUp is full it
-	// replaces caughtUpOlder. Keys that are forgotten this way are merged again on their next use.
+	// caughtUp and caughtUpOlder cache which keys are up to date on this node. They map a key's hash to the
+	// epoch in which the key was last read from a quorum. Most keys need no entry, since their records carry
+	// the epoch. A full caughtUp becomes caughtUpOlder. An evicted key is just read from a quorum again.
 	caughtUp, caughtUpOlder map[uint64]uint64
 
-	flights    singleflight.Group // lets concurrent requests share the start of a leadership term, or a Merkle tree comparison
+	flights    singleflight.Group // deduplicates concurrent calls of beginTerm, and concurrent Merkle tree comparisons
 	locks      keytable.Table[kv.Key, *semaphore.Weighted]
 	procedures procedureQueues
 	arrivals   atomic.Uint64 // numbers requests in their order of arrival
@@ -48,7 +48,7 @@ type term struct {
 	partition ring.Partition
 	epoch     uint64 // number of the term; later terms have higher epochs
 	begun     time.Time
-	steps     atomic.Uint64 // last sequence number used in this term; a record's version is the epoch plus such a number
+	steps     atomic.Uint64 // last sequence number issued; a record's version is the pair (epoch, sequence number)
 
 	mu      sync.Mutex
 	buckets map[string]bucketInTerm
@@ -62,7 +62,7 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 // bucketInTerm holds what a partition's leader learns about a bucket when it first serves that bucket in its
 // term.
 type bucketInTerm struct {
-	equal leafSet // Merkle leaves that were equal on a quorum, so that their keys are up to date here
+	equal leafSet // Merkle leaves on which this node matched a quorum; its copies of their keys are up to date
 	since time.Time
 }
 
@@ -89,7 +89,7 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	if errors.Is(err, errUnresponsive) {
 		err = write.ErrSlowDisk
 	}
-	t, _ := got.Val.(*term) // beginTerm returns no other type
+	t, _ := got.Val.(*term) // safe: beginTerm always returns a *term
 	return t, cmp.Or(err, got.Err)
 }
 
@@ -104,14 +104,14 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	return nil
 }
 
-// justDeposed reports whether another node took over as the partition's leader right after this node did, and
-// forgets this node's term. The other node is then known to be alive, and this node should yield. Otherwise
-// the two would keep deposing each other, while requests time out at both.
+// justDeposed reports whether this node lost the partition's leadership right after gaining it. If so, the
+// rival is alive and this node should yield, or the two would keep deposing each other while requests time
+// out. As a side effect, it forgets this node's term if that is older than knownEpoch.
 func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
-	if !had || t.epoch >= knownEpoch { // another request may have begun a term since knownEpoch was read
+	if !had || t.epoch >= knownEpoch { // not deposed; a concurrent request may even have made this node the leader again
 		return false
 	}
 	delete(h.terms, p)
@@ -162,15 +162,15 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.caughtUp[key.Hash()] = epoch
 }
 
-// isGroupCaughtUp reports whether this node has brought the commit log record of the key's group up to date from
-// a quorum. A key outside any group keeps its log in its own record, which [homeRequest.isCaughtUp] checks.
+// isGroupCaughtUp reports whether this node has an up-to-date copy of the commit log that the key shares with
+// other keys. It is true if the log is in the key's own record, which [homeRequest.isCaughtUp] covers.
 func (hr *homeRequest) isGroupCaughtUp() bool {
 	log := hr.key.Log()
 	return log == hr.key || hr.isCaughtUp(log)
 }
 
-// isCaughtUp reports whether this node remembers that it has merged a key from a quorum during the request's term, or
-// knows that it need not.
+// isCaughtUp reports whether this node's copy of key is known to be up to date. It is if, in the current term
+// of leadership, the node has read the key from a quorum or found its Merkle leaf equal to a quorum's.
 func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	t, h := hr.term, &hr.homes
 	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
@@ -182,9 +182,9 @@ func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	return h.caughtUp[hash] == t.epoch || h.caughtUpOlder[hash] == t.epoch
 }
 
-// ActiveEpoch returns the epoch in which this node writes as the home (leader) of a partition. It returns 0
-// if the node is not the home, or has not written in its term yet. Once it returns an epoch, a quorum refuses
-// all earlier ones, because a home announces its epoch in a quorum read before it writes.
+// ActiveEpoch returns this node's epoch (leadership number) for a partition, or 0 if the node is not the
+// leader or has not written yet. A leader announces its epoch to a quorum before its first write. So a
+// nonzero result means that a quorum refuses all earlier leaders.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
 	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {

@@ -31,39 +31,40 @@ type Txn struct {
 	// Acked is how many replicas had stored the changes when [Txn.Mutate] returned.
 	Acked int
 	// Replies holds the reply of each script or command in the batch. Set it before [Txn.Mutate], which
-	// stores the replies with the changes, for retries. A reply may be nil if its script has changed nothing,
-	// unless [Txn.IsRetry] is true for it.
+	// stores the replies so that a retry gets the same reply. An element may be nil only if its script
+	// changed nothing and is not a retry (see [Txn.IsRetry]).
 	Replies [][]byte
 	// Effects holds each script's side effect outside the store, in the order of Replies, or nil for a script
 	// without one. Effects are carried out only if [Txn.AtHome] is true.
 	Effects []Effect
 
-	home       *homeRequest // the request at the key's leader; nil if a lease protects the key instead
+	home       *homeRequest // set if this node runs the script as the key's leader; nil in a leaderless bucket
 	bucket     bucket.Entry
 	procedures []*queuedProcedure
 	unverified []unverifiedKey // keys that were read from a possibly stale local copy: see [Txn.verifyKeys]
 
 	lease     *lease.Lease
-	id        kv.WriteID        // the request id that deduplicates retries; zero if only one replica gets the request
-	writeID   kv.WriteID        // write id of the changes; differs from id only after a set-if-absent write lost a race
+	id        kv.WriteID        // identifies the request, so that retries are recognized; zero if it is never resent
+	writeID   kv.WriteID        // starts equal to id; replaced when the script must rerun: see [Txn.wasWithdrawn]
 	firstRead *read.QueryResult // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
 
 	writes     bool              // the transaction has begun to write
 	openedSums []message.ItemSum // a checksum of each of the key's collections when the script began
-	usedItems  []message.Item    // collection items that the script has used; before [Txn.Open], those of its previous run
+	usedItems  []message.Item    // collection items that the script has used; prefetched if it must run again
 }
 
-// Effect is a side effect of a script or command outside the store, such as publishing messages. The key's
-// leader calls it once the script's outcome is final, and before the next script on the key runs, so it must
-// not block. The leader then calls finish, once and without holding the key's lock, and replies when finish
-// returns.
+// Effect starts a script's side effect outside the store, such as publishing messages. The key's leader calls
+// it after the script's outcome is final and before the key's next script runs, so it must not block. Slow
+// work belongs in the returned function, finish. The leader calls finish once, after it unlocks the key and
+// before it replies to the client.
 type Effect func() (finish func(context.Context))
 
 // KeyState is the state of a key when a procedure (a script or command) begins.
 type KeyState struct {
 	Own   kv.Record
 	Kinds []kv.ItemKind // kinds of collections in which the key has items
-	// Items holds the collection items that the script used in its previous run, prefetched for this one.
+	// Items holds prefetched collection items. When a conflict reruns a script, these are the items it used
+	// before.
 	Items  map[message.Item]kv.Record
 	TTL    time.Duration // the bucket's default TTL; 0 if it has none
 	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
@@ -77,9 +78,9 @@ func recordsOf(all []read.Entry) []kv.Record {
 	return records
 }
 
-// At returns the transaction for another key that can change atomically with this one. If this node has not
-// merged that key from a quorum yet, the script reads the local copy, which is verified before anything is
-// stored or returned.
+// At returns a transaction for another key in the same group as t.Key, so that both keys change atomically.
+// Its reads may use a local copy that is not yet known to be current. Such a copy is checked against a quorum
+// before anything is stored or returned.
 func (t *Txn) At(key kv.Key) (*Txn, error) {
 	if key == t.Key {
 		return t, nil
@@ -102,8 +103,8 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 	return &one, nil
 }
 
-// verifyKeys concurrently merges from a quorum all keys that the script has read from a possibly stale local
-// copy. It returns an error if the script has read outdated data, and must run again.
+// verifyKeys checks the keys in t.unverified against a quorum, concurrently. If the script has read a stale
+// copy of one, verifyKeys returns an error so that the script runs again.
 func (t *Txn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
@@ -221,10 +222,11 @@ func (t *Txn) startEffects() {
 // the script a second time, on different data.
 func (t *Txn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
-// confirmUnchanged makes the replies final for a batch of scripts that together have changed nothing. It
-// still stores replies in two cases. The first is a retry, whose earlier attempt may yet arrive. The second
-// is scripts whose changes cancel out, such as a push and a pop: another client has seen the change, so a
-// retry must not repeat it.
+// confirmUnchanged finishes a batch of scripts that left the data unchanged. Usually it only checks that this
+// node is still the leader. But it stores a script's reply if the script must not run again:
+//   - The script is a retry, and its earlier attempt may still arrive.
+//   - The script made a change that a later one undid, such as a push before a pop. A client has seen that
+//     change.
 func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
@@ -242,8 +244,8 @@ func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
-// mutateAtHome stores the changes that the batch's scripts have made to the transaction's key, when this node
-// is the key's home (leader).
+// mutateAtHome validates ops and stores them in t.Key. It is the part of [Txn.Mutate] that runs when this
+// node is the key's home (leader).
 func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
 	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
@@ -251,8 +253,8 @@ func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) 
 	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: expiry}}, nil)
 }
 
-// storeAtHome stores an atomic change of one or several keys, along with the replies that deduplicate retries
-// of the batch's scripts.
+// storeAtHome atomically stores changes to one or more keys. It stores t.Replies with them, so that a retried
+// script gets its earlier reply and does not run again.
 func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.ApplyBucket(&t.bucket)
@@ -271,7 +273,7 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 	}
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)
-	if errors.Is(err, message.ErrChanged) { // a key has expired meanwhile
+	if errors.Is(err, message.ErrChanged) { // the key is locked, so this can only mean that it expired while the script ran
 		return errDeposed // this error makes runAsHome run the batch's scripts again
 	}
 	return err
@@ -331,8 +333,8 @@ func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
 	return t.Sequencer.Query(ctx, q)
 }
 
-// Open returns the state of the key. Like all records that a [Txn] returns, the key's own record contains its
-// value inline, however large.
+// Open reads the key and returns its state. Large values are loaded too, so the caller need not fetch them.
+// The same holds for all records that a [Txn] returns.
 func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -476,8 +478,8 @@ func (t *Txn) wasWithdrawn(err error) bool {
 	return true
 }
 
-// storeUnderLease stores a mutation on the replicas while this node holds the key's lease, and coordinates
-// the write itself.
+// storeUnderLease writes a script's changes to the replicas of a leaderless bucket. This node must hold the
+// key's lease (a lock granted by a quorum), and never forwards the write to another coordinator.
 func (t *Txn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
 	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
@@ -493,7 +495,7 @@ func (t *Txn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put
 // Confirm checks that the reads of a read-only script were all valid at one moment. Otherwise the error
 // matches [message.ErrChanged].
 func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
-	if t.home != nil { // a leader has locked the key, so the reads are consistent; it confirms its leadership later
+	if t.home != nil { // this node is the key's leader and holds its lock, so nothing changed between the reads
 		return nil
 	}
 	t.rememberItems(nil, &readSet)
@@ -541,7 +543,7 @@ func (t *Txn) State(ctx context.Context) (uint64, error) {
 		return 0, err
 	}
 	own := got.Own.Record.WithoutAttachments()
-	own.Home = nil // ignore the record's version, which log trimming and failovers change without changing data
+	own.Home = nil // Home holds the leader's version number, which can change while the data stays the same
 	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Cutoff)), own)
 	for _, s := range got.Sums {
 		if !s.Known {
@@ -560,7 +562,7 @@ func (t *Txn) State(ctx context.Context) (uint64, error) {
 type unverifiedKey struct {
 	*homeRequest
 
-	held read.Result // this node's record and collection checksums before the script read the key
+	held read.Result // snapshot of the local copy (record and item checksums) from before the script read it
 }
 
 // readOwnSums returns this node's own record of the key, and the checksums of its items.
@@ -568,9 +570,9 @@ func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
 	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}})
 }
 
-// isStale merges the key from a quorum, and reports whether the script may have read outdated data. It also
-// compares with the copy that this node held before the script's read, because a repair may have updated the
-// stale copy since.
+// isStale reports whether the script may have read an outdated copy of the key. It updates the local copy
+// from a quorum, and checks whether that brought anything new. It also compares the local copy with the
+// snapshot k.held, in case a repair updated the copy after the script had read it.
 func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
 	if more, err := k.catchUp(ctx); more || err != nil {
 		return more, err

@@ -59,7 +59,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 		return done, errNotHomedYet
 	case !b.HasHomes:
 		done, err = sq.Coordinate(ctx, pl, req)
-	case req.Retry == nil: // the sender has not learned yet that the bucket is linearizable
+	case req.Retry == nil: // only senders that know that the bucket is linearizable set Retry; route the write for this one
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Retry)
@@ -68,9 +68,9 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
 
-// errNotHomedYet refuses a write or procedure that is meant for a key's home (leader replica), on a node that
-// has not learned yet that the bucket is linearizable. If such a node executed it, another attempt could
-// be applied as well.
+// errNotHomedYet refuses a request for a key's home (leader replica) because this node does not know yet that
+// the bucket is linearizable. If this node ran the request without a leader, a retry at the real leader could
+// apply it a second time.
 var errNotHomedYet = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "a replica has not learned yet that the bucket has homes: try again",
@@ -215,7 +215,8 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		// an unclassified error means that the change never entered the log; later errors are kv.Errors
+		// Once the change is in the commit log, every error is a kv.Error. InDoubt means any other error, so nothing
+		// was stored.
 		if message.ConsequenceOf(err) == message.InDoubt {
 			return message.MarkNotRun(err)
 		}
@@ -238,14 +239,14 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)
 	}
 	if err == nil {
-		_ = hr.awaitLocalCommit(rep, 0) // the write has succeeded either way, because a quorum has it
+		_ = hr.awaitLocalCommit(rep, 0) // ignore a local failure: a quorum has the write, so it has succeeded
 	}
 	return done, err
 }
 
-// recordRefusal returns err, the refusal of a write, once a quorum has confirmed that this node is still the
-// key's leader. If another attempt may still arrive, it also stores the refusal, because that attempt could
-// find the key changed and succeed.
+// recordRefusal returns err, the reason why a write was refused, once a quorum confirms that this node is
+// still the leader. If a delayed duplicate of the write may still arrive, it also stores the refusal.
+// Otherwise the duplicate could succeed later, after the client was told that the write had failed.
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
@@ -268,7 +269,7 @@ func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) e
 		return nil
 	}
 	limit := fanout.HomeDiskTimeout
-	// a large atomic change of any key delays this write, because all keys share the store
+	// Wait longer during a large atomic change of any key, because it slows the whole store.
 	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 {
 		limit = message.MaxTimeout
 	}
@@ -307,7 +308,7 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 		kinds = append(kinds, 0)
 	}
 	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {
-		return write.ErrNeedsLock // a concurrent request may add another kind of collection, or empty an existing one
+		return write.ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
 	}
 	in.KindsBefore = kinds
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, kinds)
@@ -323,13 +324,14 @@ func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) w
 	return in
 }
 
-// checkStepSize refuses an atomic change, before its records are read, if it is certainly too large or a
-// member of release 0.3 could not decode it. The round that commits the change checks its exact size.
+// checkStepSize refuses an oversized atomic change early, from an estimate; the exact size is checked at
+// commit. It also refuses more records than release 0.3 can decode, unless all nodes are upgraded.
 func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error {
 	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}
-	// Each operation changes at most two records: a collection item and the key's main record.
+	// Only a change of many records needs upgraded nodes. Try a cheap bound first: at most two records per
+	// operation.
 	if sq.RequireUpgrade == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
 		return nil
 	}

@@ -32,8 +32,8 @@ const (
 	// usableTime is how long a holder relies on a lease. The rest of the lease time is a margin for clock
 	// drift.
 	usableTime = message.LeaseTime / 8 * 7
-	// maxReuseAge is the maximum age of a lease that this node passes on to the next script or command that
-	// waits for the key.
+	// maxReuseAge limits the reuse of leases. When a script finishes, the next script that waits for the same
+	// key inherits its lease, unless the lease is older than this.
 	maxReuseAge = message.LeaseTime / 2
 
 	firstPause = 2 * time.Millisecond // first pause before a refused lease request is repeated
@@ -75,8 +75,8 @@ type keyQueues struct {
 	keytable.Table[kv.Key, chan *Lease]
 }
 
-// queue is shared by the procedures that run on a key or wait for it. Its channel holds one element while the
-// key is unlocked: the previous user's lease, or nil.
+// queue serializes the scripts and commands that use one key on this node. Its channel acts as a mutex:
+// receive to lock, send to unlock. The value sent is a lease that the next holder can reuse, or nil.
 type queue = keytable.Entry[chan *Lease]
 
 func newUnlockedKey() chan *Lease {
@@ -85,9 +85,9 @@ func newUnlockedKey() chan *Lease {
 	return free
 }
 
-// lockKey waits until no other request of this node holds the key, and returns the lease that the previous
-// request has left, if any. After an error it may still return a lease, which no other request waits for, and
-// which the caller must release.
+// lockKey waits until no other request on this node holds the key. It returns the previous holder's lease for
+// reuse, or nil. If lockKey returns both a lease and an error, nobody needs that lease, and the caller must
+// release it.
 func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	q := qs.Join(key, fanout.MaxQueue, newUnlockedKey)
 	if q == nil {
@@ -111,8 +111,8 @@ func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *L
 	return cmp.Or(qs.leaveQueue(q, key), unused)
 }
 
-// leaveQueue removes one request from the key's queue. If that was the last, it returns the lease that was
-// left in the queue.
+// leaveQueue removes one request from the key's queue. If the queue is then empty, it returns any lease that
+// was kept for reuse, so that the caller can release it.
 func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
 	if qs.Leave(key, q) {
 		return <-q.Value
@@ -207,7 +207,7 @@ func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 				tally.Yes(a.from)
 			}
 		case <-ctx.Done():
-			if len(inbox) == 0 { // replies that arrived in time still count
+			if len(inbox) == 0 { // count the replies already received before giving up on the other replicas
 				tally.MarkSilent(owners)
 			}
 		}

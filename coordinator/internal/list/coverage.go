@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// coverage chooses the nodes that a key listing calls. It picks as few as possible, such that enough replicas
-// of every partition reply, in every active ring layout. It does no I/O and has no clock.
+// coverage decides which nodes to ask when listing a bucket's keys. It picks as few nodes as possible that
+// give every partition its read quorum, in every active ring layout. It does no I/O and has no clock.
 type coverage struct {
 	tallies    []*quorum.Tally     // replies counted so far, indexed by partition
 	partitions map[kv.NodeID][]int // partitions of which each node is a replica
@@ -42,8 +42,8 @@ func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quo
 	return c
 }
 
-// nextNodes returns the additional nodes to call now: those that the listing needs even if all outstanding
-// calls succeed.
+// nextNodes returns the further nodes to call now, so that every partition can reach its quorum. It assumes
+// that the calls in flight will succeed, unless they are overdue.
 func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil

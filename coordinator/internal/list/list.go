@@ -53,8 +53,9 @@ type ListedKey struct {
 	Name string
 }
 
-// maxConcurrentReads bounds the concurrent reads of keys on which replicas differ. readAhead bounds how many names are
-// resolved before it is known whether the page needs them.
+// When replicas disagree about a listed key, the listing reads that key to see whether it exists.
+// maxConcurrentReads bounds how many such reads run concurrently. readAhead bounds how many keys are checked
+// before it is known whether they fit on the page.
 const (
 	maxConcurrentReads = 16
 	readAhead          = 100
@@ -65,7 +66,7 @@ const (
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
-	if l.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
+	if l.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
 		b.Factors = 0
 	}
 	if err == nil {
@@ -141,13 +142,14 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	return more, nil
 }
 
-// SeesPending reports whether a listing sees a write of key that is in a commit log record but not yet
-// applied. It does in two cases: the log is in the key's own record, which the replicas report, or the whole
-// bucket shares one log, which the listing reads.
+// SeesPending reports whether a listing includes key as soon as a write of it is committed, even before the
+// write is copied from the commit log to the key's records. That requires the listing to find the log. It can
+// if the log is stored in the key's own record, or if the whole bucket has a single log.
 func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
 
-// listPending returns the keys whose writes are committed but not yet applied, for a bucket whose keys all
-// share one commit log record. The names are marked as uncertain, so the listing reads each of them.
+// listPending returns the keys whose latest writes are still only in the bucket's commit log. It applies only
+// to buckets that have a single log for all keys. Each name is flagged, so that the listing reads the key to
+// see whether it exists.
 func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
 	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
 		return message.ListReply{}, nil
@@ -181,7 +183,7 @@ func namesPerNode(p quorum.Plan, l List) int {
 	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
 }
 
-// fetchLists fetches one list from each of as many nodes as it takes to cover all partitions.
+// fetchLists requests a list of key names from enough nodes to give every partition its read quorum.
 func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
 	locality := ls.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
@@ -244,9 +246,9 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// readDiffering reads the keys in names on which the replicas disagree, and sets their state. In a
-// linearizable bucket (homed), it looks for collection items even if no replica has listed any, because items
-// may be committed but not yet applied.
+// readDiffering settles each name that the replicas disagree about, by reading the key and setting its
+// Presence. homed means that the bucket is linearizable. The read then always looks for collection items too,
+// because replicas do not list items that are still only in the commit log.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentReads)

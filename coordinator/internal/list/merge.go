@@ -19,9 +19,9 @@ type MergedName struct {
 	Agreed bool
 }
 
-// Merge merges the nodes' lists in the order of names. The callback counts reports whether a node's reply
-// counts toward the quorum for a name. The result ends where the first truncated list ends, because that node
-// has reported nothing about later names.
+// Merge merges the nodes' lists of key names into one sorted list. counts(from, name) must report whether the
+// node is part of the quorum for that key. If any lists are truncated, the result stops at the earliest cut,
+// because later names would lack a node's reply.
 func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {
@@ -62,7 +62,8 @@ func (m merger) firstName() (name string, found bool) {
 	return name, found
 }
 
-// mergeName consumes a name from all lists, and merges its entries.
+// mergeName combines what the nodes have reported about one key name, and advances each node's list past that
+// name.
 func (m merger) mergeName(name string, counts func(from kv.NodeID, name string) bool) MergedName {
 	all := MergedName{Agreed: true}
 	for i, l := range m.lists {

@@ -17,12 +17,13 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
-// errUnsettled ends a read with [Request.StopIfUnsettled], before any other node was called.
+// errUnsettled aborts a read that has [Request.StopIfUnsettled] set. It means that the local replica shows an
+// unfinished write of the key. No other node has been called at that point.
 var errUnsettled = errors.New("the local replica has an unapplied write of the key")
 
-// collectOrAskHome is [Reader.Collect] for a read that may have to be atomic. If this node's own reply already
-// shows a multi-record change in flight, the other replies cannot settle the read. It then goes straight to
-// the key's home (leader replica), and the result has FromHome set.
+// collectOrAskHome is [Reader.Collect] with a shortcut for atomic reads. If the local replica shows an
+// unfinished change of several records, a quorum read would be wasted. The key is then read at its home
+// (leader replica) instead, and the result has FromHome set.
 func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Plan, q Request) (Result, error) {
 	q.StopIfUnsettled = atomic
 	found, err := rd.Collect(ctx, p, q)
@@ -31,14 +32,17 @@ func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Pl
 	}
 	found.release()
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) { // [Reader.settleRead] needs a quorum's result in these cases
+	// Use a quorum read after all if the leader is too old to return items (release 0.3), or if its disk is
+	// full.
+	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) {
 		q.StopIfUnsettled = false
 		return rd.Collect(ctx, p, q)
 	}
 	return atHome, err
 }
 
-// isOwnReplyUnsettled reports whether this node has replied, and its log summary shows a change in flight.
+// isOwnReplyUnsettled reports whether the local replica has been read, and has an unfinished write of the key
+// in its commit log.
 func (c *collector) isOwnReplyUnsettled() bool {
 	if !c.hasOwn.Load() || c.own.ItemResult == nil {
 		return false
@@ -52,27 +56,26 @@ func isDiskFull(err error) bool {
 	return ok && e.Code == kv.CodeDiskFull
 }
 
-// settleRead returns the quorum's result, found, unless the read must be atomic and a multi-record change was
-// in flight. In that case it repeats the read at the key's home (leader replica).
+// settleRead makes sure that an atomic read does not see half of a change. found is the result of a quorum
+// read, and is normally returned as it is. If a change of several records was in progress, settleRead reads
+// the key again at its home (leader replica).
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.FromHome || found.IsSettled(q.Key) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	// Keep the quorum's result in two cases:
-	//
-	//   - The key's leader runs release 0.3, and so returns no collection items. While such a node exists,
-	//     changes are acknowledged only after a quorum has applied them, so the result is not stale.
-	//   - A full disk keeps the leader from taking over, and no committed write is waiting to be applied.
+	// If the leader could not serve the read, the quorum's result is still safe in two cases. First, the
+	// leader runs release 0.3, which returns no items. In such a cluster, every acknowledged write is fully
+	// stored on a quorum. Second, the leader's disk is full, but the replies show no unfinished write.
 	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err
 }
 
-// IsSettled reports whether the replies show one committed state of a key, with no atomic change in flight.
-// They must agree on the data, on the key's commit log record, and on the round of tombstone garbage
-// collection. The log record must also list no unapplied write of the key.
+// IsSettled reports whether the replies show one committed state of a key, and not part of an atomic change.
+// No reply may show an unfinished write of the key. All replies must also have the same data, the same
+// version of the commit log, and the same progress in garbage-collecting tombstones.
 func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
@@ -81,7 +84,7 @@ func (res *Result) IsSettled(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		if !ok { // a reply has no log summary if the record that was read is the log, or the replica runs release 0.3
+		if !ok { // Replicas do not report the commit log separately if the key's own record holds it, or if they run release 0.3.
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {
@@ -94,9 +97,9 @@ func (res *Result) IsSettled(key kv.Key) bool {
 	return true
 }
 
-// hasIdleLog reports whether all replies have the same commit log record, and it lists no unapplied write of
-// the key. Every acknowledged write was then on a quorum before any of the replicas was read, so the merged
-// replies are not stale.
+// hasIdleLog reports whether all replicas returned the same version of the key's commit log, with no
+// unfinished write of the key. If so, the merged replies include every acknowledged write, because a write
+// leaves the log only after a quorum has stored it.
 func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
 	for i := range res.Replies {

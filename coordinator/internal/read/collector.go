@@ -17,12 +17,12 @@ type collector struct {
 	*Reader
 	quorumRead
 
-	// ctx, the key and inbox must not change during a read, because calls to replicas still use them even
-	// after the read has returned.
+	// Calls to slow replicas may outlive the read. They use ctx, inbox and the key, so these must not change
+	// until every call has ended.
 	ctx    context.Context //nolint:containedctx // the collector serves one read at a time
 	inbox  chan Reply
 	own    message.FetchReply // this node's reply
-	hasOwn atomic.Bool        // true once the field own is set, which does not change afterwards
+	hasOwn atomic.Bool        // set after c.own is written; c.own is read-only from then on
 
 	begun       []time.Time // the time at which each call was sent
 	replyBuffer []Reply     // storage for the field Replies, which later reads reuse
@@ -50,7 +50,7 @@ func (c *collector) growBuffers() {
 // release returns the collector for reuse. A collector with outstanding calls is not reused, because their callbacks
 // still refer to it.
 func (c *collector) release() {
-	if c == nil || len(c.Replies) < len(c.begun) { // c is nil for a result that was read at the key's leader, not from a quorum
+	if c == nil || len(c.Replies) < len(c.begun) { // c may be nil: a result that came from the key's leader has no collector
 		return
 	}
 	rd := c.Reader
@@ -59,9 +59,12 @@ func (c *collector) release() {
 	rd.collectors.Put(c)
 }
 
-// Collect reads a key from as many replicas as q needs, and from one more whenever a replica is late or
-// fails. If q.Timeout is set, too few replies are not an error: Collect then fails only if a node knows newer
-// ring layouts, which may name other replicas.
+// Collect reads a key from as many replicas as q needs. It calls another replica whenever one is late or
+// fails.
+//
+// Setting q.Timeout makes the read best-effort: Collect returns whatever replies arrive in that time, however
+// few. Such a read fails only if a node reports a newer ring layout, in which the key may have other
+// replicas.
 func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
 	if q.Timeout != nil {
 		var cancel context.CancelFunc
@@ -111,7 +114,9 @@ func (c *collector) run() error {
 	c.sendPending()
 	timer := c.AcquireTimer(timers.start(time.Now()))
 	defer c.ReleaseTimer(timer)
-	var ctxDone <-chan struct{} // set only after the timer has fired, which saves an allocation: see [fanout.Pool.WithTimeout]
+	// Calling ctx.Done allocates, so ctxDone stays nil until the timer above first fires: see
+	// [fanout.Pool.WithTimeout].
+	var ctxDone <-chan struct{}
 	for {
 		switch c.progress() {
 		case quorum.Reached:
@@ -137,7 +142,7 @@ func (c *collector) run() error {
 			timer.Reset(timers.advance(now, c.mayHedge()))
 			ctxDone = c.ctx.Done()
 		case <-ctxDone:
-			if len(c.inbox) == 0 { // replies that arrived in time still count
+			if len(c.inbox) == 0 { // handle the replies already received before giving up on the others
 				c.handleDeadline()
 			}
 		}
@@ -241,7 +246,8 @@ type readTimers struct {
 	hedge, rescue           time.Time
 }
 
-// start sets the two times at which the read calls more nodes, and returns the delay until the earlier one.
+// start schedules the hedge timer and the rescue timer. Either one makes a slow read call more nodes. It
+// returns the delay until the first of them fires.
 func (t *readTimers) start(now time.Time) time.Duration {
 	t.rescue = now.Add(t.rescueEvery)
 	t.hedge = now.Add(t.hedgeEvery)

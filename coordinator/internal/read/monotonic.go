@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// requiredCount returns how many replicas must reply. For a monotonic read, that many must also hold the
-// result, so that every later read with the same r includes one of them. That can be more than r: a later
-// read with local_quorum, for example, may use any zone.
+// requiredCount returns how many replicas must reply, normally r. A monotonic read may need more, because it
+// must leave its result on enough replicas to overlap every later read with the same r. For example, r=1 with
+// n=3 needs all three, and local_quorum needs a quorum in every zone.
 func (g Get) requiredCount() quorum.Count {
 	switch {
 	case g.Monotonic && g.R.IsNumber():
@@ -25,8 +25,8 @@ func (g Get) requiredCount() quorum.Count {
 	return g.R
 }
 
-// writeBack sends the merged record to the replicas that returned stale ones. It stops when the record is on
-// as many in-sync replicas as the argument need requires, in every active ring layout.
+// writeBack sends the merged record to the replicas that returned stale ones. It waits until enough in-sync
+// replicas hold the record to satisfy need, in every active ring layout.
 func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
 	held, lacking := found.countHolders(need)
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.Pool, len(lacking))
@@ -62,8 +62,8 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 	}
 }
 
-// sendMerged stores the merged record on one replica. The store is useful even if the read returns first, so
-// only the read's deadline cancels it.
+// sendMerged writes the merged record to one replica. That repair is useful even after the read has returned,
+// so it continues until the read's deadline.
 func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()

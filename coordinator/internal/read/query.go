@@ -20,14 +20,15 @@ type Query struct {
 	// NoValues and Memory are as in [Get].
 	NoValues bool
 	Memory   MemoryBudget
-	// Kinds requests the kinds of collections (set, hash, and so on) that the key has. They are reported only
-	// if none of the requested items exists or, for a query without items, if the key has no value.
+	// Kinds asks which kinds of collections (set, hash, and so on) the key has, in case the query finds
+	// nothing. "Nothing" means that none of the requested items exists. If no items were requested, it means
+	// that the key has no value.
 	Kinds bool
-	// Absence, if not nil, receives the details of why a query found no visible data, such as a tombstone or
-	// an expiry. The field Kinds must be set too.
+	// Absence, if not nil, is filled in when the query finds nothing, so that the caller can tell a deleted
+	// key from an expired one. Set Kinds too, so that the replicas report the sizes of the key's collections.
 	Absence *Absence
 
-	Counts      []kv.ItemKind // kinds of collections whose items to count: see [Reader.Count]
+	Counts      []kv.ItemKind // count the items in these collections: see [Reader.Count]
 	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]
 	WithRecords bool          // also return the record of each entry
 	withTails   bool          // also fetch each item's NameTail (the rest of a long name), up to maxPageBytes in total
@@ -38,7 +39,7 @@ type Query struct {
 // key, an expired key, and a key that never existed.
 type Absence struct {
 	Own    kv.Record           // the record of the key's value, merged from the replicas
-	Cutoff kv.HLC              // data of the key that was written before this time has expired
+	Cutoff kv.HLC              // any data with an earlier write timestamp has expired
 	Items  []message.ItemCount // the size of each of the key's collections on each replica
 }
 
@@ -48,7 +49,7 @@ type QueryResult struct {
 	Expiry int64       // the key's expiry time, in Unix milliseconds; 0 if it has none
 	Items  []Entry     // the items requested by name, in the order of the request
 	Pages  []EntryPage // one page for each requested range
-	Cutoff kv.HLC      // data of the key that was written before this time has expired
+	Cutoff kv.HLC      // any data with an earlier write timestamp has expired
 	Kinds  []kv.ItemKind
 
 	Counts    []KindCount       // sizes of the collections that the query counts, in the order of the request
@@ -114,14 +115,15 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 	return got, rd.CountFailure(message.WithoutOutcome(err))
 }
 
-// PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. It returns the
-// additional values of n under which the query must reach a quorum while the bucket's n changes.
+// PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. If the bucket's
+// n is being changed, it returns the values of n still in use. The query must reach a quorum for each of
+// them.
 func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, error) {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.BucketOf(q.Key)
-	if q.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
+	if q.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
 		b.Factors = 0
 	}
 	if err == nil {
@@ -157,7 +159,8 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	if got.Items, err = pr.presentItems(q.Items); err != nil {
 		return QueryResult{}, err
 	}
-	// no counts are returned if the query asks only for the key's type and the key has a plain value
+	// Report the sizes of the collections, unless the query only asks for the key's type and a plain value
+	// already answers that.
 	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 {
 		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
 		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
@@ -194,8 +197,8 @@ func (q *Query) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// Leave CountIfEmpty off if the caller wants q.Absence. It would make replicas skip the item counts of a
-	// key with an expired value, and Absence needs those counts.
+	// Absence needs the item counts even if the key's value has expired. CountIfEmpty would let replicas skip
+	// those counts, so it stays off when q.Absence is set.
 	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
@@ -268,7 +271,8 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 			break
 		}
 		i = 0
-		if n, known := pr.countKind(0); known && n == 0 { // the collection has no visible items, so only tombstones remain to be read
+		// the whole collection is empty, so stop: further pages would hold only tombstones
+		if n, known := pr.countKind(0); known && n == 0 {
 			return EntryPage{Items: page.Items}, nil
 		}
 		var more EntryPage
@@ -278,15 +282,18 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 	return page, err
 }
 
-// readNextPage reads the next page of a range of collection items. In a quorum read, replicas must list
-// tombstones, because another replica may have missed the removal. A replica that is known to be up to date
-// can skip them. So after a page of mostly tombstones, readNextPage reads from the key's home (leader
-// replica), or from this node if a quorum has just reported the same items.
+// readNextPage reads the next page of a range of collection items. skipRemoved says that the previous page
+// was mostly tombstones.
+//
+// A quorum read must transfer tombstones, because some replica may have missed a removal. A single up-to-date
+// replica can omit them. So with skipRemoved, readNextPage tries to read just one replica: the key's home
+// (leader), or this node if its items matched the quorum's in the previous read.
 func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
 	case !skipRemoved || q.LocalOnly:
 	case q.Atomic:
-		// If the key's leader fails, or runs release 0.3 and so returns no items, fall back to a quorum read.
+		// Try the key's leader. Fall back to a quorum read if the leader fails or is too old to return items
+		// (release 0.3).
 		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].ItemResult != nil {
 			return found, nil
 		}
@@ -335,8 +342,9 @@ func (pr *presenter) presentItems(names []message.Item) ([]Entry, error) {
 	return out, nil
 }
 
-// mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends,
-// because that replica has reported nothing about later items.
+// mergePage merges the items that the replicas returned for r, the i-th range of the query. If any replica
+// truncated its list, the page stops at the earliest cut, because later items would lack that replica's
+// reply.
 func (pr *presenter) mergePage(i int, r message.Range) (EntryPage, error) {
 	names, end, truncated := pr.found.ListNames(i)
 	var page EntryPage
@@ -451,8 +459,9 @@ func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range
 	return offered
 }
 
-// fillMatchingPages restores the item lists that replicas omitted because their checksum matched this node's,
-// by copying this node's own lists. It returns false if that is necessary and this node has not replied.
+// fillMatchingPages completes the replies that omit their items. A replica omits the items if its checksum
+// shows that it has the same ones as this node, so they are copied from the local replica's reply. The
+// function returns false if it needs that reply and res does not contain it.
 func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 	var own *message.ItemResult
 	for _, r := range res.Replies {
@@ -487,7 +496,7 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 			return nil, false
 		}
 		if page = &r.ItemResult.Pages[i]; !page.DigestMatch {
-			listed++ // exactly one reply, this node's, should list items; the others report only a matching checksum
+			listed++ // count the replies that contain items; the others only confirm this node's checksum
 		}
 	}
 	return page, listed == 1 && len(res.Replies) > 1

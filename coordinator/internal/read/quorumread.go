@@ -20,17 +20,19 @@ type Request struct {
 	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
-	Reap     uint64       // tombstone garbage collection round that replicas must learn of before they reply
+	Reap     uint64       // replicas first catch up to this round of tombstone garbage collection
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
-	ItemQuery *message.ItemQuery // collection items to read along with the key's record, or nil
-	CountSelf kv.NodeID          // this node's id if it counts toward Need without a call, or 0; the caller adds the local record
-	LocalOnly bool               // read only this node, which is known to be up to date
-	Epoch     uint64             // if the key's home (leader) makes the read, its epoch; otherwise 0
-	// StopIfUnsettled makes the read fail with errUnsettled, without calling other nodes, if this node is called
-	// first and has an unapplied write of the key.
+	ItemQuery *message.ItemQuery // set members, hash fields and the like to read along with the key's record, or nil
+	// CountSelf, if not 0, is this node's id. The node then counts toward Need without being read, and the
+	// caller must merge in the local record itself.
+	CountSelf kv.NodeID
+	LocalOnly bool   // read only this node, which is known to be up to date
+	Epoch     uint64 // if the key's home (leader) makes the read, its epoch; otherwise 0
+	// StopIfUnsettled aborts the read early with errUnsettled if the local replica shows an unfinished write
+	// of the key. It applies only if the local replica is read first, and saves calling the other nodes.
 	StopIfUnsettled bool
 }
 
@@ -45,7 +47,7 @@ type quorumRead struct {
 	callBuffer [4]fetchCall // storage for the field calls, to avoid an allocation with the usual number of replicas
 	owners     []kv.NodeID  // replicas not called yet, best first
 	fallbacks  []kv.NodeID  // fallback nodes not called yet
-	uncounted  []Reply      // replies of fallback nodes, held back from the count toward r while all replies are empty
+	uncounted  []Reply      // fallback nodes' replies; they join the quorum only after some node returns a record
 	timeUp     bool         // the read waits for no further replies
 }
 
@@ -70,7 +72,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 		owners = slices.DeleteFunc(owners, func(id kv.NodeID) bool { return id == q.CountSelf })
 	}
 	first, r.owners = r.chooseOwners(owners)
-	for _, id := range first { // call this node first, so that the others can omit a record that it already has
+	for _, id := range first { // the local replica goes first, so that the others can omit a record that matches its copy
 		r.addCall(id, id)
 	}
 	for _, id := range r.Tally.Owners() {
@@ -121,7 +123,7 @@ func (r *quorumRead) progress() quorum.Progress {
 		r.callAll()
 	case r.timeUp || allReplied && state == quorum.Lost:
 		return quorum.Lost
-	case allReplied: // all calls have succeeded, but one of the active ring layouts still lacks a quorum
+	case allReplied: // no call is pending, but more replies are needed, as when rebalancing requires a second quorum
 		r.callNext()
 	}
 	return quorum.Pending
@@ -156,9 +158,9 @@ func (r *quorumRead) handleReply(a Reply) error {
 
 var errOldReapNumber = errors.New("it has not learned of the latest tombstone garbage collection")
 
-// handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is
-// absent. It therefore counts toward r only once some other reply has a record, and until then the next
-// fallback node is called.
+// handleFallbackReply handles the reply of a fallback node. A fallback node usually has no copy of the key,
+// so its empty reply does not prove that the key is absent. As long as no node has returned a record, the
+// reply does not count toward the quorum, and the next fallback node is called.
 func (r *quorumRead) handleFallbackReply(a Reply) {
 	r.uncounted = append(r.uncounted, a)
 	if r.Merged.Absent() {
@@ -166,7 +168,8 @@ func (r *quorumRead) handleFallbackReply(a Reply) {
 	}
 }
 
-// countFallbacks counts the replies of fallback nodes toward r, once any reply has a record.
+// countFallbacks adds the replies of fallback nodes to the quorum. It does nothing until some node has
+// returned a record, because empty replies from fallback nodes do not prove that the key is absent.
 func (r *quorumRead) countFallbacks() {
 	if r.Merged.Absent() {
 		return
@@ -234,8 +237,9 @@ func (r *quorumRead) callAll() {
 	r.owners = nil
 }
 
-// callFallback calls a fallback node, if one is left, in place of the given replica. It does so only if that
-// replica counts toward r, or may hold writes that the client's token covers.
+// callFallback calls the next fallback node, if any, in place of the replica owner. It skips replicas that
+// cannot help the quorum. The exception is a read that has its quorum, and is still looking for writes that
+// the client's token covers.
 func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return
@@ -249,8 +253,8 @@ func (r *quorumRead) addCall(node, owner kv.NodeID) {
 	r.calls = append(r.calls, fetchCall{node, owner})
 }
 
-// BestEffort returns q changed to read all replicas and succeed with whatever replies arrive in time. It
-// stops waiting early enough for the request to make a short second read.
+// BestEffort returns a copy of q that reads all replicas, and succeeds with whatever replies arrive in time.
+// Its timeout is a little below [fanout.ReplicaDelay], which leaves time for a follow-up read.
 func (q Request) BestEffort() Request {
 	q.Hedge, q.Timeout = message.HedgeAll, func(ctx context.Context) time.Duration { return fanout.ReplicaDelay(ctx) / 8 * 7 }
 	return q

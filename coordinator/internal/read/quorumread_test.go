@@ -44,6 +44,9 @@ func drawCount(n int) *rapid.Generator[quorum.Count] {
 //	b fails  asks c
 //	c old    reached: new behind c
 //
+// Here node a replies with the new record, and b fails. So the read calls c, which has the old record. The
+// last line says that the read reached its quorum, that it returns "new", and that c is stale.
+//
 //nolint:dupword // the example names node c twice
 func TestReadScripts(t *testing.T) {
 	coordtest.RunScripts(t, "testdata/read*.txt", *update, runReadScript)
@@ -161,7 +164,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 		case f[1] == "fails":
 			a.Err = errConnRefused
 		case ok:
-			a.Record, a.InSync = held, len(f) == 2 // further words on the line ("catching up") mean that the node is not in sync
+			a.Record, a.InSync = held, len(f) == 2 // a script line such as "a new catching up" marks the node as not in sync
 		default:
 			t.Fatalf("unknown word in the script: %q", f)
 		}

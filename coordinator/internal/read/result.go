@@ -22,19 +22,20 @@ type Reply struct {
 	Err   error
 }
 
-// Result holds the replies of a read and their merge, whose clock dominates that of every reply that was counted.
+// Result holds the replies of a read. Merged combines their records, and includes every write known to the
+// replicas that counted toward the quorum.
 type Result struct {
 	Plan    quorum.Plan
 	Tally   *quorum.Tally
 	Merged  kv.Record
 	Replies []Reply        // replies in order of arrival, including failures
-	minReap uint64         // tombstone garbage collection round that replicas had to learn of before they replied
+	minReap uint64         // copy of [Request.Reap]; replies from before this garbage collection round are not merged
 	maxReap uint64         // latest tombstone garbage collection round that an in-sync replica has reported
 	Items   []message.Item // the items that were requested by name
 
 	FromHome bool // the only reply is from the key's home (leader replica), so the result is linearizable
 
-	collector *collector    // owns the buffers of the result, and gets them back on release
+	collector *collector    // owns this result's buffers, which are reused after [Result.release]
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
 }
 
@@ -84,8 +85,8 @@ func (res *Result) ReapNumber() uint64 {
 	return lowest
 }
 
-// StaleOwners returns the replicas whose records lack part of the merged record. It leaves out nodes beyond
-// the largest n that the key was written with.
+// StaleOwners returns the replicas whose records lack part of the merged record. It omits nodes that need not
+// store the key: if the key was written with n=2 and is read with n=3, the third node is not stale.
 func (res *Result) StaleOwners() []kv.NodeID {
 	var ids []kv.NodeID
 	for _, r := range res.Replies {
@@ -129,8 +130,8 @@ func (res *Result) isMostlyRemoved(i int) bool {
 	})
 }
 
-// countHolders counts the replicas that hold the whole merged record. It also lists the stale replicas that
-// would count if they were sent the record.
+// countHolders tallies the replicas that hold the whole merged record, against the quorum need. It also
+// returns the stale replicas to which the record could be sent to complete that quorum.
 func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
 	held = res.Plan.NewTally(need)
 	for _, v := range res.Tally.Votes {
@@ -150,8 +151,8 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	return held, lacking
 }
 
-// ItemSums returns a checksum of each of the key's collections that the read has counted. A checksum is
-// marked as known only if the replicas agree on it.
+// ItemSums returns a checksum for each collection named in the query's Counts. A checksum is marked as known
+// only if the replicas agree on it.
 func (res *Result) ItemSums() (all []message.ItemSum) {
 	first := true
 	for i := range res.Replies {
@@ -201,8 +202,9 @@ func (res *Result) Project(record func(*message.ItemResult) kv.Record) Result {
 	return out
 }
 
-// findDot finds the value with the dot (version) d, in the record of key or of a requested collection item. i
-// is its index among that record's siblings, or -1.
+// findDot searches the result for the value with the dot (version) d. It looks in the key's record and in the
+// record of each requested collection item. It returns the matching record's key and result, and the value's
+// index among the siblings. The index is -1 if there is no match.
 func (res *Result) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found Result, i int) {
 	for n := range len(res.Items) + 1 {
 		found = res.RecordAt(n)

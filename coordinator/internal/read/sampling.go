@@ -107,8 +107,9 @@ func alignedRecords(replies []Reply, items *message.ItemQuery) [][]kv.Record {
 	return all
 }
 
-// comparableNames returns the names that the replies list in a page, up to the end of the first truncated
-// list. Later names cannot be compared, because that replica may hold them without having listed them.
+// comparableNames returns the item names on which the replies can be compared, for the given page. If a
+// replica truncated its list, the names after the cut are left out, because the replica may hold them without
+// having listed them.
 func comparableNames(replies []Reply, page int) (names []string) {
 	for _, r := range replies {
 		names = append(names, r.ItemResult.Pages[page].Names...)

@@ -27,8 +27,9 @@ type ScoredMember struct {
 // Place returns the member's sort key in its sorted set: its score and its name.
 func (s *ScoredMember) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
-// further members follow. Long names may cut a page short of the limit, but never to zero members.
+// ByScore returns one page of the members of a sorted set, ordered by score and then by name. Very long names
+// are compared in the shortened form in which they are stored. more reports whether further members follow. A
+// page is also limited in bytes, so long names can make it shorter than q.Limit, but never empty.
 //
 // The replicas list members from their score indexes, which may be stale. So every member that any of them
 // lists is looked up, and returned with its current score.
@@ -118,8 +119,9 @@ func (rd *Reader) pageByScore(ctx context.Context, q ScoreQuery) (found []Scored
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// skipMembers returns the score and name of the last member that q's offset skips, or nil if the range has
-// fewer members. If the replicas' indexes agree, the skipped members are not read.
+// skipMembers skips the first q.Skip members of a sorted-set range. It returns the score and name of the last
+// one skipped, or nil if the range is shorter. If the replicas' score indexes all give the same answer, it
+// need not read the skipped members.
 func (rd *Reader) skipMembers(ctx context.Context, q ScoreQuery) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
@@ -193,17 +195,17 @@ func (rd *Reader) lookUpMembers(ctx context.Context, q ScoreQuery, names []strin
 // indexes.
 type scorePositions struct {
 	names     []string // names of the listed members, without duplicates
-	end       kv.Place // if a list was truncated, the position (score and name) up to which all lists are complete
+	end       kv.Place // if a replica truncated its reply, the last score and name that every reply reaches
 	truncated bool
 
 	first  kv.Place
 	within uint64 // the number of members in the score range, if requested
-	agreed bool   // at least two replicas returned identical lists; a single index may be wrong after a crash
-	atHome bool   // the reply is from the key's leader, which has checked its score index against the members
+	agreed bool   // two or more replicas, or the key's leader, gave one answer; a lone replica may be wrong after a crash
+	atHome bool   // the reply is from the key's leader, which has verified its score index against the stored set
 }
 
-// hasExactPositions reports whether the replicas' score indexes can be trusted without reading the members
-// themselves. If so, they give the number of members in a score range, and the member at an offset.
+// hasExactPositions reports whether the replicas' score indexes are reliable for this sorted set. If so,
+// counts by score and lookups by offset can use the indexes, without reading each element.
 func (res *QueryResult) hasExactPositions() bool {
 	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }

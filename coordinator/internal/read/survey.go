@@ -49,8 +49,9 @@ type Explanation struct {
 	Replicas  []ReplicaState
 }
 
-// Explain reads a key from every node of its preference list. If n is 0, the record's own n decides which of them are
-// replicas. It repairs nothing, and reports an error for each node that does not reply within timeout.
+// Explain reads a key from every node of its preference list, and reports each node's state. The first n
+// nodes are labeled as replicas. If n is 0, Explain uses the largest n that the key was written with. It
+// repairs nothing, and reports an error for each node that does not reply within timeout.
 func (rd *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
 	o, err := rd.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
 	if err != nil {

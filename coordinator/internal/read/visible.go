@@ -60,9 +60,11 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// counterValue returns the value of a counter. In a bucket that keeps siblings, the second result is the dot
-// of the value that the increments were added to, if any. ok is false if no increment is in effect, or if the
-// bucket is last-write-wins and the last write is not a number.
+// counterValue returns the total of a counter: its base value plus the increments. In a bucket that keeps
+// siblings, on identifies the sibling that serves as the base, if any.
+//
+// ok is false if no increment is in effect. In a last-write-wins bucket, it is also false if the last write
+// is not a number.
 func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {
 		return n, on, false
@@ -82,8 +84,8 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 		Kind: kv.KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,
 		Length: uint64(len(text)), Checksum: kv.Checksum(text), Inline: text,
 	}}
-	// A value's ETag derives from the dot (version) of its write. A counter is the sum of many writes, so its
-	// dot is a hash of their dots.
+	// Make up a dot (version) for the counter, because ETags are derived from dots. Hash the total and the
+	// dots of all contributing writes, so that any new write changes the ETag.
 	name := text
 	for _, live := range r.Live {
 		name = vclock.AppendDot(name, live.Dot)
@@ -95,8 +97,9 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	return v
 }
 
-// EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. The result
-// last is the version that holds the value. It is zero if increments were added to that version.
+// EntryOf returns a record's value as a client sees it, ignoring versions written before cutoff. It also
+// returns the stored version that holds the value. For a counter with increments, no single version does, and
+// it returns the zero Version.
 func EntryOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Entry, last kv.Version) {
 	last, exists := r.Latest(cutoff)
 	n, _, added := counterValue(policy, r, cutoff)

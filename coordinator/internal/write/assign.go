@@ -25,7 +25,7 @@ type Assignment struct {
 	// reap is the tombstone garbage collection round in which the record was read. It is sent to the replicas
 	// with the record.
 	reap uint64
-	// Changes are the records that the write changes. The first of them is also in the field record.
+	// Changes are the records that the write changes. Changes[0].Record is the same as Assignment.record.
 	Changes []message.RecordChange
 	// The remaining fields are set only for a mutation.
 	ops       []message.OpDone
@@ -49,14 +49,14 @@ func catchingUpError() error {
 	}
 }
 
-// errUnseen says that the client's token covers writes that the local record lacks, so other replicas must be
-// read first. The record needs the ids of those writes. Without them it would mistake a late retry of one for
-// a new write, and let it replace newer values.
+// errUnseen says that the client has seen writes that the local record lacks, so the coordinator must first
+// read other replicas. The purpose is to learn the ids of those writes. Without the ids, a late retry of such
+// a write would look new, and could replace newer values.
 //
-// If no replica that holds such a write replies, the new write supersedes it anyway. A late retry then shows
-// as a sibling until one of those replicas is reached, and nothing is lost. The alternatives are worse:
-// refusing the write would let one silent node block it, and a token that listed the ids would grow with
-// every write of the key.
+// If no replica with those writes replies, the new write goes ahead and supersedes them anyway. A late retry
+// then appears as a sibling until such a replica is reached, and nothing is lost. Refusing the write would be
+// worse, because one silent node could block it. Putting the ids in the token would make the token grow with
+// every write.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
@@ -100,9 +100,10 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the version vector of the versions that the write replaces. Normally it comes from
-// the client's token. An overwrite without a write id cannot be a late retry, so it replaces everything in
-// the record. For overwrites with an id, see [Request.dropOverwritten].
+// supersededClock returns the version vector of the versions that the write replaces. Normally that is what
+// the client's token covers. An overwrite or conditional write without a write id replaces everything in the
+// record. That is safe because only writes with ids are retried, so this write cannot be an old one arriving
+// late. For writes with an id, see [Request.dropOverwritten].
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -118,17 +119,17 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 // requires that the key has no value.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten removes from base the versions that an overwrite or conditional write with an id replaces
-// although its token does not cover them. These are the values that its condition names, and all versions
-// written no later than the id was issued.
+// dropOverwritten returns base without the versions that this write overwrites. It handles overwrites and
+// conditional writes that have a write id; these replace more than their token covers. It removes the values
+// named by If-Match, and every version written up to the time when the id was issued.
 //
-// Newer versions must stay, because this may be a late retry of a write that another replica acknowledged
-// long ago. If a later write has replaced the first attempt, the retry is hidden too, and any version that it
-// had removed would be lost.
+// Newer versions must stay, because the write may be a late retry. Suppose that write A was acknowledged long
+// ago and then replaced by B. If a retry of A removed a newer value C, the retry itself would later be
+// discarded as replaced by B, and C would be lost.
 //
 // In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write
-// without this time limit, and none with it and exact clocks. A clock that is behind leaves siblings; a clock
-// that is ahead lets the write replace more.
+// without this time limit. With the limit and exact clocks, none did. A clock that is behind leaves siblings;
+// a clock that is ahead lets the write replace more.
 func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base
@@ -138,10 +139,10 @@ func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	})
 }
 
-// forgetBefore returns a time such that the record may forget the write ids that were issued before it. It is
-// based on the earlier of this replica's clock and the timestamp in this write's id. Otherwise a single clock
-// that runs ahead would make all replicas forget ids whose retries may still arrive. A write without an id
-// adds no id to the record, and so removes none.
+// forgetBefore returns the cutoff for remembered write ids: the record may forget older ones. The cutoff is
+// computed from the earlier of two times, this replica's clock and the timestamp in this write's id. So one
+// fast clock cannot make the record forget ids whose retries may still arrive. A write without an id gets the
+// zero time, and nothing is forgotten.
 func (in *Request) forgetBefore(now time.Time) time.Time {
 	if in.WriteID.IsZero() {
 		return time.Time{}
@@ -200,8 +201,9 @@ func isSameWrite(in *Request, s kv.Sibling) bool {
 	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
 }
 
-// CheckID refuses a write id whose earlier attempts the record may have forgotten. It also refuses ids from
-// the future, which would push valid ids out of the record.
+// CheckID refuses a write whose id cannot be deduplicated safely. If the id is too old, the record may no
+// longer remember whether it was applied. An id from the future is refused too, because a record keeps only a
+// limited number of the newest ids, and future ones would crowd out the rest.
 func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	id := cmp.Or(in.WriteID, in.ReplyID)
 	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
@@ -234,7 +236,8 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 // checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that
 // increases neither always passes, so that clients can resolve conflicts.
 func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
-	// exempt items with long names, which store the rest of the name as an extra sibling
+	// The sibling limit does not apply to items with very long names, because part of such a name is stored
+	// as an extra sibling.
 	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() {
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
@@ -251,11 +254,13 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 	return nil
 }
 
-// tokenAfter returns the context token for the reply to a write. The token's Floor, which later reads must
-// reflect, is the record's whole version vector. Its Seen, which the client's next write replaces, is that
-// vector too, unless another writer's value is visible; then it stays as the client sent it. Tombstones,
-// expired values and values that last-write-wins hides are not visible, and a reader's token would cover them
-// too.
+// tokenAfter returns the context token for the reply to a write. The token holds two version vectors.
+//
+// Floor is what the client's later reads must include. It covers the whole record.
+//
+// Seen is what the client's next write replaces. It also covers the whole record, unless the record has a
+// visible value from another writer. The client has not seen that value, so Seen then stays as the client
+// sent it. Tombstones, expired values and values hidden by last-write-wins do not count as visible.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {

@@ -144,8 +144,8 @@ func TestAssignSibling(t *testing.T) {
 	}
 }
 
-// The token in a write's reply covers the existing versions only if none of them is a visible value of
-// another writer. Tombstones and expired values are not visible.
+// A write's token must not cover another writer's live value, which the client has not seen. It does cover
+// tombstones and expired values.
 func TestTokenAfterWrite(t *testing.T) {
 	soon := putOf("for now")
 	soon.TTL = time.Minute
@@ -273,8 +273,8 @@ func (d *testReplica) replacedID() kv.WriteID {
 	return id
 }
 
-// forgottenID returns the id of a write that so many later writes have followed that the record has forgotten
-// the id.
+// forgottenID returns a write id that the record no longer remembers. It makes one write, and then enough
+// further writes to evict that write's id.
 func (d *testReplica) forgottenID() kv.WriteID {
 	id := d.usedID()
 	for i := range kv.MaxIDs {
@@ -290,14 +290,14 @@ func (d *testReplica) oldUnusedID() kv.WriteID {
 	return d.newID(baseTime.Add(-time.Second))
 }
 
-// A record forgets a write id only if the id is old by two clocks: the replica's, and that of the node which
-// issued the current write's id.
+// One fast clock must not make a record forget write ids. An old id is dropped only if both the replica's
+// clock and the timestamp in a new write's id say that it has expired.
 func TestAssignForgetsByTwoClocks(t *testing.T) {
 	const year = 365 * 24 * time.Hour
 	for _, tt := range []struct {
 		name   string
 		now    time.Time // time on the replica's clock
-		issued time.Time // issue time of the later write's id; zero for a write without an id
+		issued time.Time // timestamp in the id of the test's second write; zero if that write has no id
 		kept   bool
 	}{
 		{"soon after", baseTime.Add(time.Second), baseTime.Add(time.Second), true},
@@ -370,8 +370,8 @@ func TestAssignConditions(t *testing.T) {
 				}
 			}
 		}
-		// A failed condition is reported as certainly not applied only if all replicas were read, because any
-		// of them may hold an earlier attempt with the same write id.
+		// Retry the conditional write. If the condition fails, the outcome may be not_applied only when all
+		// replicas were read, because an unread replica may have applied the first attempt.
 		in := putOf("b")
 		in.Condition, in.WriteID, in.Fresh = tt.c, held.newID(baseTime), false
 		for _, in.ReadAll = range []bool{false, true} {
@@ -405,7 +405,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 		tokens := []clientState{{}}
 		anyToken := func() clientState { return rapid.SampledFrom(tokens).Draw(t, "token") }
 		used := map[string]Request{}      // the request that wrote each value
-		dots := map[string][]vclock.Dot{} // the dots that the attempts at each value were given
+		dots := map[string][]vclock.Dot{} // maps each value to its dots, one for each attempt to write it
 		superseded := map[string]bool{}   // values that were replaced by a client that had seen them
 		replaced := func(name string, clock vclock.Clock) bool { return slices.ContainsFunc(dots[name], clock.Covers) }
 
@@ -439,7 +439,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
 			replaces := in.supersededClock(base.record)
-			if in.Overwrite || in.namesValues() { // no stored version is newer than the write id, so all are replaced
+			if in.Overwrite || in.namesValues() { // these writes replace all versions older than their id, which here is every version
 				replaces = replaces.Merge(base.record.Clock)
 			}
 			for v := range dots {

@@ -71,7 +71,7 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
-			q.CountSelf = wr.Self // count this node toward the quorum without reading it; the write checks later that it is in sync
+			q.CountSelf = wr.Self // skip reading the local replica; the write verifies later that this node is in sync
 		}
 		return wr.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -82,8 +82,9 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 			return rep, err
 		}
 	}
-	// The write must replace values that another replica accepted a moment ago, and have a later timestamp
-	// than they do. So it first reads the replicas that it can reach.
+	// Two kinds of writes get here: last-write-wins overwrites, and writes whose token covers versions that
+	// this node lacks. Both must supersede values that only other replicas may have so far, and need a later
+	// timestamp than those values. So read the reachable replicas first.
 	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
@@ -92,7 +93,8 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown || in.Sloppy {
 		return rep, err
 	}
-	// Only a read of all replicas proves that no earlier attempt was applied, and so allows the outcome not_applied.
+	// The condition failed, but an earlier attempt of this write may have succeeded on a replica that was not
+	// read. Read all replicas, to turn the outcome "unknown" into a definite one.
 	q.Need, in.ReadAll = quorum.All, true
 	rep, again := wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
 	if errors.Is(again, errIncompleteRead) {
@@ -106,8 +108,10 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 const maxReapRounds = 3
 
 // AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
-// (version). If tombstones were garbage-collected on this node since the read, the merge could bring back
-// deleted data. It then repeats the read, which also tells the replicas about that round of garbage
+// (version).
+//
+// If this node garbage-collects tombstones between the read and the merge, the merge could bring back deleted
+// data. In that case AssignAfterRead starts over, and its new read tells the replicas about the garbage
 // collection.
 func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
@@ -152,9 +156,9 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *
 
 var errIncompleteRead = errors.New("not all replicas replied")
 
-// searchAllNodes extends preRead if it lacks writes that the client's token covers. It also reads the nodes
-// beyond the first n, and the records that fallback nodes keep, because the key may have been written with a
-// larger n or with a sloppy quorum.
+// searchAllNodes looks for writes that the client's token covers but preRead lacks, and merges the replies
+// into preRead. The key may have been written with a larger n or a sloppy quorum. So the search includes the
+// nodes beyond the first n, and the hinted records on fallback nodes.
 func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *read.Result) error {
 	if preRead.Merged.Clock.Dominates(q.Floor) {
 		return nil
@@ -166,7 +170,7 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 	q.Need, q.WithHints = quorum.One, true
 	found, err := wr.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
-		r.Owner = 0 // the reply counts toward no quorum, because it includes hinted records kept for other nodes
+		r.Owner = 0 // clear Owner so that no quorum counts this reply: it may include hints held for other nodes
 		preRead.Replies = append(preRead.Replies, r)
 		preRead.Merge(r)
 	}
@@ -245,7 +249,7 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, found *read.Resul
 		return err
 	}
 	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Precondition == message.PreconditionExists) {
-		return ErrNeedsLock // a concurrent request may add another kind of collection, or empty an existing one
+		return ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
 	}
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, found.Kinds)
 }

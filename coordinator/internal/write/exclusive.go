@@ -13,13 +13,16 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// errRivalValue says that an exclusive (set-if-absent) write has lost against a concurrent one, its rival.
+// errRivalValue says that an exclusive (set-if-absent) write has lost a race against a concurrent one, its
+// rival.
 //
-// An exclusive value is written only if a quorum shows no value, and each replica that stores it reports
-// whether it has a sibling. At least one replica therefore sees both of two concurrent writers. All but the
-// writer with the earliest timestamp withdraw their values. That writer waits, and stores its value again: it
-// succeeds only if w replicas then show no sibling. A read would not suffice, because a later writer must
-// find the value at these replicas.
+// Races are resolved as follows. A writer stores its value only if a quorum shows none. Each replica replies
+// whether it already has another value. Quorums overlap, so at least one replica sees both values. The writer
+// with the earliest timestamp keeps its value, and the others withdraw theirs.
+//
+// The earliest writer waits for the withdrawals, and then stores its value again. It succeeds if w replicas
+// now report no other value. It must store rather than just read, so that any later writer finds the value on
+// those replicas.
 //
 // A write with an id may have several attempts in flight. Before an attempt withdraws the value, it makes
 // sure that no other attempt has won or can still win: see [kv.Author.Claim].
@@ -68,9 +71,9 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	}
 }
 
-// isExclusiveHere reports whether this node's own store shows no sibling of the write's exclusive
-// (set-if-absent) values. Until the local commit succeeds it reports true, because this node does not count
-// toward w before then.
+// isExclusiveHere reports whether the local store is free of values that compete with this set-if-absent
+// write. It also returns true until the local commit has succeeded. That is harmless, because this node does
+// not count toward w until then.
 func (rep *Replication) isExclusiveHere() bool {
 	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
@@ -96,7 +99,7 @@ func (rep *Replication) isExclusiveHere() bool {
 	return true
 }
 
-// isExclusive reports whether an exclusive (set-if-absent) operation of this write has produced the record m.
+// isExclusive reports whether m is the result of one of the request's set-if-absent operations.
 func (in *Request) isExclusive(m message.RecordChange) bool {
 	for i := range in.Ops {
 		if in.Ops[i].Exclusive && in.Ops[i].Item.Of(in.Key) == m.Slot.Key {
@@ -140,8 +143,8 @@ func (rep *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) err
 	return e
 }
 
-// withdrawValues removes the values of a set-if-absent write that has lost, unless another attempt with the
-// same write id may still win with them.
+// withdrawValues undoes a set-if-absent write that was beaten by a concurrent writer. It leaves the values in
+// place if another attempt with the same write id may still succeed.
 func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err error) {
 	lost := &lostAttempt{id: rep.Request.WriteID, claims: make(map[message.Item]vclock.Dot)}
 	for _, m := range rep.Changes {
@@ -158,10 +161,12 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
-// storeAbandonMarkers records on the replicas that an attempt at a set-if-absent write has lost and given up.
-// It returns the records of a quorum that holds these markers. Any other attempt of the same write that can
-// still win appears in those records, because it must have reached one of these replicas before the markers
-// did.
+// storeAbandonMarkers prepares to undo a set-if-absent attempt that was beaten by a concurrent writer. It
+// stores markers on the replicas which say that the attempt has given up. It then reads until a quorum shows
+// the markers, and returns that read.
+//
+// The result reveals any other attempt of the same write that can still succeed. Such an attempt must have
+// reached one of these replicas before the markers did.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -181,8 +186,9 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 	}
 }
 
-// followUp returns a write that cleans up after a set-if-absent write that has lost. It applies the operation
-// verb (abandon or withdraw) to every item that the lost attempt has claimed.
+// followUp builds a cleanup write for a set-if-absent attempt that was beaten by a concurrent writer. The
+// write applies verb to every item that the attempt set. VerbAbandon marks the attempt as given up, and
+// VerbWithdraw removes its values.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost}
 	in.WriteID, in.Ops, in.ReadSet = kv.WriteID{}, nil, nil
@@ -202,8 +208,9 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 	return err
 }
 
-// holdsAbandonMarkers reports whether w of the replicas in f have recorded that a losing attempt at a
-// set-if-absent write has given up all its values.
+// holdsAbandonMarkers reports whether w of the replies in f show the markers that
+// [Replication.storeAbandonMarkers] wrote. A reply counts if each value of the failed attempt is marked as
+// given up, or has been replaced.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
@@ -237,8 +244,9 @@ func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot
 	return dots
 }
 
-// exclusiveToken returns the context token for a set-if-absent write of the key's value. If the record holds
-// another writer's value, as it may when this write is a retry, the token does not cover that value.
+// exclusiveToken returns the context token for a set-if-absent write of the key's value. By the time a retry
+// arrives, another client may have written a value. The token does not cover such a value, so that this
+// client cannot overwrite it unseen.
 func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }

@@ -25,15 +25,16 @@ type Home interface {
 	// CheckCaughtUp returns an error if this node's copy of the key may be stale, and must first be merged
 	// from a quorum. The argument is the key's main record.
 	CheckCaughtUp(own kv.Record) error
-	// CheckLog returns an error if an earlier leader wrote the given commit log record, so that this leader
-	// must first commit it again.
+	// CheckLog returns an error if the commit log record holds an earlier leader's change that may be
+	// uncommitted. This leader must commit that change before making its own.
 	CheckLog(log kv.Record) error
 	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
 	// given record.
 	CheckPrecondition(in *Request, own kv.Record) error
 	// HoldsLock reports whether the request has locked the key exclusively.
 	HoldsLock() bool
-	// TryLock locks the key exclusively if no other request holds it, and reports whether it is locked.
+	// TryLock tries to lock the key exclusively, without waiting. It reports whether this request now holds
+	// the exclusive lock.
 	TryLock() bool
 	// CommitInLog commits a write of several records atomically, by first storing it in the key's commit log
 	// record. It returns when the write is complete.
@@ -56,18 +57,19 @@ type Term interface {
 	NoteDeposed()
 }
 
-// Round is one replication round of a commit log, in which a leader replica batches atomic changes (steps). A
-// round commits new changes to the log, applies earlier ones to the data, or does both.
+// Round is one batched write that a key's leader sends to the replicas. An atomic change takes two rounds.
+// The first commits the change by adding it to the key's commit log. A later round copies the change from the
+// log into the data records. One round can do both jobs, for different changes.
 type Round interface {
-	// RecordKeys returns the keys of the records that the round reads.
+	// RecordKeys returns the keys of the records that Decide needs to read.
 	RecordKeys() []kv.Key
-	// HasSteps reports whether the round commits new changes. Otherwise it only applies earlier ones, or
-	// removes them from the log.
+	// HasSteps reports whether this write adds new changes to the commit log. If not, it only copies
+	// committed changes into the data records, or trims the commit log.
 	HasSteps() bool
-	// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
+	// EstimateSize returns about how many bytes this write stores, and whether it only removes data.
 	EstimateSize() (size int, onlyRemoves bool)
-	// Decide returns the records that this replication round stores. The local store calls it serially with
-	// other updates.
+	// Decide computes the records to write, from the stored records in at. The local store runs no other
+	// update during the call.
 	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
 }
 
@@ -79,20 +81,20 @@ func (in *Request) epoch() uint64 {
 	return in.Home.Epoch()
 }
 
-// errNeedsLog says that a write must wait in the queue of its key's commit log, because the log has committed
-// writes that are not yet applied.
+// errNeedsLog says that a write cannot be stored directly, because earlier writes in the key's commit log are
+// unfinished. The caller must resubmit the write through the log, which keeps the writes in order.
 var errNeedsLog = errors.New("the log record has pending writes")
 
 // ErrKindsUnknown says that the sizes of a key's collections are not available, so their items must be read
 // to know which collections exist.
 var ErrKindsUnknown = errors.New("the item counts are not available")
 
-// isStep reports whether the write is a new change that the key's leader orders. Copies of existing records,
-// and the replication rounds of a commit log, are not.
+// isStep reports whether the write is a new change to a key in a linearizable bucket. It is false for the
+// leader's internal writes: copies of existing records, and the batches ([Round]) that store the commit log.
 func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
 
-// needsLog reports whether the write must go through the queue of its key's commit log to be atomic. A write
-// that changes only the record which holds the log need not: storing that one record commits it.
+// needsLog reports whether the write needs the key's commit log to be atomic. The log is stored in one
+// record. A write that touches only that record is atomic by itself.
 func (in *Request) needsLog() bool {
 	if !in.isStep() {
 		return false
@@ -102,9 +104,9 @@ func (in *Request) needsLog() bool {
 		len(in.ReadSet.ItemsRead()) > 0
 }
 
-// checkDirect checks whether a write that changes only the commit log's own record may bypass the log's
-// queue. It returns an error if the log has unapplied writes, or must first be taken over from an earlier
-// leader.
+// checkDirect checks whether a single-record write may be stored directly, without going through the commit
+// log. log is the record that the write changes, which also holds the commit log. checkDirect returns an
+// error if that record has unfinished writes, or an earlier leader's change that must be committed first.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -125,9 +127,10 @@ var ErrRefusedBefore = &kv.Error{
 	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
-// hasEnded reports whether the stored reply a may be dropped because its request can no longer be retried. A
-// killed node never reports its requests as ended, so its large replies are dropped once it has been silent
-// for a while. Otherwise they would be rewritten with every change of the key.
+// hasEnded reports whether a, a reply that is kept for retries, can be dropped. That is so once the
+// requesting node has reported the request as finished. A killed node never reports that, so a large reply is
+// also dropped after its node has been silent for twice the timeout. Keeping it would enlarge every later
+// write of the record.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
@@ -139,19 +142,20 @@ func (in *Request) hasEnded(a kv.Answer) bool {
 // second.
 func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
-// largeReply is the size in bytes above which a reply that is stored for retries is dropped early if its
-// sender is silent. It is about the size of a record without such replies.
+// largeReply is the size in bytes above which [Request.hasEnded] drops a stored reply if the requesting node
+// has gone silent. It is about the size of a record without stored replies.
 const largeReply = 128
 
-// StampVersion returns the record next, prepared to replace the record old. It adds the leader's next version
-// number, and stores the given replies for retries.
+// StampVersion returns next with a new version number from the key's leader, so that it supersedes old. It
+// also saves the given replies in the record, where retries of their requests will find them.
 func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
-// checkMutation runs the checks that concern homes before a mutation. repeated reports that an earlier attempt
-// has already applied the mutation.
+// checkMutation runs the checks that linearizable buckets need before a mutation. At the key's leader, it
+// calls [Replication.checkAtHome]. For a leaderless write, it checks that no leader has already applied the
+// mutation. repeated reports that an earlier attempt has applied it.
 func (rep *Replication) checkMutation(at message.SlotState, base []kv.Record) (repeated bool, err error) {
 	switch {
 	case rep.Request.isStep():
@@ -177,8 +181,9 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
 }
 
-// repeatReply finds the stored reply of a retried mutation. The first attempt may not be committed yet, so
-// the record that holds the reply is rewritten. Committing the rewrite also commits the first attempt.
+// repeatReply answers a retried mutation with the reply that the first attempt stored, if there is one. The
+// first attempt may not have reached a quorum. So repeatReply writes the record that holds the reply again,
+// and a quorum has the first attempt by the time the retry succeeds.
 func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
 		kept, ok := r.Answered(rep.Request.ReplyID)
@@ -207,8 +212,9 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 	return false, nil
 }
 
-// recordReply gives new versions to the records that the mutation has changed, and stores the reply in the first. If the
-// mutation changed nothing, the reply is stored only if another attempt may still arrive.
+// recordReply gives new version numbers to the records that the mutation has changed. It saves the mutation's
+// reply in the first changed record, so that a retry gets the same reply. If nothing changed, it saves the
+// reply only if a duplicate of the request may still arrive.
 func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []message.OpDone, m *mutator) error {
 	changed := firstChange(base, next)
 	switch {
@@ -216,7 +222,9 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	case changed < 0 || in.Replies != nil: // store the reply in the key's main record, where a retried script looks for it
+	// No record changed, or the replies belong to scripts. Save them in record 0, the key's own, where
+	// retries look for them.
+	case changed < 0 || in.Replies != nil:
 		next[0].repeated, changed = true, 0
 	}
 	for i := range next {
@@ -233,7 +241,8 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 	return nil
 }
 
-// differsFrom reports whether the record must be stored in place of old.
+// differsFrom reports whether m needs to be stored, given the previous record old. It does if it has new
+// data, or is marked to be written again.
 func (m *mutatedRecord) differsFrom(old *kv.Record) bool { return m.repeated || !old.Covers(m.record) }
 
 // firstChange returns the index of the first record that changes, or -1.
@@ -262,17 +271,17 @@ func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
 	return d.Ops, d.Expiry, rd.Close()
 }
 
-// ErrAttemptedWithoutHome is the error for a mutation that was first attempted before its bucket was made
-// linearizable, and is retried afterwards. The mutation must not be applied again, but its reply is unknown,
-// because the first attempt has stored only its write id or a deduplication receipt.
+// ErrAttemptedWithoutHome refuses a retry whose first attempt may have run before the bucket became
+// linearizable. Running the retry could apply the mutation twice. Returning the first attempt's reply is
+// impossible, because leaderless mutations do not store their replies.
 var ErrAttemptedWithoutHome = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",
 }
 
-// ErrReceipts says that a retried increment may have been applied before the bucket was made linearizable.
-// The key's leader must look for the increment's receipt (its deduplication record) on the replicas before it
-// applies the increment.
+// ErrReceipts tells the key's leader to check for a duplicate before it applies a retried increment. The
+// first attempt may have run before the bucket became linearizable. If so, it left a receipt (a deduplication
+// record) on some replica.
 var ErrReceipts = errors.New("the increment may have been applied without a home")
 
 // checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied
@@ -291,7 +300,8 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
 		return nil
 	}
-	// write ids from before the bucket became linearizable have expired by now
+	// Skip the check if the bucket has been linearizable for longer than write ids live. No retry from before
+	// then is still valid.
 	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
 		return nil
 	}
@@ -304,8 +314,9 @@ var errAttemptedAtHome = &kv.Error{
 		"repeat the request under the same write id, or read the key",
 }
 
-// checkAttemptAtHome refuses a mutation without a home if the records show that a home has applied another
-// attempt at it. A home stores no receipt, only its reply.
+// checkAttemptAtHome keeps a node from applying a mutation twice when it does not know yet that the bucket is
+// linearizable. It returns an error if a record holds a reply under the mutation's write id, because that
+// shows that the key's leader has already applied the mutation.
 func (in *Request) checkAttemptAtHome(records []kv.Record) error {
 	for i := range records {
 		if _, answered := records[i].Answered(in.WriteID); answered {
@@ -315,8 +326,9 @@ func (in *Request) checkAttemptAtHome(records []kv.Record) error {
 	return nil
 }
 
-// ReceiptItems returns the hidden items that would record the mutation's increments as applied, if they had
-// run before the bucket was made linearizable.
+// ReceiptItems returns the names of the receipts for the mutation's increments. A receipt is a hidden item
+// that a leaderless write stores to mark an increment as applied. A key's leader looks them up to detect
+// duplicates from before the bucket became linearizable.
 func (in *Request) ReceiptItems() (items []message.Item) {
 	for i := range in.Ops {
 		if in.Ops[i].Verb == message.VerbAdd {

@@ -16,11 +16,12 @@ type sendResult struct {
 	err       error
 }
 
-// inbox collects the results of sending one write to its replicas. It wakes the request's goroutine only
-// after a failure, or once there may be enough successes, so most writes sleep only once.
+// inbox collects the results of sending one write to its replicas. To save goroutine wakeups, it does not
+// wake the waiting request for each result. It does so only after a failure, or once the number of successes
+// reaches the field enough.
 type inbox struct {
 	wake      chan struct{} // signaled when there may be results for the reader to act on
-	enough    int           // the number of successes that may satisfy w
+	enough    int           // successes needed to wake the reader, which then checks whether they really satisfy w
 	stopwatch *stopwatch
 	notify    func() // if not nil, is called whenever the inbox wakes its reader
 
@@ -31,14 +32,14 @@ type inbox struct {
 	buffer    [4]sendResult
 }
 
-// init prepares the inbox to wake its reader after the given number of successes.
+// init prepares b for use. The waiting request is woken once enough replicas have acknowledged the write.
 func (b *inbox) init(enough int) {
 	b.wake, b.enough = make(chan struct{}, 1), enough
 	b.results = b.buffer[:0]
 }
 
-// expectOne makes a single success wake the reader. It is for a write that sends nothing to other replicas,
-// and so gets only the result of its local commit.
+// expectOne makes the first successful result wake the waiting request. Use it for a write that is not sent
+// to other replicas, whose only result is that of the local commit.
 func (b *inbox) expectOne() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -98,7 +99,7 @@ type localCommit struct {
 	mu    sync.Mutex
 	ended bool
 	err   error
-	inbox *inbox        // receives the commit's result, along with the results of the sends to other replicas
+	inbox *inbox        // where to report the result; the other replicas' acknowledgements go there too
 	done  chan struct{} // closed when the commit ends; allocated on demand
 }
 
@@ -114,8 +115,8 @@ func (c *localCommit) end(err error) {
 	target.addResult(sendResult{err: err})
 }
 
-// reportTo directs the commit's result to a new inbox, for a write that is being sent to its replicas. If the
-// commit has ended, it delivers the result immediately.
+// reportTo sets the inbox that receives the result of the local commit. If the commit has already ended,
+// reportTo delivers the result immediately.
 func (c *localCommit) reportTo(target *inbox) {
 	c.mu.Lock()
 	c.inbox = target
@@ -154,7 +155,8 @@ type lifetime struct {
 	users atomic.Int32
 }
 
-// begin initializes the context with one reference.
+// begin creates the context, with the deadline at, and sets its reference count to 1. The last call of
+// release cancels the context.
 func (l *lifetime) begin(parent context.Context, at time.Time) {
 	l.own = deadline.Context{Parent: parent, At: at}
 	l.ctx = &l.own

@@ -13,10 +13,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// assignLocally applies a write to this node's record, which gives the write its dot (version), and fetches
-// large values that the record lacks. When it returns, the record is on its way to the other replicas while
-// the local commit may still be running. A write therefore takes only as long as the slowest of its w
-// replicas.
+// assignLocally applies a write to this node's record, and gives the write its dot (version). It fetches any
+// large values that the new record needs. It starts the sends to the other replicas without waiting for the
+// local commit, so the local disk and the other replicas work in parallel.
 func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	fetched := newBlobs(&in)
 	for {
@@ -82,7 +81,7 @@ func (wr *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, fe
 
 // prepareBroadcast sets up the first broadcast of the write to its replicas.
 func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
-	// sample only client writes, not the housekeeping writes of a commit log
+	// Measure latency only for writes that carry a client's change, not for the leader's background cleanup.
 	if rep.Request.LogRound == nil || rep.Request.LogRound.HasSteps() {
 		rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
 	}
@@ -200,9 +199,10 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 }
 
 // AwaitDot waits until the local store has given the write its dot (version). To save a goroutine wakeup, it
-// normally returns only once enough replicas have replied too, or one has failed, or a short delay has
-// passed. If the store has not begun the write after that delay, AwaitDot cancels the write and returns
-// [ErrSlowDisk]. A key's home (leader replica) waits until the deadline instead, unless its store hangs.
+// usually sleeps longer: until enough replicas have replied, one has failed, or a short delay has passed.
+//
+// If the store has not begun the write after that delay, AwaitDot cancels the write and returns
+// [ErrSlowDisk]. A key's home (leader replica) is more patient: see [Replication.awaitBusyStore].
 func (rep *Replication) AwaitDot() error {
 	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
 	if rep.Request.Home != nil {
@@ -213,7 +213,7 @@ func (rep *Replication) AwaitDot() error {
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
 	var closing <-chan struct{}
-	if rep.Request.LogRound != nil { // a write of the commit log runs in the background, so stop waiting when the node closes
+	if rep.Request.LogRound != nil { // no client request can cancel this background write, so watch for node shutdown
 		closing = rep.Lifetime.Done()
 	}
 	for {
@@ -238,8 +238,9 @@ func (rep *Replication) AwaitDot() error {
 	}
 }
 
-// awaitBusyStore continues AwaitDot at a key's home (leader replica) whose store is late. It waits until the
-// deadline, unless the store hangs.
+// awaitBusyStore keeps waiting for the write's dot after the delay in AwaitDot has passed. Only a key's home
+// (leader replica) does this. It waits until the request's deadline, but gives up early if the local store
+// stops completing any work.
 func (rep *Replication) awaitBusyStore() error {
 	if assigned, err := rep.hasDot(); assigned || err != nil {
 		return err
@@ -267,10 +268,11 @@ func (rep *Replication) awaitBusyStore() error {
 // tryWithdraw cancels the write if the store has not begun it, and reports whether it did.
 func (rep *Replication) tryWithdraw() bool { return rep.advanceStage(stageWaiting, stageWithdrawn) }
 
-// hasDot reports whether the write was assigned its dot (version), or returns the reason why it never will
-// be. Otherwise it asks the store to wake the write's goroutine at the next change of stage.
+// hasDot reports whether the write has been given its dot (version). It returns an error if the write ended
+// without one. If the write is still pending, hasDot arranges for the waiting goroutine to be woken when the
+// store makes progress on it.
 func (rep *Replication) hasDot() (bool, error) {
-	ended, err := rep.commit.result() // read the commit's result first, so that the stage read below is at least as recent
+	ended, err := rep.commit.result() // read this before rep.stage, so that rep.stage is at least as recent
 	rep.mu.Lock()
 	defer rep.mu.Unlock()
 	if rep.stage == stageAssigned {
@@ -283,8 +285,9 @@ func (rep *Replication) hasDot() (bool, error) {
 	return false, nil
 }
 
-// neededBlobs returns the large values, stored outside the record, that the new record refers to and the old
-// one does not. It labels the write's own value with the newly assigned dot (version).
+// neededBlobs returns the large values that must be stored along with the new record: those that a.record
+// refers to and old does not. It takes their bytes from fetched. The value being written has no dot in
+// fetched yet, and gets a.dot.
 func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, error) {
 	var out []kv.Blob
 	var missing []vclock.Dot
@@ -305,8 +308,9 @@ func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, er
 	return out, nil
 }
 
-// Init prepares a write for which no goroutine waits. notify is called, on any goroutine, whenever enough replicas may
-// have replied or one has failed. The caller then starts the write with [Replication.Submit].
+// Init prepares an asynchronous write, which the caller then starts with [Replication.Submit]. notify is
+// called, on any goroutine, when a replica fails or when it is time to check whether the write has its
+// quorum.
 func (rep *Replication) Init(ctx context.Context, wr *Writer, pl quorum.Plan, in Request, notify func()) {
 	*rep = Replication{Writer: wr, Context: ctx, Request: in}
 	rep.first.inbox.notify = notify
@@ -322,5 +326,6 @@ func (rep *Replication) CommitResult() (ended bool, err error) { return rep.comm
 // CommitDone returns a channel that is closed when the local commit has ended.
 func (rep *Replication) CommitDone() <-chan struct{} { return rep.commit.doneChan() }
 
-// Detach lets the sends of a write go on without anybody waiting for them. It takes the place of [Replication.Run].
+// Detach lets the write finish replicating in the background. Call either Detach or [Replication.Run], not
+// both.
 func (rep *Replication) Detach() { rep.lifetime.release() }

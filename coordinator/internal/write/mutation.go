@@ -25,8 +25,8 @@ type MutationResult struct {
 	// that value and no later one, as when it releases a lock.
 	Token vclock.Token
 	ETag  uint64
-	// Expiry is the key's expiry time. If the mutation has removed the key's last item, which clears the
-	// expiry, it is the time from before that.
+	// Expiry is the key's expiry time. Removing the key's last item clears the expiry; this field then holds
+	// the expiry that the key had before the removal.
 	Expiry int64
 	// Kinds lists the kinds of data (set, hash, and so on) that the key held before the mutation. It is set
 	// only if the mutation has a precondition. Kind 0 is the key's value.
@@ -61,14 +61,15 @@ func (m Mutation) Validate() error {
 	return nil
 }
 
-// ValidateOps refuses a mutation that is invalid, whatever its size.
+// ValidateOps checks that the mutation's operations are valid. Unlike [Mutation.Validate], it does not limit
+// their number or total size.
 func (m Mutation) ValidateOps() error {
 	if m.Sloppy {
 		return message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}
 	type name struct {
 		message.Item
-		expiry bool // separates expiry from value, so that one operation on each is not a duplicate
+		expiry bool // the operation changes the expiry; one such operation may accompany a change of the same item's value
 	}
 	seen := make(map[name]bool, len(m.Ops))
 	for _, op := range m.Ops {

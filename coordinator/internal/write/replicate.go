@@ -57,7 +57,8 @@ type Broadcast struct {
 	open      int // number of outstanding results, including that of the local commit
 }
 
-// beginBroadcast makes r track the write's sends to the replicas in pl, in place of any earlier [Broadcast].
+// beginBroadcast starts a new attempt to replicate the write to the replicas in pl. r collects the results,
+// and replaces the previous [Broadcast], if any.
 func (rep *Replication) beginBroadcast(r *Broadcast, pl quorum.Plan) {
 	rep.Broadcast, r.Plan = r, pl
 	r.inbox.init(pl.RepliesNeeded(rep.Request.W))
@@ -82,8 +83,7 @@ func (r *reportedOwners) add(owner kv.NodeID) bool {
 	return true
 }
 
-// startSends starts sending the changed records to the replicas. It is called inside the store's serialized
-// updates.
+// startSends starts sending the changed records to the replicas. It runs on the store's commit goroutine.
 func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
 	rep.lifetime.begin(rep.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
@@ -142,8 +142,8 @@ func (rep *Replication) replanWrite(stale *message.StaleViewError) (quorum.Plan,
 	return pl.WithFactors(rep.Plan.Factors), pl.CheckCount("w", rep.Request.W)
 }
 
-// BuildReply returns the reply to the write. It has an ETag only if the write's own value is the only visible one,
-// because an ETag must stand for values that the client knows.
+// BuildReply returns the reply to the write. The reply has an ETag only if the key's sole visible value is
+// the one just written. Otherwise the ETag would cover values that the client has never seen.
 func (rep *Replication) BuildReply() message.PutResult {
 	d := message.PutResult{
 		Token: rep.token, Dot: rep.dot, WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID),
@@ -194,7 +194,9 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 	if reached, err := rep.countAll(); reached || err != nil { // fast path: by now, w replicas have nearly always replied
 		return err
 	}
-	var ctxDone <-chan struct{} // set only after the timer has fired, which saves an allocation: see [fanout.Pool.WithTimeout]
+	// Calling ctx.Done allocates, so ctxDone stays nil until the timer below first fires: see
+	// [fanout.Pool.WithTimeout].
+	var ctxDone <-chan struct{}
 	delay := fanout.ReplicaDelay(ctx)
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
@@ -251,7 +253,8 @@ func (rep *Replication) countAll() (enough bool, err error) {
 	return true, nil
 }
 
-// CountSuccesses counts the results that have arrived before the first failure, and reports whether they satisfy w.
+// CountSuccesses tallies the acknowledgements received so far, and reports whether they satisfy w. It does
+// not wait, and stops at the first failed send.
 func (rep *Replication) CountSuccesses() bool {
 	for rep.tally.Progress() != quorum.Reached {
 		r, ok := rep.inbox.nextSuccess()
@@ -409,8 +412,9 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 	return e
 }
 
-// RunMutation is [Replication.Run] for a mutation. A mutation that has changed nothing is not replicated, but
-// still fails if the local commit fails, because its reply may depend on other writes in that commit.
+// RunMutation is [Replication.Run] for a mutation. A mutation that changed nothing is not replicated. It
+// still fails if the local store fails to commit the batch that it ran in, because it may have read other
+// writes of that batch.
 func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if len(rep.Changes) == 0 {
 		if _, err := rep.commit.result(); err != nil {
@@ -455,9 +459,9 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 	}
 }
 
-// retryStore repeats a store call that has failed with err, and adds the cluster view or the large values
-// that the replica lacked. If the replica knows a later round of tombstone garbage collection, this node
-// learns of that round, and reads the records again before it sends them.
+// retryStore resends the write to a replica that refused it with err. It supplies what the replica was
+// missing: the current cluster view, or large values. The replica may also be ahead of this node in tombstone
+// garbage collection. Then this node catches up, and sends freshly read records: see [Replication.readAgain].
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for tries := 1; ; tries++ {
@@ -477,9 +481,9 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 	}
 }
 
-// readAgain advances this node to the given round of tombstone garbage collection, and then rereads the
-// changed records from the local store. They cannot contain data that the round has removed elsewhere,
-// because a round completes only after every member, including this one, has confirmed it.
+// readAgain records that the given round of tombstone garbage collection has happened, and rereads the
+// changed records from the local store. The fresh copies cannot bring back data whose tombstones were
+// collected. A round completes only after every node, including this one, has confirmed those tombstones.
 func (rep *Replication) readAgain(
 	ctx context.Context, pl quorum.Plan, number uint64,
 ) (again []message.RecordChange, reap uint64, err error) {

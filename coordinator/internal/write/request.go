@@ -18,7 +18,7 @@ type Writer struct{ *read.Reader }
 // Request is a write as the coordinating node executes it.
 type Request struct {
 	message.Put
-	MaxN        int       // the bucket's largest replication factor, which the record remembers
+	MaxN        int       // the largest n in use for the bucket; it is stored in the key's record
 	fallbackFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
 	// PreRead is the result of reading other replicas before the write, or nil.
 	PreRead *read.Result
@@ -26,28 +26,29 @@ type Request struct {
 	ReadAll bool
 	// Fresh says that no earlier attempt with this write id can have run.
 	Fresh bool
-	// Searched says that other replicas were already searched for writes that the client's token covers and
-	// the local record lacks.
+	// Searched says that this node has already asked other replicas for writes that the client has seen but
+	// the local record lacks. See errUnseen.
 	Searched bool
-	// ClockOffset is how far the hybrid clock is ahead of the wall clock, which issues write ids.
+	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
+	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
 
 	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
 	lost      *lostAttempt      // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 
-	// Home is the replica that orders the key's writes, or nil in a bucket without homes. The fields from
-	// here to BatchSince apply only if it is set.
+	// Home is set when this node runs the write as the key's leader, in a linearizable bucket. Otherwise it
+	// is nil, and the other fields of this block are unused.
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
-	Replies         []kv.Answer   // replies to store for retries in place of the write's own: those of scripts, or a refusal
+	Replies         []kv.Answer   // if set, saved for retries instead of the write's own reply: script results, or a refusal
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write copies existing records, and keeps their versions
-	viaLog          bool          // forces the write through the commit log's queue, although it changes only the log's record
-	ReceiptsChecked bool          // a check has shown that no attempt was applied before the bucket became linearizable
-	LogRound        Round         // if not nil, the write is this replication round of a commit log
-	GroupChanges    []Change      // changes of several keys that are stored atomically; Key then represents their group
-	Since           kv.WriteID    // the sender's requests with earlier ids have ended, so their stored replies may be dropped
-	BatchSince      []kv.WriteID  // the value of Since for each script, if the write stores a batch of scripts
+	viaLog          bool          // send even a single-record write through the commit log: see errNeedsLog
+	ReceiptsChecked bool          // the check that [ErrReceipts] asks for is done, and found no duplicate
+	LogRound        Round         // set if this is the leader's internal write of a batch of changes: see [Round]
+	GroupChanges    []Change      // changes to several keys, to store atomically; Key is then the key of their commit log
+	Since           kv.WriteID    // the requesting node has finished all its requests before this id, and will not retry them
+	BatchSince      []kv.WriteID  // for a batch of scripts, the id of the oldest unfinished request of each script's sender
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
@@ -98,8 +99,8 @@ func (in *Request) RecordKeys() []kv.Key {
 	return keys
 }
 
-// groupKeys is [Request.RecordKeys] for an atomic write of several keys. It returns the key that holds their
-// shared commit log, and then each changed key followed by its collection items.
+// groupKeys is [Request.RecordKeys] for an atomic write of several keys. It returns in.Key, whose record
+// commits the write, and then each changed key followed by its changed collection items.
 func (in *Request) groupKeys() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
@@ -188,7 +189,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if err != nil {
 		return p, b, err
 	}
-	if p.N != 0 { // with an explicit n, ignore the extra quorums required while the bucket's n changes
+	if p.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
 		b.Factors = 0
 	}
 	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
@@ -198,6 +199,6 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
-	p.R = quorum.Quorum // writes ignore r; send quorum, because an older release may not understand the default r
+	p.R = quorum.Quorum // Writes do not use r, but it is forwarded with them. Set a value that older releases can decode too.
 	return p, b, err
 }

@@ -65,10 +65,10 @@ func selfFirst(ids []kv.NodeID, self kv.NodeID) []kv.NodeID {
 
 type attempt = fanout.Outcome[candidate, message.PutResult]
 
-// router finds a node that coordinates a write. It tries the next candidate if one has certainly done
-// nothing, and also if one is disconnected or stays silent. That is safe because every forwarded write has a
-// write id, by which replicas merge duplicates into one write. If this node is a replica, it tries itself
-// first, with no concurrent attempt.
+// router finds a node to coordinate a write, by trying candidate nodes in turn. It moves on when a candidate
+// refuses the write without applying it, is disconnected, or stays silent. A silent candidate may still apply
+// the write. That is safe, because replicas deduplicate attempts by their write id. If this node is a
+// replica, it goes first, and no other candidate is tried meanwhile.
 type router struct {
 	*Writer
 	put        message.Put // the write, whose id is the same in all attempts
@@ -78,7 +78,7 @@ type router struct {
 	tried      int
 	refused    []kv.Failure
 	first      *kv.Error // the first error of type kv.Error with which a candidate refused the write
-	sameCode   bool      // every candidate so far was unreachable, or refused with the error code of the first refusal
+	sameCode   bool      // all refusals so far have the same error code; unreachable candidates are ignored
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
 
@@ -96,8 +96,9 @@ func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, er
 	}
 }
 
-// firstPause is the first pause after all candidates were too busy for a write. The pauses double. The disks of all
-// replicas may stall at the same moment, and a request usually has seconds to wait.
+// firstPause is how long a write waits before it retries when every possible coordinator is overloaded. Each
+// further pause is twice as long. Retrying is worthwhile because all replicas' disks may stall briefly at the
+// same moment, while a request's deadline is usually seconds away.
 const firstPause = 50 * time.Millisecond
 
 // shouldRetry reports whether all candidates refused because they are busy,

@@ -35,8 +35,9 @@ func (wr *Writer) startStopwatch(pl quorum.Plan, key kv.Key, w quorum.Count) *st
 	return &stopwatch{writer: wr, bucket: key.Bucket, owners: pl.Groups[0], begun: time.Now(), write: write}
 }
 
-// noteSent records that the write has its timestamp and is being sent to the replicas. A replica that the
-// operator has marked as down, or for which this node is the fallback, is recorded as failed.
+// noteSent records the time at which the write is sent to the replicas. Some replicas are not sent the write,
+// and are recorded as failed immediately: those marked as down, and fallbackFor, which this node stands in
+// for.
 func (sw *stopwatch) noteSent(pl quorum.Plan, fallbackFor kv.NodeID) {
 	if sw == nil {
 		return
