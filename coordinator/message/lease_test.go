@@ -24,12 +24,12 @@ func TestLeases(t *testing.T) {
 		{acquire(&l, 1, 2, time.Second), true}, // the holder may take a new lease
 		{release(&l, 1, time.Second), true},    // a late release of the first lease has no effect
 		{acquire(&l, 2, 3, time.Second), false},
-		{acquire(&l, 1, 4, time.Second), false}, // holder 2 has priority after its refusal
+		{acquire(&l, 1, 4, time.Second), false}, // holder 2 was just refused, so it is next in line, ahead of holder 1
 		{release(&l, 2, time.Second), true},
 		{acquire(&l, 1, 4, time.Second), false},
 		{acquire(&l, 2, 5, time.Second), true},
 		{acquire(&l, 1, 6, 2*time.Second), false},
-		{acquire(&l, 1, 6, time.Second+LeaseTime), true}, // the unreleased lease has expired
+		{acquire(&l, 1, 6, time.Second+LeaseTime), true}, // holder 2 never released lease 5, but it has expired
 		{release(&l, 6, 2*LeaseTime), true},
 		{acquire(&l, 2, 7, 2*LeaseTime), true},
 		{acquire(&LeaseTable{NotBefore: now.Add(time.Second)}, 1, 1, 0), false},

@@ -12,7 +12,7 @@ import (
 // Size limits for one mutation, which each replica stores in one transaction.
 const (
 	MaxOps           = 1000
-	MaxMutationBytes = 512 << 10 // total size of names and values, if there are several operations
+	MaxMutationBytes = 512 << 10 // total size of names and values; a mutation with only one operation is exempt
 )
 
 type (
@@ -37,7 +37,7 @@ const (
 
 	VerbWithdraw Verb = 6 // removes a set-if-absent value that has lost against a concurrent one
 	VerbResend   Verb = 7 // stores the record again, unchanged
-	VerbAbandon  Verb = 8 // marks one attempt at a set-if-absent write as given up
+	VerbAbandon  Verb = 8 // records that a set-if-absent attempt lost a race, so that its value may be withdrawn
 )
 
 // Precondition restricts the kinds of data (value, set, hash, and so on) that a key may hold for a mutation
@@ -49,7 +49,7 @@ type Precondition uint8
 const (
 	PreconditionNone    Precondition = 0 // no precondition
 	PreconditionAny     Precondition = 1 // always holds; used to learn which kinds of data the key held
-	PreconditionKind    Precondition = 2 // the key is empty, or holds the data type (set, hash, ...) that the first operation uses
+	PreconditionKind    Precondition = 2 // the key holds no data, or holds the type (set, hash, ...) that the mutation's first Op uses
 	PreconditionExists  Precondition = 3 // the key is not empty
 	PreconditionNoItems Precondition = 4 // the key holds no collection, such as a set or a hash
 )
@@ -74,28 +74,28 @@ func (p Precondition) Check(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind)
 // ItemKinds lists the kinds of collections that clients can see.
 var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// ReadSet records the data that a procedure (a script or command) has read, for optimistic concurrency
-// control. In a bucket that is not linearizable, that data must still be unchanged when the procedure's
-// writes are stored.
+// ReadSet lists the data that a script or command has read, for optimistic concurrency control. In a bucket
+// that is not linearizable, the script's writes are stored only if that data is unchanged. There are two
+// checks:
 //
-// Each collection item that was read by name is compared in the same atomic update that applies the writes.
-// For other reads, such as the number of fields, it suffices that the collection's checksum is unchanged.
-// Such a read is repeated only if the checksum differs.
+//   - An item that the script read by name, such as one hash field, must still have the same timestamp. This
+//     check is atomic with the writes.
+//   - Any other read, such as a count of fields, is valid if the collection's checksum is unchanged. If the
+//     checksum has changed, the read is repeated and the results are compared.
 //
-// Both checks use the state of the replicas after the procedure has finished, so the procedure misses no
-// write that was acknowledged before then. A write that is stored at the same time is concurrent with the
-// procedure's writes.
+// The checks read the replicas after the script has finished, so they detect every write that was
+// acknowledged by then. They may miss a write that is being stored at the same moment.
 type ReadSet struct {
 	Expiry int64 // the key's expiry time as the script read it
-	// Stamps holds, for each operation of the write, the timestamp that its item had when the script read it,
-	// or 0 if the item did not exist.
+	// Stamps has one timestamp for each write operation. It is the timestamp that the item to be written had
+	// when it was read, or 0 if the item did not exist.
 	Stamps []kv.HLC
 	// Reads holds the collection items that the script has read by name but not written, at most
 	// [MaxItemReads].
 	Reads []ItemRead
-	// Kinds lists the collections that the script has read other than by item name, for example as a range.
-	// If one of them may have changed since the script began, Recheck is called to repeat those reads. Its
-	// error matches [ErrChanged] if a result differs.
+	// Kinds lists the collections on which the script ran a query, such as a range or a count. If one of
+	// these collections may have changed since the script began, Recheck is called to repeat the queries.
+	// Recheck returns an error that matches [ErrChanged] if a result differs.
 	Kinds   []kv.ItemKind
 	Recheck func(context.Context) error
 }
@@ -107,7 +107,7 @@ type ItemRead struct {
 	Stamp kv.HLC
 }
 
-// MaxItemReads limits the number of items in a [ReadSet] that are compared by name.
+// MaxItemReads is the maximum length of ReadSet.Reads.
 const MaxItemReads = MaxOps
 
 // ItemsRead returns the collection items in s.Reads. It leaves out the entry for the key's own value, which
@@ -124,8 +124,9 @@ func (s *ReadSet) ItemsRead() (names []Item) {
 	return names
 }
 
-// CheckKinds returns nil if a script's reads of ranges and counts are still valid. The two arguments hold the
-// checksums of the key's collections at the start of the script and at present.
+// CheckKinds returns nil if the script's queries on the collections in s.Kinds still give the same results.
+// It compares the collections' checksums from the start of the script (before) with the current ones (after).
+// If a checksum differs or is unknown, it calls s.Recheck.
 func (s *ReadSet) CheckKinds(ctx context.Context, before, after []ItemSum) error {
 	for _, kind := range s.Kinds {
 		at := slices.Index(ItemKinds, kind)

@@ -27,7 +27,7 @@ type Consequence uint8
 // The possible consequences of a failed attempt.
 const (
 	Final    Consequence = iota // every other node would return the same error
-	Harmless                    // the node did nothing, and another may succeed
+	Harmless                    // the node did nothing, so the write can be retried on another node
 	InDoubt                     // the write may have been applied, or may still be applied later
 )
 

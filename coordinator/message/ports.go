@@ -13,9 +13,12 @@ import (
 // [NotRun] returns true for an error, the node did nothing. After any other error it may have executed the
 // request.
 //
-// A method with a done parameter waits neither for other nodes nor for a commit. It calls done once, on any
-// goroutine, possibly before it returns. For a call to another node, that happens at the latest soon after
-// ctx has ended. done must not block. The caller must not modify the data that req refers to.
+// Methods with a done callback are asynchronous: they do not wait for the network or for a commit.
+//
+//   - The method calls done exactly once, on any goroutine, and possibly before the method returns.
+//   - If another node does not reply, done is called soon after ctx ends.
+//   - done must not block.
+//   - The caller must not modify the data that req refers to.
 type Replicas interface {
 	Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error))
 	// FetchAll fetches several keys in one message. If it fails, the error applies to all keys.
@@ -25,8 +28,8 @@ type Replicas interface {
 	Forwarder
 	// Names lists the keys of a bucket that a node holds.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
-	// Lease returns nil once the node has granted or released a lease. Its error matches [ErrLeased] if the
-	// node refuses, and [ErrOutdated] if the node's release does not support leases.
+	// Lease asks a node to grant or release a lease, and returns nil on success. The error matches
+	// [ErrLeased] if the node refuses, and [ErrOutdated] if the node's software is too old to support leases.
 	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
 	Connectivity
 }
@@ -70,8 +73,9 @@ type Local interface {
 	// Sum returns a checksum (the XOR of the items' digests) of this node's copy of one of a key's
 	// collections. It returns zero if there are no items or too many, or if the checksum is not known.
 	Sum(own kv.Slot, kind kv.ItemKind) uint64
-	// Kinds returns the kinds of collections in which the key has visible items. Items written before the
-	// timestamp in the argument over count as expired. known is false if the items must be read to find out.
+	// Kinds returns the kinds of collections in which the key has visible items. An item counts as expired if
+	// its timestamp is less than the parameter "over". If known is false, the caller must read the items to
+	// be sure.
 	Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
 	// Raise durably records that a partition has reached at least the given round of tombstone garbage
 	// collection.
@@ -90,8 +94,9 @@ type LocalHomes interface {
 	// MayHaveReceipts reports whether this node may store receipts (records that deduplicate retries) under
 	// the key. It does not read the disk.
 	MayHaveReceipts(own kv.Slot) bool
-	// HomesLearnedAt returns when a home's request told this process that the bucket is linearizable. It
-	// returns the zero time if the process knew before, from the bucket's properties.
+	// HomesLearnedAt returns when this process learned that the bucket is linearizable, if it learned that
+	// from a request of a key's leader replica (home). It returns the zero time if the process learned it
+	// from the bucket's properties first.
 	HomesLearnedAt(bucket string) time.Time
 }
 
@@ -103,8 +108,8 @@ type AssignRequest struct {
 	Durability Durability
 	Size       int  // the approximate number of bytes that the update adds
 	Removes    bool // the update only removes data
-	// Redundant is set if a quorum already holds the changes in a commit log record. They are then not synced
-	// to disk, because they can be recovered after a crash.
+	// Redundant lets the update skip the sync to disk. It is set if a quorum has already stored a commit log
+	// record from which the update can be recovered after a crash.
 	Redundant bool
 	// Decide computes the changed records, which are stored atomically. It must not block.
 	Decide func(at SlotState) ([]RecordChange, error)
@@ -115,10 +120,10 @@ type AssignRequest struct {
 // Decide.
 type SlotState struct {
 	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order
-	Session uint64      // identifies this run of the store; new writer ids in version vectors are tied to it
-	// Reap is the partition's tombstone garbage collection round at the time of the snapshot. Data that was
-	// read in an earlier round must not be merged into the records, because it could bring back deleted
-	// values. Requests that replicate the records must carry this number.
+	Session uint64      // identifies this run of the store; an actor (version vector ID) writes only in the session that created it
+	// Reap is the number of the latest round of tombstone garbage collection in the key's partition. Decide
+	// must not merge data that was read before that round, because deleted values could come back. A request
+	// that replicates the updated records must carry this number.
 	Reap uint64
 	// InSync is set if the node has not lost any data that it once stored.
 	InSync bool
@@ -151,6 +156,6 @@ type RecordChange struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	Dot     vclock.Dot // the write's version in this record, if any; a retried set-if-absent may keep its first attempt's
-	Claim   vclock.Dot // identifies this attempt at a set-if-absent write; see [kv.Author.Claim]
+	Dot     vclock.Dot // the written value's version, if any; a retried set-if-absent may reuse its first attempt's dot
+	Claim   vclock.Dot // for a set-if-absent write, tells this attempt apart from retries of the same write
 }

@@ -28,18 +28,20 @@ type Put struct {
 	// Overwrite replaces all values that the coordinating replica holds, regardless of Token.
 	Overwrite bool
 	WriteID   kv.WriteID
-	// FirstAttempt asserts that no earlier attempt with this write id can have been applied. The write may
-	// then replace values that are newer than the id, which matters if the client's clock is behind.
+	// FirstAttempt asserts that no earlier attempt with this WriteID can have been applied. The write may
+	// then also replace values that were written after the time in WriteID. That matters if the client's
+	// clock is behind.
 	FirstAttempt bool
 	Condition    Condition
 	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.
 	Ops          []Op
 	Precondition Precondition // must hold for Ops to be applied
 
-	// ReadSet and InitialSums let the writes of a script detect concurrent changes. Only the coordinator sets
-	// them, and they are not encoded.
+	// ReadSet is set if Ops are the writes of a script. It lists the data that the script has read, so that
+	// the write can fail if that data has changed. Only the coordinator sets ReadSet and InitialSums, and
+	// neither is sent over the network.
 	ReadSet     *ReadSet
-	InitialSums []ItemSum // the checksums of the key's collections when the script began
+	InitialSums []ItemSum // checksums of the key's collections before ReadSet was read, to detect changes
 }
 
 // Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged

@@ -18,8 +18,9 @@ type Fence struct {
 	Full   []byte // the whole encoded cluster view; nil if its digest is enough
 }
 
-// FenceOf returns the [Fence] for the first call to a node. It holds only the digest of the cluster view of
-// p.
+// FenceOf returns a [Fence] that holds only the digest of p's cluster view. The receiver of a request
+// compares the digest with its own, and refuses the request if they differ. The sender can then retry with
+// [FullFence].
 func FenceOf(p quorum.Plan) Fence { return Fence{Digest: p.View.Digest()} }
 
 // FullFence returns a [Fence] with the whole cluster view of p, if err shows that a node has refused a call
@@ -56,9 +57,9 @@ type FetchRequest struct {
 	// Epoch is the sender's term number as the key's home (leader replica), or zero if the sender is not the
 	// home. The replica refuses earlier epochs from then on.
 	Epoch uint64
-	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record sets
-	// Same in its reply and omits the record. A request with an ItemQuery may set it only if the sender's
-	// record has a visible value.
+	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record
+	// omits the record from its reply, and sets FetchReply.Same instead. In a request with an ItemQuery,
+	// KnownDigest must be zero unless the sender's record has a visible value.
 	KnownDigest uint64
 }
 
@@ -87,9 +88,12 @@ func (r FetchReply) HasExternalValues() bool {
 	return r.Record.Outside() || r.ItemResult != nil && slices.ContainsFunc(r.ItemResult.Items, kv.Record.Outside)
 }
 
-// WantsLogSummary reports whether a replica in a linearizable bucket adds a [kv.LogSummary] to its reply,
-// which tells the reader whether an atomic change is in flight. It is false if the request has no item query,
-// comes from the key's leader, or reads only the record that holds the commit log itself.
+// WantsLogSummary reports whether the reply to r should include a [kv.LogSummary]. In a linearizable bucket,
+// the summary tells the reader whether an atomic change is in progress. No summary is needed if:
+//
+//   - r has no ItemQuery, and so reads a single record;
+//   - r comes from the key's leader replica; or
+//   - r reads only the commit log record, from which the summary would be computed.
 func (r FetchRequest) WantsLogSummary() bool {
 	u := r.ItemQuery
 	if u == nil || r.Epoch != 0 || u.ByHome {
@@ -98,8 +102,9 @@ func (r FetchRequest) WantsLogSummary() bool {
 	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.CountIfEmpty
 }
 
-// DigestToOffer returns the value for KnownDigest, given this node's own reply. It returns 0 if the replica
-// must send its record in any case.
+// DigestToOffer returns the digest to send in r.KnownDigest, which saves a replica from sending a record that
+// this node already has. own is the result of reading this node's copy. DigestToOffer returns 0 if r does not
+// allow that shortcut.
 func (r FetchRequest) DigestToOffer(own *FetchReply) uint64 {
 	if r.Fallback || r.ItemQuery != nil && !own.Record.Shows(0) {
 		return 0
@@ -132,8 +137,9 @@ type EncodedRecord struct {
 type StoreExtra struct {
 	Clock   kv.HLC // the sender's hybrid logical time
 	Records []EncodedRecord
-	// ExclusiveDots identifies the values of exclusive (set-if-absent) writes. If one of them has a sibling,
-	// the replica stores the request and replies with a [SiblingError].
+	// ExclusiveDots identifies the values that were written with set-if-absent. The replica always stores
+	// them. If it also holds a concurrent value, it replies with a [SiblingError] to tell the sender that two
+	// writes have raced.
 	ExclusiveDots []vclock.Dot
 }
 
@@ -158,11 +164,11 @@ type ForwardRequest struct {
 	Fresh bool
 	// Clock is the sender's hybrid logical time. It is sent only with a mutation.
 	Clock kv.HLC
-	// Factors holds the bucket's other replication factors while its n changes. The write must also reach its
-	// quorum among the replicas for each of them.
+	// Factors is set while the bucket's replication factor is changing. For example, during a change from n=3
+	// to n=5, the write needs a quorum of the first 3 replicas and a quorum of the first 5.
 	Factors bucket.Factors
-	// Retry describes the sender's earlier attempts. It is set only if the receiver must order the write as
-	// the key's home (leader replica).
+	// Retry describes the sender's earlier attempts. It is set only if the receiver is to act as the key's
+	// home, the replica that orders the key's writes.
 	Retry *RetryInfo
 }
 
@@ -187,8 +193,8 @@ type Procedure struct {
 	Options
 	Key  kv.Key
 	Body []byte // the code and its arguments, which the replica's [home.Runner] interprets
-	// ID lets replicas recognize a retry, so that the code runs only once after a failover. It is zero if
-	// only one replica is asked.
+	// ID lets replicas recognize a retry, so that the procedure runs only once even after a failover. It is
+	// zero if the sender will not retry on another replica.
 	ID kv.WriteID
 }
 
@@ -198,16 +204,18 @@ type RunRequest struct {
 	Clock     kv.HLC // the sender's hybrid logical time
 	Procedure Procedure
 	Retry     *RetryInfo // the sender's earlier attempts; nil if its release predates linearizable buckets
-	Mode      RunMode    // sent only together with Retry; release 0.3 ignores it
+	Mode      RunMode    // whether the sender knew that the bucket is linearizable; not sent if Retry is nil, ignored by release 0.3
 }
 
-// RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. It is the same in all
-// attempts. While a bucket gets homes, it keeps one attempt from running under a lease and another at the home.
+// RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. A procedure runs at
+// the key's leader replica (home) if the bucket is linearizable, and otherwise under a lease on the key. All
+// retries carry the same RunMode, so that a procedure cannot run both ways while its bucket is being made
+// linearizable.
 type RunMode uint8
 
 // The values of RunMode are sent between nodes.
 const (
 	RunUnspecified RunMode = 0 // the request comes from a node of release 0.3
-	RunUnderLease  RunMode = 1 // the sender knew of no homes, so any attempt may run under a lease
-	RunAtHome      RunMode = 2 // the sender knew of the homes, so no attempt may run under a lease
+	RunUnderLease  RunMode = 1 // the sender took the bucket to be non-linearizable; the procedure may run under a lease on the key
+	RunAtHome      RunMode = 2 // the sender knew that the bucket is linearizable; only the key's leader replica may run the procedure
 )

@@ -18,9 +18,11 @@ type Plan struct {
 	// Groups holds one list for each active ring layout (there are two during rebalancing): the key's first N
 	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
-	// Factors holds the replication factors that the bucket's keys may have been written with. The request
-	// must reach its r or w under each of them as well as under N, so their replica sets are appended to
-	// Groups. MaxN is the largest replication factor, or 0 if N is the only one.
+	// Factors holds the replication factors with which the bucket's keys may have been written, for example 3
+	// and 5 while n changes. The request needs a quorum for each factor, so Groups also lists the replicas
+	// for each factor.
+	//
+	// MaxN is the largest replication factor, or 0 if N is the only one.
 	Factors bucket.Factors
 	MaxN    int
 }
@@ -118,18 +120,19 @@ func invalidCount(format string, args ...any) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// WithFactors returns a plan that must also reach its quorum under every replication factor in w. A request
-// under that plan shares a replica with quorum requests that used any of those factors.
+// WithFactors returns a copy of p that also needs a quorum for each of the given replication factors. For
+// example, if p.N is 5 and the factors include 3, a request also needs a quorum of the first 3 replicas. A
+// read then finds the writes that were made with n=3.
 func (p Plan) WithFactors(w bucket.Factors) Plan {
-	if w == 0 || w == bucket.FactorsOf(p.N) { // the common case: the bucket has a single n
+	if w == 0 || w == bucket.FactorsOf(p.N) { // the common case: there is no replication factor other than p.N
 		return p
 	}
 	layouts := len(p.View.Active())
 	for _, n := range w.All() {
 		groups := p.View.OwnersByLayout(p.Partition, n)
 		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
-			// Groups already has these replica sets if n equals p.N, or if the cluster is too small for them
-			// to differ
+			// Look for duplicates. The replicas for n are already in Groups if n equals p.N, or if the
+			// cluster is so small that two factors select the same nodes.
 			return slices.EqualFunc(groups, block, slices.Equal)
 		})
 		if !known {

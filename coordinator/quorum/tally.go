@@ -7,14 +7,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Tally counts replies toward a quorum in every active ring layout at the same time. It counts among the
-// first n replicas of each layout, or among the replicas in certain zones. A keyword (quorum, all) is
-// relative to the replicas that a layout has. If a layout has fewer replicas than a numeric r or w requires,
-// all of them suffice. Replies may arrive in any order, twice, or from nodes that do not count.
+// Tally counts replies and decides whether a request has reached its quorum. The request needs a quorum in
+// every active ring layout. Only the key's first n replicas count, or only those in certain zones. Replies
+// may arrive in any order, twice, or from nodes that do not count.
 //
-// Reads and writes with r + w > n therefore share a replica even in a layout with fewer than n replicas:
-// either one of the two requests needs all replicas, or r + w also exceeds their number. Two majorities
-// overlap in a layout of any size.
+// A layout may have fewer than n replicas. The counts "quorum" and "all" then refer to the replicas that
+// exist, and a numeric r or w is capped at the number of those replicas. Two majorities still overlap, and so
+// do a read and a write with r + w > n.
 //
 // Invariant: a node counts at most once in a replica set, and a fallback node counts for at most one replica.
 type Tally struct {
@@ -24,7 +23,7 @@ type Tally struct {
 	// the replica sets that must each reach the quorum: the sets in owners, possibly split by zone
 	groups     [][]kv.NodeID
 	labels     []string // the name of each replica set for error messages, if the sets are zones
-	groupNeeds []int    // if not nil, how many replies each replica set needs; overrides the field need
+	groupNeeds []int    // the replies required from each replica set; if nil, Tally.need applies to every set
 	Votes      []Vote   // the replies so far; there are few, so a linear search beats a map
 	voteBuffer [4]Vote  // initial storage for Votes, which usually avoids an allocation
 }
@@ -45,7 +44,7 @@ func NewTally(need Count, groups [][]kv.NodeID) *Tally {
 	return t
 }
 
-// setNeeds sets the required number of replies separately for each set of replicas.
+// setNeeds gives each replica set in t.groups its own quorum size: t.groups[i] needs of(i) replies.
 func (t *Tally) setNeeds(of func(group int) int) {
 	t.groupNeeds = make([]int, len(t.groups))
 	for i := range t.groupNeeds {

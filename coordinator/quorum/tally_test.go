@@ -19,9 +19,11 @@ var update = flag.Bool("update", false, "rewrite the golden files in testdata wi
 // modelTally is a naive reference implementation of Tally. It keeps every reply, and computes its state by
 // trying every possible outcome of the outstanding replies.
 type modelTally struct {
-	need    Count
-	groups  [][]kv.NodeID
-	replies []string // the replies in order of arrival, such as "yes 1", "no 2" or "3 for 1"
+	need   Count
+	groups [][]kv.NodeID
+	// in order of arrival: "yes 1" (node 1 succeeded), "no 2" (node 2 failed), "3 for 1" (node 3 succeeded as
+	// node 1's fallback)
+	replies []string
 }
 
 // countSuccesses returns how many replicas in group have succeeded, directly or through a fallback node.
@@ -177,9 +179,9 @@ func TestTalliesOverlap(t *testing.T) {
 	})
 }
 
-// TestTallyScripts runs the scripts in testdata/tally*.txt. A script has one line with the required count and
-// the groups of replicas, and then one line for each reply. After a line of dashes follows the expected state
-// of the tally after each reply:
+// TestTallyScripts feeds replies to a Tally and checks its state after each one. The cases are in
+// testdata/tally*.txt. A case begins with the required count and the replica sets, followed by one reply per
+// line. The expected output follows the "----" line:
 //
 //	need=2 (n1 n2 n3) (n2 n3 n4)
 //	n1 yes
@@ -189,8 +191,8 @@ func TestTalliesOverlap(t *testing.T) {
 //	           n1 n2 n3 | n2 n3 n4
 //	n1 yes     x        |           open, 2 missing
 //
-// An x marks a success and a dash a failure. A node name marks the fallback node that replied in place of the
-// replica.
+// The output has one column per replica. It shows "x" for a success, "-" for a failure, or the name of the
+// fallback node that replied for the replica.
 func TestTallyScripts(t *testing.T) {
 	coordtest.RunScripts(t, "testdata/tally*.txt", *update, runTallyScript)
 }

@@ -24,9 +24,12 @@ func (p Plan) checkZone(what string, c Count) error {
 
 // NewTally returns a Tally that counts the replies of the key's replicas toward c, taking zones into account.
 //
-// An each_quorum is also a majority of all replicas, and so overlaps with every other quorum. A local_quorum
-// overlaps only with counts that include a majority in its zone. If a ring layout has no replica in that
-// zone, a local_quorum requires a majority of all the layout's replicas instead.
+// The count each_quorum needs a majority in every zone. That is also a majority of all replicas, so it
+// overlaps with every other quorum.
+//
+// The count local_quorum needs a majority in one zone. It is guaranteed to overlap only with requests that
+// also reach a majority in that zone. If a ring layout has no replica in the zone, local_quorum needs a
+// majority of all the layout's replicas instead.
 func (p Plan) NewTally(c Count) *Tally {
 	t := p.NewZonelessTally(c)
 	if !c.ByZone() {

@@ -75,8 +75,8 @@ func TestZoneQuorums(t *testing.T) {
 		{"aab aaab", localQuorum("a"), "a1 a2", 2, ""},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1", 4, "in zone b 1 of 2 needed"},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
-		// Zone b has replicas only in the new ring layout. In the old layout, a local quorum in b therefore
-		// requires a majority of all replicas.
+		// The old ring layout ("aaa") has no replica in zone b. A local quorum for b therefore also needs a
+		// majority of the old layout's replicas, here a1 and a3.
 		{"aaa aaabbb", localQuorum("b"), "b1 b2", 2, "of all replicas 0 of 2 needed"},
 		{"aaa aaabbb", localQuorum("b"), "b1 b2 a1 a3", 2, ""},
 	} {

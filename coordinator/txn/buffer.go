@@ -54,10 +54,10 @@ type WriteBuffer struct {
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
-	usedOpenState bool // the running command or script has used the result of Source.Open
+	usedOpenState bool // the script relied on the key's value or types, as Source.Open read them; that counts as a read
 	reads         int  // the number of reads from the source, not counting Source.Open
 	dependencies  []dependency
-	prefix        changedPrefix // lets score queries skip the leading sorted set members that have buffered writes
+	prefix        changedPrefix // the sorted set members at the start of a score range that queries can skip
 }
 
 // item is the buffered state of the key's value, or of one member or field of its collections. Its records
@@ -106,11 +106,12 @@ func (i *item) storedStamp() kv.HLC {
 type collection struct {
 	kind     kv.ItemKind
 	existed  bool             // the collection had items before the buffered writes
-	tracked  bool             // the commit will check that the collection is still empty, or still non-empty
+	tracked  bool             // whether a commit-time check of the "existed" flag has been registered
 	known    map[string]*item // the items that were read or changed, by name
-	complete bool             // the map known contains every stored item of the collection
-	// tails maps each long item name, in its truncated stored form, to the part that was cut off. It covers
-	// the items that were listed or written. An item that is read by its full name needs no entry.
+	complete bool             // whether every stored item of the collection has been loaded into c.known
+	// tails is used to rebuild long item names, which are stored truncated. It maps a truncated name to the
+	// part that was cut off. Only listed and written items have an entry, because a caller that reads an item
+	// by name already knows the full name.
 	tails map[string]string
 
 	// These are running counts of the items in the map known, so that a command in a long transaction need
@@ -370,8 +371,8 @@ func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	return buf.source.Confirm(ctx, readSet)
 }
 
-// collectOps returns the buffered writes as operations. It also returns a read set with the previous
-// timestamps of the written items, so that the commit can detect conflicts.
+// collectOps converts the buffered writes to operations. For each operation, readSet holds the timestamp that
+// the item had when it was read. The commit compares these timestamps to detect conflicts.
 func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) {
 	readSet.Expiry = buf.own.stored.End()
 	for _, kind := range itemKinds {
@@ -395,8 +396,8 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 		buf.expiryChanged) {
 		add(&buf.own, buf.expiryOp)
 	}
-	// Keep the set-if-absent flag only on a lone operation. With several, a conflict would undo only the
-	// flagged one and leave the other writes in place.
+	// Clear the set-if-absent flag if there are several operations. A flagged operation is rolled back if it
+	// loses a race, but the other operations are not, so the commit would not be atomic.
 	if len(ops) > 1 {
 		for i := range ops {
 			ops[i].Exclusive = false

@@ -67,8 +67,8 @@ func (buf *WriteBuffer) dependOnExistence(c *collection) {
 	})
 }
 
-// dependOnAbsence calls dependOnExistence if the stored collection is empty. No items are read in that case,
-// so no other dependency would detect a concurrent addition.
+// dependOnAbsence makes the commit check that c is still empty, if the stored collection was empty. An empty
+// collection has no items whose timestamps could reveal a concurrent addition.
 func (buf *WriteBuffer) dependOnAbsence(c *collection) {
 	if !c.existed {
 		buf.dependOnExistence(c)
@@ -146,8 +146,8 @@ func (buf *WriteBuffer) completeReadSet(readSet *coordinator.ReadSet) {
 	readSet.Recheck = buf.recheckAll
 }
 
-// dependOnItems makes the commit recheck items that were read by name but exceed the size limit of the read
-// set.
+// dependOnItems makes the commit read the given items again and check that they are unchanged. It is used
+// when a script has read more items by name than a read set can hold.
 func (buf *WriteBuffer) dependOnItems(kind kv.ItemKind, read []coordinator.ItemRead) {
 	for chunk := range slices.Chunk(read, coordinator.MaxOps) {
 		names := make([]kv.Item, len(chunk))

@@ -64,8 +64,9 @@ func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// mergeChanges applies the buffered writes to w, a window of stored members. It inserts the changed members
-// that sort into w, and adjusts w.skipped for those that sort before it.
+// mergeChanges updates w, which was read from the store, with the script's uncommitted changes to the sorted
+// set. A changed member is added to w.members if its new score falls within w. Changes before the start of w
+// only adjust the offset w.skipped.
 func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	for _, m := range changed {
 		if w.midRange && m.existed && q.Holds(m.oldPlace) && q.Order(m.oldPlace, w.first) < 0 {
@@ -123,28 +124,29 @@ func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuer
 	return n, err
 }
 
-// window is a contiguous run of the stored sorted set members in a score range, without the members that have
-// buffered writes.
+// window is one page of the result of a score range query on a sorted set. It is read from the store, and at
+// first omits the members that the script has changed. [window.mergeChanges] then adds those.
 type window struct {
 	members     []coordinator.ScoredMember
 	first, last kv.Place
-	midRange    bool // the window does not start at the beginning of the score range
-	skipped     int  // the number of members in the score range that precede the window
-	more        bool // more members of the score range follow the window
+	midRange    bool // the page starts after the beginning of the score range
+	skipped     int  // the offset of this page in the score range, in members
+	more        bool // the score range has more members after this page
 	pastEnd     bool // the requested offset lies beyond the end of the score range
 }
 
-// changedPrefix is a run of sorted set members that all have buffered writes. It extends from one end of a
-// score range to the member in the field last. With it, a script that pops members one by one need not read
-// the popped members again.
+// changedPrefix lets a script pop members from a sorted set one by one without rereading the members that it
+// has already popped. It describes the first few stored members of a score range, all of which the script has
+// changed or removed. A query can start after them.
 type changedPrefix struct {
-	start   float64 // the bound of the score range at which the prefix begins
+	start   float64 // the score at which the queried range begins
 	reverse bool
-	last    *kv.Place // the last member of the prefix; nil if the prefix is empty
+	last    *kv.Place // the last member that a query can skip; nil if there is none
 }
 
-// prefixOf returns the run of leading members in q's score range that are known to have buffered writes. The
-// run is reset to empty if the previous query had a different range.
+// prefixOf returns the stored members at the start of q's score range that q can skip, because the script has
+// changed them. The buffer remembers only one such prefix. It starts a new, empty one if q's starting score
+// or direction differs from the previous query's.
 func (buf *WriteBuffer) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {
@@ -198,8 +200,9 @@ func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int
 	return w, nil
 }
 
-// addPage adds to w the members of a page that have no buffered writes. Changed members that precede the
-// first unchanged one are recorded in prefix, so that later queries can skip them.
+// addPage appends the stored members in page to w, except those that the script has changed. While w is still
+// empty, it also extends prefix over each changed member, so that later queries need not read that member
+// again.
 func (w *window) addPage(page []coordinator.ScoredMember, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {

@@ -43,8 +43,8 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		done.Ops = append(done.Ops, one)
 		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
 	}
-	// Without a default TTL the key's own record does not change here. Keep it out of the undo log then,
-	// because Savepoint treats any entry as a change.
+	// Apply the bucket's default TTL to the key. Without a default TTL, do not even add an undo entry,
+	// because Savepoint treats every entry as a change.
 	if buf.author.TTL != 0 {
 		buf.saveForUndo(&buf.own)
 		buf.own.current = buf.author.Limit(buf.own.current, m.Ops)
@@ -133,8 +133,9 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		// A value that is written and removed in one commit must leave a tombstone, or Redis WATCH would
-		// notice neither change.
+		// The new operation replaces the buffered one, and is set-if-absent only if it is the first. If it
+		// removes a value that this transaction created, Force makes it write a tombstone anyway. Otherwise
+		// Redis WATCH would not notice that the key was modified.
 		exclusive, force := op.Exclusive && merged.Verb == 0, buf.author.Home && (done.Was || merged.Force)
 		*merged = *op
 		merged.Exclusive, merged.Force = exclusive, force && op.Verb == kv.VerbRemove && !it.existed()
@@ -143,23 +144,25 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 		}
 	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
 		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
-	// An increment that follows a set or a remove becomes a single set of the resulting number. That set also
-	// overwrites other clients' concurrent increments.
+	// The item was overwritten or removed earlier in this transaction, so write the resulting number instead
+	// of an increment. That write also overwrites other clients' concurrent increments.
 	default:
 		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 }
 
-// isRedundantAdd reports whether op adds a member that the set already has, so that op need not be stored. If
-// no single replica orders the key's writes, op is never redundant, because it must win over a concurrent
-// removal.
+// isRedundantAdd reports whether op can be skipped because it adds a member that the set already has. That is
+// safe only in a linearizable bucket. In other buckets the add must be stored, so that it wins over a
+// concurrent removal of the member.
 func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
 	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
-// setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry
-// becomes part of that write, so that the commit still has one operation. The exception is removing the
-// expiry in a bucket with a default TTL, because a write without an expiry would get the default.
+// setExpiry buffers a change of the key's expiry. If a write of the key's value is already buffered,
+// setExpiry puts the expiry into that write, which saves an operation.
+//
+// In a bucket with a default TTL, removing the expiry always takes a separate operation. A write without an
+// expiry would get the default TTL.
 func (buf *WriteBuffer) setExpiry(op *kv.Op) {
 	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
 		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}
