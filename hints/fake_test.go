@@ -42,7 +42,7 @@ type world struct {
 	requests     []sentRequest
 	seed         uint64
 	edits        uint64 // number of hints written
-	edited       uint64 // value of the field edits at the last call of takeWrites
+	edited       uint64 // number of hints that had been written when takeWrites was last called
 }
 
 // peer configures the behavior of a fake node.
@@ -118,7 +118,7 @@ func (w *world) lock() (unlock func()) {
 	return w.mu.Unlock
 }
 
-// peer calls change with the configuration of node id, while holding the lock.
+// peer reconfigures a fake node: it locks w.mu and passes the node's configuration to the callback.
 func (w *world) peer(id kv.NodeID, change func(p *peer)) {
 	defer w.lock()()
 	change(w.peers[id])
@@ -143,8 +143,8 @@ func (w *world) miss(target kv.NodeID, k kv.Key) {
 	w.log.Missed(target, partition(k), k)
 }
 
-// localDigest returns the digest of the record that a peer would get by pulling k. The caller must hold the
-// lock.
+// localDigest returns the digest of this node's record of k. If fallback is set, it first merges in the
+// copies that this node holds for other replicas. The caller must hold w.mu.
 func (w *world) localDigest(k kv.Key, fallback bool) uint64 {
 	var r kv.Record
 	for _, target := range []kv.NodeID{0, 2, 3, 4, 5, 6} {

@@ -79,14 +79,17 @@ type Peers interface {
 	// Connected reports whether there is an open connection to the node, and is always true for this node. It
 	// must not block.
 	Connected(id kv.NodeID) bool
-	// RequestRepair makes the node "to" pull keys from the node "from" and merge them. If fallback is set, it
-	// also pulls the records that "from" stores on behalf of other replicas. If both nodes are this node, it
-	// merges such records into its own.
+	// RequestRepair asks the node "to" to fetch keys from the node "from" and merge them. If fallback is set,
+	// the fetch includes the records that "from" holds for other replicas. If both nodes are this node, it
+	// merges those records into its own.
 	//
-	// The result held reports, per key, whether the merged record is durable. The result room is the number
-	// of keys that the node accepts in the next request. If room is 0, the caller should wait for the
-	// duration pause. A busy node may instead return a [*kv.Error] with [kv.CodeOverloaded] and a retry
-	// delay.
+	// The results are:
+	//
+	//   - held[i]: whether the node has durably stored keys[i].
+	//   - capacity: how many keys the node accepts in the next request.
+	//   - pause: how long the caller should wait if capacity is 0.
+	//
+	// A busy node may instead return a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 	RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, capacity int, pause time.Duration, err error)
 }

@@ -50,8 +50,9 @@ type LogConfig struct {
 // anti-entropy. Hints only speed up a repair that anti-entropy would make anyway, so a write never waits or
 // fails because of them.
 //
-// A stored hint also covers later missed writes to its key, except during a replay. The replay may have read
-// the hint before the later write and would then remove it, so the hint is rewritten.
+// One hint per replica and key is enough, so a second missed write normally stores nothing. While the
+// replica's hints are being replayed, however, the Log stores the hint again. The replay may already have
+// delivered the key without the second write, and is then about to remove the old hint.
 type Log struct {
 	cfg       LogConfig
 	wake      chan struct{} // signals that there is something to flush
@@ -66,7 +67,7 @@ type Log struct {
 	unflushed usageTable           // upper bound on the disk space that the queued hints will take
 	stored    usageTable
 	since     map[entryID]int64      // time of the first missed write for each stored hint, in Unix milliseconds
-	replays   map[kv.NodeID]struct{} // replicas whose hints are being replayed and may be removed
+	replays   map[kv.NodeID]struct{} // replicas for which a replay is running; a replay deletes the hints that it delivers
 	dropped   map[kv.NodeID]uint64
 	marks     map[mark]struct{}
 	storeErr  error // error of the last write to the store, or nil if it succeeded
@@ -211,9 +212,11 @@ func (l *Log) flush() {
 	}
 }
 
-// takeBatch removes the next batch of hints from the queue. From then on they do not cover further missed
-// writes, because the batch may be replayed before such a write is committed. A hint that is already in the
-// store keeps the time of its first missed write.
+// takeBatch removes the next batch of hints from the queue. A hint that is already in the store keeps the
+// time of its first missed write.
+//
+// If a replica misses another write to one of these keys, a new hint is queued. The hint in this batch is not
+// enough, because it might be delivered before that write is committed.
 func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -12,8 +12,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestLogStoresEachHintOnce checks that a hint is stored once per key and target, with the time of the first
-// missed write. It is rewritten only during a replay.
+// TestLogStoresEachHintOnce checks that repeated missed writes to a key store only one hint per replica, with
+// the time of the first write. The Log stores the hint again only while it is delivering that replica's
+// hints.
 func TestLogStoresEachHintOnce(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -111,8 +112,8 @@ func TestLogWithoutStore(t *testing.T) {
 	}
 }
 
-// TestLogLimits checks that hints beyond a size limit are dropped and counted, and that their partitions are
-// marked once per flush. Replaying hints frees capacity.
+// TestLogLimits checks that hints beyond a size limit are dropped and counted. Each flush must mark the
+// affected partitions for anti-entropy only once. Delivering hints must make room for new ones.
 func TestLogLimits(t *testing.T) {
 	withWorld(t, func(w *world) {
 		for _, id := range []kv.NodeID{2, 3, 4} {
@@ -124,7 +125,7 @@ func TestLogLimits(t *testing.T) {
 			for i := range n {
 				w.miss(target, key(100+i))
 			}
-			time.Sleep(2 * flushInterval) // sleep a whole number of intervals, so that the test wakes halfway between two flushes
+			time.Sleep(2 * flushInterval) // the first Sleep put the test halfway between two flushes; whole intervals keep it there
 		}
 		most := int(w.log.cfg.TargetBytes / each)
 		fill(2, 900)
@@ -142,9 +143,9 @@ func TestLogLimits(t *testing.T) {
 		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
-		// Count the flushes: each marks its partitions in ascending order, so a lower or equal number starts
-		// a new flush. Allow one flush per flushLen hints, one at the end, and one for a wake-up that finds
-		// the queue already flushed.
+		// Check that no flush marks a partition for anti-entropy twice. A flush marks partitions in ascending
+		// order, so the number of ascending runs must not exceed the number of flushes. Expect one flush per
+		// flushLen hints, one for the remainder, and possibly one that finds the queue empty.
 		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {
 			if marks[i].partition <= marks[i-1].partition {

@@ -15,7 +15,7 @@ import (
 const (
 	pageLen        = 1 << 14 // most hints or records read into memory at once for one replica
 	pageBytes      = 4 << 20 // most bytes of hints or records read into memory at once
-	firstBatchKeys = 64      // keys in the first repair request, before the replica reports how many it accepts
+	firstBatchKeys = 64      // size of the first batch; the replica's reply sets the size of later batches
 	maxBatchKeys   = 1 << 10
 	requestTimeout = 10 * time.Second
 	minBusyWait    = 10 * time.Millisecond // minimum delay before a busy replica is retried
@@ -30,19 +30,20 @@ type pass struct {
 
 	target   kv.NodeID
 	fallback bool // the pass covers records stored on behalf of the target, not hints
-	// targetDown means that the target replica is unreachable. The pass then handles only the entries for
-	// keys that the target no longer owns, and redirects them to the current replicas.
+	// targetDown is set if the target is unreachable. The pass then sends nothing to the target. It only
+	// looks for keys that have moved to other replicas, and redirects their hints or records to those
+	// replicas.
 	targetDown bool
 
 	begun           time.Time
 	capacity        int     // number of keys that the target accepts in the next request
 	page            []entry // hints or records that were read from the store but not yet sent
 	lastPage        bool    // no entries follow the current page
-	remaining       Usage   // entries that this pass has processed but left in the store; the next read skips them
+	remaining       Usage   // count and size of the entries that this pass could not deliver; readPage skips them
 	removed         int     // number of hints or records that this pass has removed from the store
 	damaged         bool    // some entries could not be read
-	undelivered     bool    // a replica failed to pull a record that this node holds for it
-	includeFallback bool    // the target must also pull the records that this node holds on behalf of others
+	undelivered     bool    // at least one fallback record could not be handed off
+	includeFallback bool    // ask the receiver to fetch this node's fallback records too, not only its regular ones
 }
 
 // stepResult is the result of trying to deliver one batch of hints or records to a replica.
@@ -81,8 +82,8 @@ func (p *pass) runStep(ctx context.Context) stepResult {
 	return stepResult{passDone: over, progress: p.removed > before, wait: wait, err: err}
 }
 
-// releasePage discards the entries that were read but not yet sent. If they are hints, it also tells the Log
-// that the replay has ended.
+// releasePage discards the entries that were read but not yet sent. A pass over hints also calls
+// [Log.endReplay], so that the Log stops rewriting the target's hints after each missed write.
 func (p *pass) releasePage() {
 	p.page = nil
 	if !p.fallback {
@@ -116,8 +117,8 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	err := p.scanEntries(visit)
-	// A hint may refer to a record that this node holds on behalf of another replica. Check for such records
-	// after scanning the hints, not before, so that a record stored during the scan is noticed.
+	// This node may hold a hinted key only as a fallback record, so the receiver must fetch those records too
+	// if there are any. Check after the scan, to include a fallback record that was stored during the scan.
 	p.includeFallback = p.fallback || p.hasFallbackRecords()
 	if errors.Is(err, errPageFull) {
 		return nil
@@ -153,8 +154,9 @@ func fallbackEntry(slot kv.Slot, r kv.Record) entry {
 // keepEntry records that d stays in the store after this pass.
 func (p *pass) keepEntry(d entry) { p.remaining.addEntry(d.bytes, d.Since) }
 
-// deliverBatch asks the responsible replicas to pull a batch, and removes the entries that they confirm. It
-// returns the delay that the target asked for, if it is busy.
+// deliverBatch hands off a batch of hints or fallback records. It asks the nodes that [routeBatch] selects to
+// fetch the keys, and deletes the entries that those nodes have stored. If p.target is busy, deliverBatch
+// returns how long to wait.
 func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Duration, err error) {
 	if len(batch) == 0 {
 		return 0, nil
@@ -168,7 +170,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	}
 	for i, d := range batch {
 		if d.fallback && lacking[i] == 0 {
-			lacking[i] = 1 // the key has no replicas until the ring changes, so keep the record
+			lacking[i] = 1 // there is no replica to send this record to; count it as unconfirmed so that it is kept
 		}
 	}
 	for _, a := range requests {
@@ -196,9 +198,9 @@ func (p *pass) hasFallbackRecords() bool {
 
 var errBadReply = errors.New("the reply to a repair request has the wrong number of keys")
 
-// requestRepair asks one node to pull some keys of a batch, and reports which of them the node has stored. If
-// the node is busy, it returns how long to wait. Otherwise, if the node is the pass's target replica, it
-// saves the batch size that the node accepts in p.capacity.
+// requestRepair asks the node a.to to fetch some keys of a batch, and reports which of them the node has
+// stored. If the node is busy, requestRepair returns how long to wait. A successful reply from p.target also
+// updates p.capacity, the size of the next batch.
 func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry) (held []bool, wait time.Duration, err error) {
 	if !p.cfg.Peers.Connected(a.to) {
 		return nil, 0, fmt.Errorf("node %v is not connected", a.to)
@@ -226,9 +228,11 @@ func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry
 	return held, 0, nil
 }
 
-// applyReplies processes the results of a batch. Confirmed entries are removed. If the target was busy,
-// unconfirmed entries are retried in this pass. Hints for keys that the target does not own are redirected.
-// All other entries stay in the store.
+// applyReplies decides what happens to each entry (hint or fallback record) of a batch after delivery:
+//
+//   - A hint whose target no longer owns the key is readdressed to the key's current replicas.
+//   - An entry that every receiver has stored is deleted.
+//   - Any other entry is retried in this pass if the target was busy, and otherwise stays in the store.
 func (p *pass) applyReplies(batch []entry, lacking, misrouted []int, busy bool) error {
 	var held, toRedirect, again []entry
 	for i, d := range batch {
@@ -278,8 +282,9 @@ func (p *pass) dropFallback(delivered []entry) error {
 	return err
 }
 
-// dropMissed removes the hints in held, which the target has confirmed. It redirects each hint in toRedirect
-// to the key's current replicas, unless the target is still one of them.
+// dropMissed deletes hints from the store. The hints listed in "held" have been delivered, and are simply
+// deleted. Each hint in toRedirect is replaced by hints for the key's current replicas, unless its target is
+// still a replica.
 func (p *pass) dropMissed(held, toRedirect []entry) error {
 	var add, remove []Missed
 	for _, d := range held {
@@ -343,8 +348,8 @@ type entry struct {
 	Missed
 
 	fallback bool
-	digest   uint64 // digest of the record, if the entry is a whole record and not a hint
-	n        int    // the record's replication factor (n_max), if the entry is not a hint
+	digest   uint64 // the fallback record's digest; unused if fallback is false
+	n        int    // the fallback record's replication factor; unused if fallback is false
 	bytes    int64  // approximate size on disk
 }
 
@@ -354,9 +359,11 @@ type repairRequest struct {
 	entries []int
 }
 
-// routeBatch divides a batch into one repair request per node, in batch order. An entry normally goes to the
-// replica that it was stored for. If that node no longer owns the key, a whole record goes to all current
-// replicas instead. A hint is then not sent, and its index is returned in misrouted.
+// routeBatch divides a batch into one repair request per node, in batch order. The batch holds hints, which
+// only name a key, or fallback records, which hold the data. Each normally goes to its Target.
+//
+// If the Target no longer owns the key, a fallback record goes to all of the key's current replicas. A hint
+// goes to no node, and routeBatch returns its index in misrouted.
 func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID) (requests []repairRequest, misrouted []int) {
 	for i, d := range batch {
 		takers := []kv.NodeID{d.Target}
@@ -374,8 +381,8 @@ func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID)
 	return requests, misrouted
 }
 
-// targetIsOwner reports whether the target of d is currently a replica of its key. A hint does not record the
-// replication factor, so the largest possible one is assumed for it.
+// targetIsOwner reports whether d.Target is still a replica of d.Key. Hints do not record a replication
+// factor, so for a hint the check uses [kv.MaxN].
 func targetIsOwner(d entry, owners func(partition uint16, n int) []kv.NodeID) bool {
 	n := kv.MaxN
 	if d.fallback {
@@ -393,8 +400,9 @@ func addToRequest(requests []repairRequest, to kv.NodeID, index int) []repairReq
 	return requests
 }
 
-// redirectToOwners returns a copy of the hint m for each current replica except this node. It sets keep
-// instead if m's target is still a replica, or if the key has no replicas yet.
+// redirectToOwners readdresses a hint whose target no longer owns the key. It returns one new hint for each
+// node in owners, except this node. If m.Target is among the owners, or there are no owners yet, it returns
+// keep = true and no hints.
 func redirectToOwners(m Missed, owners []kv.NodeID, self kv.NodeID) (replacements []Missed, keep bool) {
 	if slices.Contains(owners, m.Target) || len(owners) == 0 {
 		return nil, true

@@ -59,7 +59,7 @@ func NewReplayer(cfg ReplayConfig) *Replayer {
 type Backlog struct {
 	Target   kv.NodeID
 	Missed   Usage  // hints: one for each key with a write that the replica missed
-	Fallback Usage  // whole records held on behalf of the replica, as last counted
+	Fallback Usage  // records that this node stores as the replica's fallback node, as last counted
 	Dropped  uint64 // hints dropped at a size limit since the node started
 }
 
@@ -124,18 +124,19 @@ type target struct {
 	due           time.Time // when the next batch may be sent to this node
 	busy          bool      // a batch is being delivered
 	down          bool      // the target is unreachable
-	pass          *pass     // the current iteration over the node's hints or records; nil if none
-	pendingPasses []bool    // remaining iterations over the node's backlog: true means its fallback records, false its hints
+	pass          *pass     // the running iteration over the data that awaits handoff to this target; nil if none
+	pendingPasses []bool    // iterations still to run, as returned by [schedule.passesFor]
 	stuck         bool      // the last iteration left undelivered hints or records in the store
-	undelivered   bool      // a replica failed to pull some of the fallback records that are stored on behalf of this target
+	undelivered   bool      // some fallback records that are stored for this target could not be handed off
 	backoff       time.Duration
 	result        stepResult
 	// random supplies retry jitter. Each target has its own generator, so that the jitter does not depend on
 	// the order in which concurrent deliveries finish.
 	random *rand.Rand
 
-	// routed is the value of Ownership.Digest at the last check whether this node, while down, still owns the
-	// keys that are held for it.
+	// While the target is down, the replayer checks from time to time whether the target's keys have moved to
+	// other replicas. routed is the value of Ownership.Digest at the last check, and routedAt is the time of
+	// that check.
 	routed   uint64
 	routedAt time.Time
 }
@@ -145,7 +146,7 @@ type schedule struct {
 	*Replayer
 
 	targets         map[kv.NodeID]*target
-	fallbackTargets []kv.NodeID // replicas for which this node holds whole records, as of the last scan
+	fallbackTargets []kv.NodeID // replicas for which this node stores data as a fallback node, as of the last scan
 	sweepAt         time.Time
 	sweepScheduled  bool // sweepSoon has already scheduled the next search for new hints
 	fallbackScanAt  time.Time
@@ -170,8 +171,8 @@ func (t *target) backOff(now time.Time, limit time.Duration) {
 	t.delayBy(now, t.backoff)
 }
 
-// sweepTargets looks for replicas that have hints or records awaiting handoff and are not yet scheduled, if
-// it is time to do so.
+// sweepTargets adds to s.targets every replica for which this node holds hints or fallback records. It does
+// nothing before the time s.sweepAt.
 func (s *schedule) sweepTargets(now time.Time) {
 	if now.Before(s.sweepAt) {
 		return
@@ -190,15 +191,15 @@ func (s *schedule) sweepTargets(now time.Time) {
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.fallbackScanAt // nothing awaits handoff, so sleep until the next scan for fallback records
+	s.sweepAt = s.fallbackScanAt // if there are no targets, the next sweep can wait until the next scan of the store
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
 }
 
-// sweepSoon schedules a search for replicas with new hints in about sweepInterval. Further calls before that
-// search do nothing, so the number of calls does not affect how many random values are drawn for jitter. This
-// keeps replay deterministic.
+// sweepSoon schedules the next call of sweepTargets for about sweepInterval from now. Until that sweep,
+// further calls do nothing. They draw no random jitter either, so that a run with a fixed seed is
+// reproducible.
 func (s *schedule) sweepSoon(now time.Time) {
 	if s.sweepScheduled {
 		return
@@ -232,8 +233,8 @@ func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	}
 }
 
-// prepareStep reports whether there is anything to hand off for t. If so, t.pass is ready to deliver its next
-// batch.
+// prepareStep makes t.pass ready to deliver the next batch to t, and starts a new pass if necessary. It
+// returns false if there is nothing to hand off now.
 func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	down := !s.cfg.Peers.Connected(t.id)
 	if t.down != down {
@@ -251,9 +252,11 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	return true
 }
 
-// planPasses schedules iterations over the hints and records stored for t, and reports whether there are any.
-// If t is down, they can only be redirected to other replicas. It then schedules them only if the ring has
-// changed or rerouteInterval has passed since the last attempt.
+// planPasses fills t.pendingPasses with the iterations over t's hints and fallback records, and reports
+// whether there are any.
+//
+// While t is down, a pass is useful only if t's keys have moved to other replicas. planPasses therefore skips
+// a target that is down, unless the ring has changed or rerouteInterval has elapsed since the last attempt.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
 	digest := s.cfg.Ownership.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
@@ -270,9 +273,9 @@ func (s *schedule) planPasses(t *target, now time.Time) bool {
 	return len(t.pendingPasses) > 0
 }
 
-// passesFor returns one element for each iteration that a node's backlog needs: true means the whole records
-// held on its behalf, and false its hints. The records come first, because they may be the only copies of
-// acknowledged writes.
+// passesFor lists the passes that are needed to hand off everything to a node, in order. The value true
+// stands for a pass over the node's fallback records, and false for a pass over its hints. Fallback records
+// go first, because they may be the only copies of acknowledged writes.
 func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	if slices.Contains(s.fallbackTargets, id) {
 		stages = append(stages, true)
@@ -304,8 +307,8 @@ func (s *schedule) finishStep(t *target) {
 	}
 }
 
-// finishPass is called after an iteration over t's hints or records. It schedules the next work for t, or
-// forgets t if nothing is left.
+// finishPass ends t.pass, which has visited all hints or all fallback records for the replica t. It schedules
+// the replica's next pass, or forgets the replica if nothing is left to hand off.
 func (s *schedule) finishPass(t *target, now time.Time) {
 	left := t.pass.remaining.Count > 0 || t.pass.damaged
 	if t.pass.fallback && !left {

@@ -87,8 +87,8 @@ func TestReplayIsPaced(t *testing.T) {
 	}
 }
 
-// TestWriteMissedDuringReplay checks that a write which is missed while its key is being pulled is still
-// delivered, for a range of timings.
+// TestWriteMissedDuringReplay makes a replica miss new writes to a key while hinted handoff is delivering
+// that key. The new writes must be delivered too, whatever the timing.
 func TestWriteMissedDuringReplay(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.slowDisk(3 * time.Millisecond)
@@ -113,8 +113,8 @@ func TestWriteMissedDuringReplay(t *testing.T) {
 	})
 }
 
-// TestWriteMissedBetweenReplays checks that a write which is missed between two replays does not rewrite the
-// key's stored hint, regardless of how the first replay ended.
+// TestWriteMissedBetweenReplays checks that the Log stops rewriting hints once a replay has ended, however it
+// ended. If a key already has a hint, another missed write must then store nothing.
 func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
@@ -379,7 +379,7 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			}
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
-			time.Sleep(2 * time.Minute) // wait for the next retry; the backoff is now about as long as the replica was down
+			time.Sleep(2 * time.Minute) // wait for the next retry; the retry delay grew while node 4 was down
 			if w.fallbackCount() > 0 || len(w.replay.Stats().Backlogs) > 0 {
 				t.Errorf("down %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
