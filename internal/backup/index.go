@@ -232,9 +232,11 @@ const (
 	packsPerMerge = 2  // number of small pack files that are merged during each backup
 )
 
-// WithoutStalePacks returns x without the entries of the pack files that should be rewritten, so that the
-// next backup writes those records again. A pack is rewritten if most of its records are outdated, or if it
-// is among the smallest of many packs.
+// WithoutStalePacks compacts a backup over time. It returns a copy of x that omits the records of some pack
+// files, so that the next backup writes those records to a new pack. It selects:
+//
+//   - every pack in which most records are outdated;
+//   - the smallest of the other packs, if there are more than manyPacks of them.
 func (x Index) WithoutStalePacks() Index {
 	used := x.entriesPerPack()
 	stale := make([]bool, len(x.Packs))

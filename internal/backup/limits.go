@@ -13,19 +13,20 @@ const (
 	maxManifestElements = 1 << 20
 	maxPartitions       = 1 << 16
 
-	// An index file has no fixed size limit, because a partition may hold any number of records. However, the
-	// 64-bit digest of each entry and the 256-bit name of each pack file do not compress. These constants use
-	// that to limit the number of entries and the length of the pack list, relative to the index's compressed
-	// size.
+	// These constants protect against an index file that decompresses to a huge size. A fixed limit is not
+	// possible, because a partition may hold any number of records, so the limits are relative to the
+	// compressed size. A valid index has at least minBytesPerEntry compressed bytes per entry, and its pack
+	// list is at most packListExpansion times the compressed size. This holds because digests and pack names
+	// are hashes, which do not compress.
 	minBytesPerEntry  = 4
 	packListExpansion = 16
 	// maxEntryLine limits the length of one line of an index. It allows for a key and an item name of maximum
 	// length that are entirely percent-encoded.
 	maxEntryLine = 16 << 10
 
-	// Limits on one record: the length of its JSON line, the elements in that line, and the size
-	// of its values. A client can store 16 MiB in a key, and each of 16 replicas may have accepted
-	// different values during a network partition.
+	// Limits on one record: the length of its JSON line, the number of JSON array elements and object
+	// members, and the total size of its values. maxValues allows for 16 replicas that each accepted a
+	// different 16 MiB of values during a network partition.
 	maxLine           = 64 << 20
 	maxRecordElements = 1 << 19
 	maxValues         = 256 << 20

@@ -47,7 +47,7 @@ type Manifest struct {
 
 // Part summarizes one partition in a manifest.
 type Part struct {
-	// number of the cluster's tombstone garbage collection round just before the partition was read
+	// Reap identifies the last round of tombstone garbage collection before the partition was read.
 	Reap    uint64      `json:"reap,omitempty"`
 	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records
 	Records uint64      `json:"records,omitempty"`
@@ -119,8 +119,9 @@ func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	return m.Parts[partition].Reap
 }
 
-// MapRange translates the partitions [first, last] of s to a cluster with a different partition count, other.
-// It returns the range of partitions there that overlaps them.
+// MapRange converts a range of partition numbers between two clusters. The range [first, last] is in a
+// cluster with s partitions. The result is the smallest range that covers the same keys in a cluster with
+// "other" partitions.
 func (s Space) MapRange(first, last int, other Space) (from, to int) {
 	if other >= s {
 		wide := int(other / s)
@@ -130,7 +131,7 @@ func (s Space) MapRange(first, last int, other Space) (from, to int) {
 	return first / wide, last / wide
 }
 
-// spanRecords is the approximate number of records in one index.
+// spanRecords is the target number of records in a [Span], a range of partitions that share one index file.
 const spanRecords = 1 << 14
 
 // DivideSpans divides the partitions into ranges (spans) of about spanRecords records each. It keeps the

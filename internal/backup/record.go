@@ -27,8 +27,8 @@ type Record struct {
 }
 
 // AppendRecord appends a record in the format of backup files: a line of JSON, the bytes of its values in
-// sibling order, and a newline. values[i] holds the data of sibling i: its value, the remainder of a long
-// item name, or the value of a pending write. It is ignored for any other sibling.
+// sibling order, and a newline. values[i] holds the data of the sibling r.Live[i]. It is ignored if that
+// sibling has no data, as with a tombstone.
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
 	j := kvjson.New(key, partition, r).Complete(r)
 	addAttachments(j, r, values)

@@ -19,9 +19,11 @@ const (
 	BatchRecords = 1 << 12
 )
 
-// KeyBatch holds records of one key that are restored together, and describes the key as a
-// whole. A node needs that description to undo a delete: a collection gets its expiry from
-// another record, and a list or a stream is usable only when all its records are back.
+// KeyBatch holds records of one key that are restored together. A large key takes several batches.
+//
+// The other fields describe the entire key in the backup, which a node cannot tell from one batch. To restore
+// a deleted key, the node must know the key's expiry, and whether a list or stream continues in another
+// batch.
 type KeyBatch struct {
 	Records []Record `json:"-"`
 
@@ -32,8 +34,8 @@ type KeyBatch struct {
 	Kinds uint8 `json:"kinds"`
 	// Expires is when the key expires, in Unix milliseconds, or 0 if it does not.
 	Expires int64 `json:"expires,omitempty"`
-	// ListBegun and ListUnfinished report that the key's list or stream also has records in an earlier batch,
-	// or in a later one.
+	// A long list or stream is split across several KeyBatch values. ListBegun is set in all but the first of
+	// them, and ListUnfinished in all but the last.
 	ListBegun      bool `json:"chain_begun,omitempty"`
 	ListUnfinished bool `json:"chain_unfinished,omitempty"`
 }
@@ -92,9 +94,11 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	return batches, all - len(records)
 }
 
-// restoreRank returns a record's place in the order in which a key's records are restored. A list or a stream
-// comes first, because it is restored only into an empty key. Its head records precede the chunks that hold
-// its elements, because Redis commands remove chunks that have no head.
+// restoreRank returns a sort key for the records of one key. Lower ranks are restored first.
+//
+// The records of a list or stream have the lowest ranks, because they can be restored only while the key is
+// empty. A list is stored as a head record and chunks of elements. The head goes first, because Redis
+// commands remove chunks that have no head.
 func restoreRank(r *Record) int {
 	switch {
 	case r.Key.Kind == 0:
@@ -109,13 +113,16 @@ func restoreRank(r *Record) int {
 	return 2
 }
 
-// In a bucket with homes (where one replica orders the writes of a key), a committed write may exist only as
-// a pending write in the log record of its key group. A restore needs nothing but that record, because the
-// next home applies the write. A large pending value is an attachment of the log record. Packs hold
-// attachments in the line of JSON, where release 0.3 ignores them and can still read the records that follow.
+// In a linearizable bucket, a write is first committed to a log record, and is copied to the key's own
+// records later. Until then the write is pending. Restoring the log record is enough, because the key's next
+// leader replica applies the pending writes.
+//
+// A large value of a pending write is stored outside the log record, and is called an attachment. Backup
+// files keep attachments inside the record's JSON. Release 0.3 ignores them there, and can still read the
+// records that follow.
 
-// addAttachments copies the attachments of the log record r (the large values of its pending writes) from the
-// slice values into the JSON record j.
+// addAttachments adds the large values of r's pending writes to j, the JSON form of r. values[i] holds the
+// data of the sibling r.Live[i].
 func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {
 	for i, v := range r.Live {
 		if kv.IsAttachment(v) {
@@ -128,7 +135,7 @@ func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {
 // j, the JSON that r was parsed from.
 func readAttachments(j *kvjson.Record, r kv.Record) (blobs []kv.Blob, err error) {
 	for i, v := range r.Live {
-		// A node of release 0.3 does not send the contents of attachments.
+		// The value may be missing from the JSON, because a node of release 0.3 does not send it.
 		if !kv.IsAttachment(v) || i >= len(j.Siblings) || j.Siblings[i].Value == nil {
 			continue
 		}
@@ -144,9 +151,9 @@ func isContentOf(v kv.Version, data []byte) bool {
 	return uint64(len(data)) == v.Value.Length && kv.Checksum(data) == v.Value.Checksum
 }
 
-// ApplyPending returns the records of a key with the pending writes from its log record applied. It applies
-// the same rules as a replica that takes over ordering the key's writes (a new home), as far as the given
-// records allow.
+// ApplyPending returns a key's records, updated with the writes that were committed to the log record but not
+// yet copied to them. A pending write replaces a record only if the write is newer. If a record was written
+// by a later leader replica than the log record, no write is applied.
 func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 	applied, position := slices.Clone(records), make(map[kv.Key]int, len(records))
 	for i := range records {
@@ -166,8 +173,8 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 			i, applied = len(applied), append(applied, Record{Key: target, Partition: log.Partition})
 		}
 		switch stored := applied[i]; {
-		// A replica that took over ordering the key's writes later did not see these pending writes, so none
-		// of them was committed.
+		// A newer leader replica wrote this record without having seen the pending writes. That proves that
+		// they were never committed.
 		case stored.Record.HomeNumber() > log.Record.HomeNumber():
 			return records, nil
 		case exists && kv.CompareVersions(stored.Record, pending) >= 0:

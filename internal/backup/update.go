@@ -7,23 +7,24 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Summary describes the data that one replica holds of a partition, after it has merged the data of the other
-// replicas.
+// Summary describes one replica's copy of a partition, for a backup or restore. Before the replica computes
+// the Summary, it fetches and merges the other replicas' copies.
 type Summary struct {
 	Partition   int
-	Reap        uint64 // number of the cluster's tombstone garbage collection round before the replicas were merged
+	Reap        uint64 // identifies the last round of tombstone garbage collection before the other replicas' copies were fetched
 	Tree        merkle.Tree
 	Unreachable []string // replicas that could not be reached
-	// Preceding names the replicas that come before this one in the partition's preference list. Writes that
-	// only they have are missing from this Summary.
+	// Preceding names the replicas that come before the summarizing replica in the partition's preference
+	// list. A write with a small n, such as n=1, may be stored only on those replicas. The Summary then lacks
+	// that write.
 	Preceding []string
 	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
-	// Unsettled means that the snapshot may hold only part of an atomic change. Either NoQuorum is set, or
-	// new writes that another node had ordered kept arriving at the replica.
+	// Unsettled means that the snapshot may hold only part of an atomic change. That happens if NoQuorum is
+	// set, or if another node is the partition's leader and kept sending writes to this replica.
 	Unsettled bool
-	// NoQuorum means that too few replicas were merged, so acknowledged writes to a linearizable bucket may
-	// be missing.
+	// NoQuorum means that the replica could not fetch the partition from a quorum of replicas. The snapshot
+	// may then lack acknowledged writes, even in a linearizable bucket.
 	NoQuorum bool
 }
 
@@ -34,8 +35,9 @@ type Want struct {
 	Snapshot  uint64 // snapshot ID from [Summary]; 0 reads the current records
 }
 
-// Update brings the backup index of a range of partitions up to date with the cluster. The caller reads the
-// records of the Merkle leaves that differ (Wants), and writes the records that the last backup lacks.
+// Update builds the new backup index for a range of partitions from the previous backup's index. The field
+// Wants lists the Merkle leaves that have changed since then. The caller reads the records of those leaves
+// from the cluster, and passes each one to [Update.AddRecord].
 type Update struct {
 	Wants []Want
 
@@ -43,8 +45,8 @@ type Update struct {
 	known map[kv.Key]Entry // the last backup's index entries for the Merkle leaves being read
 }
 
-// NewUpdate starts an update from the index of the last backup, which may be empty, and the current summaries
-// of the partitions that it covers.
+// NewUpdate starts to build a new backup index for a range of partitions. old is the previous backup's index
+// for that range, and may be empty. summaries describes the current contents of those partitions.
 func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
 	if len(summaries) == 0 {
@@ -69,9 +71,9 @@ func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 	return u
 }
 
-// AddRecord adds a record from one of the Merkle leaves in Wants to the index, and reports whether the caller
-// must write the record to the backup. If so, the record must go into the next pack file passed to
-// [Update.AddPack].
+// AddRecord adds r to the new index. r must belong to a Merkle leaf that u.Wants lists. AddRecord returns
+// true if the previous backup lacks this version of the record. The caller must then write r to the pack file
+// that it next passes to [Update.AddPack].
 func (u *Update) AddRecord(r Record) (write bool) {
 	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
 		u.index.Entries = append(u.index.Entries, e)

@@ -93,8 +93,8 @@ func (e Entry) append(dst []byte) []byte {
 	return e.appendChange(dst)
 }
 
-// appendChange appends the fields that the bucket's most recent change set. They come last in an encoded
-// entry, so that later releases can add properties.
+// appendChange appends the timestamp of the bucket's latest change, and the bucket's properties. These fields
+// come last in an encoded entry, so that later releases can add properties.
 func (e Entry) appendChange(dst []byte) []byte {
 	dst = wire.AppendBool(appendStamp(dst, e.Last), e.Deleted)
 	dst = wire.AppendString(wire.AppendString(append(dst, byte(e.N)), e.R), e.W)

@@ -4,14 +4,15 @@
 //
 // # Concurrent changes
 //
-// If two changes to a bucket are concurrent, the later hybrid timestamp wins, and the node ID breaks
-// ties. There are three exceptions:
+// If two changes to a bucket are concurrent, the later hybrid timestamp wins, and the node ID breaks ties.
+// There are three exceptions:
 //
-//   - The first creation decides the conflict policy, because the bucket may already hold keys. A concurrent
-//     creation on another node gets the same policy. A later switch to [LWW] survives any concurrent change.
+//   - If two nodes create a bucket concurrently, the earlier creation sets the conflict policy, because keys
+//     may already have been written under that policy. A switch to [LWW] wins over any concurrent change.
 //   - Creating a deleted bucket again starts a new generation. From then on, changes to an earlier
 //     generation, made by nodes that missed the delete, are ignored. A deleted bucket stays in the table as a
 //     tombstone, to keep its generation number.
-//   - [Factors] remember every replication factor with which values may have been written, until all nodes
-//     have migrated all values to one factor. They carry over between generations, because the keys may too.
+//   - If two nodes set different replication factors, values may have been written with either. The table
+//     keeps both in [Factors] until all nodes have migrated their values to one factor. Deleting a bucket
+//     does not delete its keys, so a new generation inherits the Factors.
 package bucket

@@ -54,7 +54,8 @@ type Properties struct {
 }
 
 // Factors is the set of replication factors with which a bucket's values may have been written. A request
-// that specifies no n must reach its quorum for each of them.
+// that specifies no n needs a quorum for every factor. For example, with the factors 3 and 5 it needs a
+// quorum of the first 3 replicas and a quorum of the first 5.
 type Factors uint16
 
 // FactorsOf returns the set that contains only n, or the empty set if n is out of range.
@@ -99,7 +100,7 @@ type Entry struct {
 	// delete.
 	Generation uint64
 
-	First    Stamp  // when and by which node the bucket was last created
+	First    Stamp  // when and by which node this generation of the bucket was created
 	Created  Policy // the conflict policy that the bucket was created with
 	Switched bool   // the conflict policy was switched to last write wins after creation
 
@@ -107,14 +108,17 @@ type Entry struct {
 	Deleted bool  // the most recent change was a delete
 
 	// HasHomes is set if the bucket is linearizable: one replica, the key's home, orders the writes of each
-	// key. The flag stays set even if the bucket is deleted, because that leaves the bucket's records in
-	// place and they refer to their homes.
+	// key. Deleting the bucket does not clear the flag. The bucket's records survive the delete, and still
+	// depend on their homes.
 	HasHomes bool
 
-	// Uses lists, in ascending order, the replication factors that have been the bucket's default n and that
-	// some values may still have. Factors holds the same factors as a set. MigratedAt is the time of the last
-	// bucket change for which all nodes have migrated their values to the new factor. Factors that were last
-	// used by then are omitted.
+	// These fields track changes of the bucket's replication factor. After a change, every node must migrate
+	// its values to the new factor.
+	//
+	//   - Uses lists the factors that some values may still have, in ascending order.
+	//   - MigratedAt is the time of the latest bucket change whose migration has finished on all nodes. Uses
+	//     omits every factor whose Use.Last is not after that time.
+	//   - Factors holds the factors in Uses as a set.
 	Uses       []Use
 	MigratedAt kv.HLC
 	Factors    Factors
@@ -167,14 +171,15 @@ func (e Entry) merge(o Entry) Entry {
 	return out
 }
 
-// sameUses reports whether e and o have the same last change and the same history of replication factors, so
-// that a migration of values done for e also counts for o.
+// sameUses reports whether e and o agree on the bucket's latest change and on the replication factors in use.
+// If they agree, a node that has migrated its values as e requires has also done what o requires.
 func (e Entry) sameUses(o Entry) bool {
 	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
 }
 
-// normalizeUses keeps only the latest Use of each replication factor, drops those whose values have all been
-// migrated, and recomputes Factors.
+// normalizeUses tidies e.Uses, the list of replication factors that values may have. It removes duplicates,
+// keeping the latest time for each factor. It drops factors that have not been used since e.MigratedAt. It
+// then recomputes e.Factors.
 func (e Entry) normalizeUses() Entry {
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {

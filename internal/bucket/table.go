@@ -150,8 +150,8 @@ func (p Properties) NOrDefault(defaultN int) int {
 	return p.N
 }
 
-// Delete removes a bucket's properties. defaultN is the replication factor with which its keys are written
-// from then on.
+// Delete removes a bucket's properties, but not its keys. Clients can still write to the bucket, and those
+// writes use the replication factor defaultN.
 func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (Table, error) {
 	e, known := t.Get(name)
 	if !known || e.Deleted {
@@ -169,9 +169,10 @@ func (t Table) Migrating() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
 }
 
-// MarkMigrated records that the node by has finished migrating its values of a bucket. The argument as is the
-// bucket's entry when the migration started, and holds the target replication factor. Once all members have
-// finished, the older factors are forgotten.
+// MarkMigrated records that a node has migrated its values of a bucket to the current replication factor. The
+// parameter "by" is that node, and "as" is the bucket's entry at the start of the migration. If the bucket
+// has changed since then, MarkMigrated does nothing. Once all members have finished, the table forgets the
+// older factors.
 func (t Table) MarkMigrated(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
 	e, known := t.Get(name)
 	if !known || !e.sameUses(as) {

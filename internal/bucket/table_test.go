@@ -21,7 +21,7 @@ type testNode struct {
 
 	t     *testing.T
 	id    kv.NodeID
-	clock time.Duration // the node's clock, as an offset from the variable begin
+	clock time.Duration // the node's current time is begin.Add(clock)
 }
 
 func (s *testNode) put(c Change) {
@@ -101,7 +101,7 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	a.put(createWith(Siblings))
 	mergeTables(a, b)
 	a.put(createWith(LWW))
-	b.put(changeN(5)) // a later change that has not seen the switch to LWW
+	b.put(changeN(5)) // node b changes n later, without knowing that node a switched to LWW
 	if e := mergeTables(a, b); e.Policy() != LWW || e.N != 5 {
 		t.Errorf("policy %v, n=%d", e.Policy(), e.N)
 	}
@@ -158,8 +158,9 @@ func (s *testNode) migrate(as Entry) {
 	s.Table = s.MarkMigrated("b", as, s.id, []kv.NodeID{1, 2})
 }
 
-// Once all members have migrated their values, a bucket must remember only its current replication factor,
-// plus any factor from a concurrent change.
+// After n changes, a bucket lists both the old and the new replication factor until every member has moved
+// its values to the new one. Then the old factor must be dropped. A factor that a concurrent change has set
+// must stay.
 func TestMigration(t *testing.T) {
 	a, b := newNodePair(t)
 	a.put(changeN(5))
@@ -176,7 +177,7 @@ func TestMigration(t *testing.T) {
 	e = mergeTables(a, b)
 	a.migrate(e)
 	mergeTables(a, b)
-	b.migrate(e) // the last member to migrate
+	b.migrate(e) // now both members have migrated to n=4, so factors 3 and 5 are dropped
 	b.put(changeN(7))
 	b.put(changeN(4))
 	if e := mergeTables(a, b); !slices.Equal(e.Factors.All(), []int{4, 7}) {

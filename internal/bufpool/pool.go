@@ -23,7 +23,7 @@ var pools = make([]sync.Pool, func() int { last, _ := sizeClass(maxBytes); retur
 // minBytes.
 func sizeClass(n int) (index, capacity int) {
 	shift := bits.Len(uint(n-1)) - 3
-	steps := (n-1)>>shift + 1 // between 5 and 8
+	steps := (n-1)>>shift + 1 // n in units of 1<<shift, rounded up; always 5, 6, 7 or 8, one for each of the four classes
 	return 4*shift + steps, steps << shift
 }
 

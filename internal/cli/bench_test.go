@@ -51,8 +51,8 @@ func TestBenchRunTable(t *testing.T) {
 			t.Errorf("no %q: %+v", want, r)
 		}
 	}
-	// The keys are not preloaded, so reads find no value, and each write must first read its key to get a
-	// causal context.
+	// Run the benchmark on a new, empty cluster without preloading keys. It must report that reads found no
+	// value, and that writes had to read their key first to get its version.
 	newFakeCluster(t, 1)
 	r = benchRun(t, "--no-preload")
 	for _, want := range []string{"reads found no value", "writes had to read their key first"} {

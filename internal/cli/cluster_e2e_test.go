@@ -116,9 +116,9 @@ func awaitOutput(t *testing.T, want, args string) {
 	}
 }
 
-// TestRecoveryCommands checks the operator's recovery commands on real nodes. It takes one of two zones down,
-// restarts the survivor, and then brings the other zone back without its disk. With n=1 that loses half of
-// the partitions.
+// TestRecoveryCommands checks the operator's recovery commands on two real nodes, each in its own zone. It
+// takes one node down, restarts the surviving node, and then brings the first node back with an empty disk.
+// With n=1, that loses half of the partitions.
 func TestRecoveryCommands(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "cluster")
 	d := startDevWithRole(t, "real", "--nodes=2", "--zones=2", "--dir="+dir, "--set=partitions=16", "--set=default-n=1")

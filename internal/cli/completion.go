@@ -55,7 +55,8 @@ func (c *completionCmd) Run(env *base.Env) error {
 	return nil
 }
 
-// typedLine returns the command line up to the cursor if a shell runs the program to complete it, and "" otherwise.
+// typedLine returns the command line that the user has typed, up to the cursor. A shell provides that line
+// when it runs this program for tab completion. In a normal run, typedLine returns "".
 func typedLine(getenv func(string) string) string {
 	line := getenv("COMP_LINE")
 	if cursor, err := strconv.Atoi(getenv("COMP_POINT")); err == nil && 0 <= cursor && cursor < len(line) {

@@ -51,7 +51,8 @@ type fakeCluster struct {
 	queries     map[string]string   // the last query string, by HTTP method
 	dumps       map[string]string   // the response of /replica, by node name
 	quarantined map[string][]string // the JSON records of /quarantine, by node name
-	// by record name, the outcome that a restore reports for each quarantined sibling
+	// outcomes holds canned replies to requests that restore a quarantined record. It maps the record's name
+	// to one result per sibling.
 	outcomes map[string][]quarantine.SiblingResult
 	// fault, if set, is called for every request. A nonzero result is sent as the response status, and the
 	// request is not served.

@@ -52,7 +52,9 @@ func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *sysc
 	s.Env = append(os.Environ(), roleVar+"=real", base.SecretVariable+"="+testSecret)
 	s.Stdin, s.Stderr, s.SysProcAttr = out, out, attributes
 	hangups := make(chan os.Signal, 1)
-	signal.Notify(hangups, syscall.SIGHUP) // catch SIGHUP, or the node would inherit it as ignored under nohup
+	// Under nohup, SIGHUP is ignored, and the child would inherit that. Installing a handler here prevents
+	// it.
+	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
 	if err := errors.Join(s.Start(), out.Close()); err != nil {
 		t.Fatal(err)

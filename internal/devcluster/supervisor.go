@@ -271,7 +271,8 @@ const (
 	stateStarting state = "starting"
 	stateReady    state = "ready"
 	stateStopping state = "stopping"
-	// statePaused appears only in a Status. A child records suspension in its field paused instead.
+	// statePaused is used only to report a suspended process in a Status. The supervisor itself tracks
+	// suspension in the flag child.paused, and never stores this value in child.state.
 	statePaused state = "paused"
 )
 

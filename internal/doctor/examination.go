@@ -230,7 +230,9 @@ func ListNonLinearizable(s State) (lines []string) {
 	against := make(map[string]string)
 	for _, report := range s.Repairs {
 		for name, why := range report.WithoutHomes {
-			against[name] = max(against[name], why) // nodes may be configured differently, so prefer a non-empty reason
+			// "why" says why the bucket cannot be made linearizable. Some nodes may report no obstacle, and
+			// max keeps their empty string from hiding another node's reason.
+			against[name] = max(against[name], why)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {

@@ -85,7 +85,8 @@ const RowField = "runbook"
 // Field returns a log field that refers to r.
 func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
 
-// The runbook's rows, in its order: most severe first.
+// These constants identify the problems that the troubleshooting table in docs/runbook.md describes. They are
+// in the table's order, most severe first.
 const (
 	DataLost         Row = "data-lost"
 	RequestsRefused  Row = "requests-refused"

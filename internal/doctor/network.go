@@ -12,7 +12,7 @@ import (
 // complaint summarizes the reports of other nodes that cannot reach a node.
 type complaint struct {
 	by      []string // names of the reporting nodes
-	address string   // address at which they try to reach the node
+	address string   // the address that the reporting nodes dial
 	// The field listening is set if a connection to the node failed for a reason other than being refused.
 	// The field connectsOut is set if the node has connected to one of the reporting nodes. Both suggest that
 	// the node is running.
@@ -25,8 +25,8 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 		if report.Machine == nil {
 			continue
 		}
-		// Ignore reports from nodes of release 0.3, which have no uptime, because such nodes keep trying to
-		// reach a member that was replaced.
+		// A node of release 0.3 keeps dialing a member that has been replaced, so its complaint means
+		// nothing. Such a node can be recognized because it reports no uptime.
 		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.Description, name+" is replaced") {
 			continue
 		}

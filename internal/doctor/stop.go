@@ -13,9 +13,9 @@ import (
 // CheckStop decides whether the named node may be stopped now without losing a quorum or the only up-to-date
 // copies of some keys. An empty name asks whether it is safe to stop one member, no matter which.
 //
-// A request may choose any n, so every node in the preference list of one of the node's partitions counts as
-// a replica. A replica that has not reported its state counts as down. CheckStop uses only fields that nodes
-// of release 0.3 report too.
+// CheckStop examines the other replicas of the named node's partitions. It examines each whole preference
+// list, not only the first n entries, because a request may choose any n. A replica that has not reported its
+// state counts as down. CheckStop uses only fields that nodes of release 0.3 report too.
 func CheckStop(s State, name string) schema.StopVerdict {
 	c := &stopCheck{State: s, target: name, reasons: []schema.StopReason{}}
 	c.run()
@@ -76,7 +76,8 @@ func (c *stopCheck) findReplicas() (holdsData bool) {
 	return holdsData
 }
 
-// checkQuorum adds a reason not to stop the node if n is so small that a majority needs all replicas.
+// checkQuorum objects to stopping a node when the replication factor is 1 or 2. A majority then needs every
+// replica.
 func (c *stopCheck) checkQuorum() {
 	if n := c.Layout.Copies.Wanted; 2*(n-1) <= n {
 		c.addf(schema.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
@@ -94,7 +95,7 @@ func (c *stopCheck) checkReplica(n schema.Node) {
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down", n.Name)
 	case !reported:
 		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Unresponsive[n.Name])
-	case standing.Partitions == 0: // An empty node responds at the member's address, and gossip has not noticed yet.
+	case standing.Partitions == 0: // The member was restarted with an empty disk, and gossip still reports the old member as alive.
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
 	case len(n.Problems) > 0:
 		c.addf(schema.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
@@ -122,9 +123,11 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	return by
 }
 
-// checkHints examines the pending hints on the node named holder. It adds a reason not to stop if they show
-// that another replica of the stopping node's data is behind. If holder is itself the node to stop, any
-// pending hint is a reason, because it may have the only copy of those writes.
+// checkHints looks for reasons not to stop c.target among the undelivered hints on one node, the holder.
+// There are two cases:
+//
+//   - The hints are for another replica of c.target's partitions. That replica is missing writes.
+//   - The holder is c.target itself. It may have the only copy of the hinted writes.
 func (c *stopCheck) checkHints(holder string) {
 	for _, h := range c.Repairs[holder].Hints {
 		explained := slices.ContainsFunc(c.reasons, func(r schema.StopReason) bool { return r.Node == h.Node })

@@ -210,9 +210,9 @@ func checkUpdateWhilePodIsDown(k *kube, a app) {
 	k.awaitReady()
 }
 
-// This test replaces machines with local disks one at a time, each as soon as all pods are ready, which is
-// what the disruption budget allows. The preStop hook does not run, so only the readiness probe protects the
-// data.
+// This test simulates replacing every machine of a cluster that uses local disks, so each pod loses its disk
+// in turn. The next pod is killed as soon as all pods are ready, as the PodDisruptionBudget permits. The
+// preStop hook does not run, so only the readiness probe protects the data.
 func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
 	if !isolate(t) {
 		return

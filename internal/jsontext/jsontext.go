@@ -122,8 +122,10 @@ type Name string
 
 const base64Prefix = "base64:"
 
-// JSON returns the encoded name. Callers must apply it to map keys themselves, because package json writes
-// string keys unchanged.
+// JSON returns the name as it appears in JSON. A name that is not valid UTF-8, or that begins with "base64:",
+// becomes "base64:" followed by its base64 encoding. Any other name is unchanged.
+//
+// Call JSON yourself when a Name is a map key, because package json does not call marshalers for string keys.
 func (n Name) JSON() string {
 	if utf8.ValidString(string(n)) && !strings.HasPrefix(string(n), base64Prefix) {
 		return string(n)

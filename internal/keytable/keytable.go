@@ -5,7 +5,9 @@ package keytable
 
 import "sync"
 
-// Table maps each key that has users to an [Entry]. The zero value is empty, and safe for concurrent use.
+// Table holds one reference-counted [Entry] for each key that is in use. [Table.Join] adds a reference,
+// called a user, and the entry is deleted when its last user leaves. The zero value is empty, and safe for
+// concurrent use.
 type Table[K comparable, V any] struct {
 	mu      sync.Mutex
 	entries map[K]*Entry[V]
@@ -48,7 +50,7 @@ func (t *Table[K, V]) Leave(key K, e *Entry[V]) (last bool) {
 	return e.users == 0
 }
 
-// Len returns the number of keys that have users.
+// Len returns the number of keys that are currently in use.
 func (t *Table[K, V]) Len() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -86,7 +86,7 @@ func listNodeAPI(node *types.Scope) (lines []string) {
 			}
 		}
 	}
-	// Node.Core is left out of the public API, which includes only the methods of Node
+	// Omit the embedded field Node.Core. Go exports it, but it is not part of the supported API.
 	return slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, "node.Node.Core ") })
 }
 

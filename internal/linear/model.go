@@ -38,18 +38,19 @@ func (s *objectState) hasApplied(position int) bool {
 	return s.applied[position/64]>>(position%64)&1 != 0
 }
 
-// Command is a command together with its specification.
+// Command is a Redis command, with a model of how a single correct server would execute it.
 type Command struct {
 	Args []string
 	// Label replaces Args in reports, if it is set.
 	Label string
 	// apply executes the command on the model, and returns the reply of a single server.
 	apply func(s *objectState) string
-	// normalize converts a real reply to the form that apply returns. If it is nil, the elements are joined by spaces.
+	// normalize converts a real server's reply to the form that apply returns. The default, if normalize is
+	// nil, joins the reply's elements with spaces.
 	normalize func(elements []string) string
 	Access    Access
-	// ttl is the TTL that the command may set on its key. If it does, it also stores ttlID in
-	// [objectState.ttl], to record which command set that TTL.
+	// ttl is the TTL that the command may set on its key. ttlID identifies that TTL in the model: the command
+	// stores ttlID in [objectState.ttl] when it sets the TTL.
 	ttl   time.Duration
 	ttlID int
 }
@@ -211,14 +212,16 @@ const (
 	Illegal
 )
 
-// Check searches for an order of the operations that explains their replies. The search tries at most budget steps of the
-// model for each limit in weakReadDepths. That bounds its time and memory, and the result does not depend on the machine's load.
+// Check searches for an order of the operations that explains their replies. A search gives up after budget
+// steps of the model. That bounds its time and memory, and the result does not depend on the machine's load.
+// A history with reads marked [Operation.Weak] may be searched several times, each time with the full budget.
 func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
 
-// weakReadDepths lists limits on the number of unacknowledged writes that one read marked [Operation.Weak]
-// may show. The check tries the limits from lowest to highest, because starting without a limit would waste
-// the search budget. For example, a backup counts as such a read: it overlaps dozens of writes, but rarely
-// shows one that is later lost.
+// weakReadDepths lists the limits for successive searches of one history. A read marked [Operation.Weak] may
+// show writes that were not acknowledged, and the limit says how many.
+//
+// Low limits come first, because they are much cheaper to search and usually suffice. For example, a backup
+// is a weak read that overlaps dozens of writes, but it rarely shows a write that is later lost.
 var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
 
 // checkUntil checks the part of a history up to the time until.
@@ -268,9 +271,11 @@ func (s *search) run() Result {
 	return Illegal
 }
 
-// explainsWeakRead reports whether a read's reply can result from state plus up to depth writes that have
-// begun but not taken effect. A write that was acknowledged before the read began is already part of state,
-// so a stale reply cannot be explained this way.
+// explainsWeakRead reports whether a read's reply is legal if the read may see unfinished writes. Starting
+// from the given state, it tries applying writes that have begun but not taken effect, at most depth of them.
+//
+// A stale reply is still illegal, because the state already includes every write that was acknowledged before
+// the read began.
 func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int, tried map[objectState]bool) bool {
 	if s.budget--; s.budget < 0 || tried[state] {
 		return false
@@ -284,8 +289,8 @@ func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int,
 		if write.Access != Write || write.Begin > read.End || state.hasApplied(i) || write.requires >= 0 && !state.hasApplied(write.requires) {
 			continue
 		}
-		// The write's own reply is not checked, because the read may have seen an attempt of the write that
-		// was later lost.
+		// Ignore the reply that the model gives to the write. The read may have seen an attempt that was
+		// later lost, while the writer got its reply from a retry.
 		if next, _ := write.execute(state); s.explainsWeakRead(read, next, depth-1, tried) {
 			return true
 		}
@@ -305,7 +310,8 @@ func FirstViolation(history []*Operation, budget int) *Operation {
 	return replied[first]
 }
 
-// Describe returns the operation's line in a failure report. Times are shown relative to the argument zero.
+// Describe returns the operation's line in a failure report. It subtracts the given start time from the times
+// that it shows.
 func (o *Operation) Describe(zero time.Duration) string {
 	line := fmt.Sprintf("to %9.4f  n%d  %v -> %.200s", (o.End - zero).Seconds(), o.Node, o.Command, o.Reply)
 	switch {

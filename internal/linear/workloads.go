@@ -15,8 +15,8 @@ import (
 type Workload interface {
 	// Random returns a random one of the workload's commands.
 	Random(rng *rand.Rand, id int) Command
-	// Change returns a write whose effect depends on the object's current state. If the object is stored in
-	// several records, the write changes more than one.
+	// Change returns a write whose effect depends on the current state of the workload's data, such as a
+	// counter or a hash. If that data spans several records, the write must change at least two of them.
 	Change(rng *rand.Rand, id int) Command
 	// SmallChange returns a write that changes as few records as possible, without a script.
 	SmallChange(rng *rand.Rand, id int) Command
@@ -257,9 +257,10 @@ func (w HashBank) Audit() Command {
 	}
 }
 
-// Queue is a workload that pushes jobs to the first of its Redis lists, moves them to the last, and pops them
-// from any. With a single list, a move rotates the list, so no multi-key atomicity is needed. The model
-// stores each list as a string of elements separated by spaces.
+// Queue is a workload that simulates a job queue on Redis lists. It pushes jobs to the first list, moves jobs
+// from the first list to the last list, and pops jobs from any list. Lists may name a single list, in which
+// case every command touches only one key. The model stores each list as a string of elements separated by
+// spaces.
 type Queue struct{ Lists []string }
 
 // pushLeft prepends an element to a list of the model, and returns the new length.

@@ -32,8 +32,10 @@ type Tx interface {
 	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
 	// Session returns the ID of the store's current session, which changes whenever the store reopens or may
-	// have lost a write. The node's writes use only vector clock actor IDs that it created in the current
-	// session; see [kv.Mine].
+	// have lost a write.
+	//
+	// Garbage collection uses the session to tell whether this node may still write under a vector clock
+	// actor ID. A node never uses an actor ID from an earlier session; see [kv.Mine].
 	Session() uint64
 }
 
@@ -53,11 +55,15 @@ var ErrTooLarge = errors.New("too many changes for one transaction")
 type Node interface {
 	// View returns the ring layouts (assignments of partitions to nodes) that the node knows.
 	View() ring.View
-	// InSync reports whether enough members have recorded the node's latest restart, and the node has
-	// recovered from any data loss in the partition.
+	// InSync reports whether the node is sure that it is not missing data of the partition. The node must
+	// have recovered from any data loss. Also, enough members must have recorded the node's latest restart,
+	// because that is how a rolled-back disk is detected.
 	InSync(partition uint16) bool
 	// StartsDigest returns a digest of how many times each member, including this one, is known to have
-	// started. A node must record another member's restart before it sends that member any garbage collection
+	// started. [Member.Confirm] uses it to notice that a member has restarted during a garbage collection
+	// round.
+	//
+	// For that to work, the digest must reflect a member's restart before this node sends that member any
 	// round numbers.
 	StartsDigest() uint64
 	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: after a
@@ -79,17 +85,21 @@ func NewMember(store Store, node Node, now func() time.Time) *Member {
 	return &Member{store: store, node: node, now: now}
 }
 
-// Confirm reports for each item whether this member holds exactly that record or nothing, fallback copies
-// included, and meets the other conditions of the [Item]. In the same transaction it raises the reap number,
-// and syncs it to disk before replying. From then on the member rejects all records that were read earlier.
-// If it confirms no item, the number stays unchanged.
+// Confirm is the first phase of a garbage collection round. For each [Item] in req, it reports whether this
+// member agrees to remove the record. The member agrees if it holds exactly that record or nothing, counting
+// fallback copies, and if the Item's other conditions hold.
 //
-// The member's number must be lower than the round's. An equal number may have been learned from another
-// member or used by another round, so it does not count as a confirmation.
+// If the member agrees to any item, it stores req.Number as the partition's latest round number, in the same
+// transaction, and syncs it to disk. From then on the member rejects records that other nodes read before
+// this round, so stale copies in flight cannot bring deleted data back.
 //
-// The start counts are compared again after the number is raised. This protects a member that confirmed and
-// then lost its disk. A peer records that member's restart before sending it the reap numbers, so either the
-// peer sends the raised number, or it sees the restart here and refuses the round.
+// The member refuses if its own round number is already req.Number or higher. An equal number proves nothing:
+// the member may have learned it from a peer, or from a different round.
+//
+// The member also refuses if any node has restarted since the round began. It checks that again after it has
+// stored the number. The check protects a node that confirmed the round, lost its disk, and now asks its
+// peers for their round numbers. A peer records the restart before it replies. So either the peer's reply has
+// the new number, or the peer sees the restart here and refuses the round.
 func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	return m.runStep(ctx, req, true, func(tx Tx, number uint64) Reply {
 		switch {
@@ -119,13 +129,16 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 }
 
 // startsDiffer reports whether this member and the sender of req disagree on how many times some member has
-// restarted. The sender's counts are from the beginning of the garbage collection round.
+// restarted. The sender took its counts when the garbage collection round began, so a restart during the
+// round shows as a difference.
 func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() != req.Starts }
 
-// Apply is the second phase of a garbage collection round. It collects every local copy of the requested
-// records that is unchanged since [Member.Confirm], including copies held for other replicas. A member that
-// has not confirmed the round refuses, because it would afterwards accept the old versions that the records
-// suppress. A request that is too large for one transaction is split.
+// Apply is the second phase of a garbage collection round. It removes every local copy of the requested
+// records that is unchanged since [Member.Confirm], including copies held for other replicas. A request that
+// is too large for one transaction is split.
+//
+// A member that has not confirmed the round refuses. Such a member still accepts stale copies of the keys, so
+// removing its tombstones could bring deleted values back.
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	reply, err := m.applyInOneStep(ctx, req)
 	half := len(req.Items) / 2
@@ -159,7 +172,7 @@ func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error)
 
 // runStep runs fn in a store transaction, unless the member must refuse the request.
 func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
-	var reply Reply // only the transaction may touch reply until it has finished
+	var reply Reply // written by the callback below; must not be read while the callback may still be running
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
 		number, err := tx.ReapNumber(req.Partition)
 		if err != nil {
@@ -205,18 +218,18 @@ func reapItem(tx Tx, partition uint16, it Item) (done bool) {
 	return done
 }
 
-// examiner decides, within one store transaction, whether this member can confirm the items of a garbage
-// collection round.
+// examiner decides whether this member agrees to the removal of each record that a garbage collection request
+// proposes. It is used within one store transaction.
 type examiner struct {
 	Tx
 
 	partition    uint16
 	activeActors []vclock.Actor // actor IDs under which this node still adds increments to a counter
 
-	own ownRecord // cached result for the last key, because the items of a key are adjacent
+	own ownRecord // caches the previous check in ownRecordMatches; a request lists the items of one key together
 
-	// The following fields cache the most recently read log record, which lists a key's pending linearizable
-	// writes.
+	// The following fields cache the commit log record that hasPending read last. Consecutive records of a
+	// request often share one log record.
 	logKey kv.Key
 	log    kv.Record
 	logErr error
@@ -227,13 +240,16 @@ type examiner struct {
 type ownRecord struct {
 	key     kv.Key
 	want    uint64
-	present bool // the node holds the wanted record
-	ok      bool // the node holds no other version of the record
+	present bool // the node holds the record with the digest "want"
+	ok      bool // the node holds no copy of the record with a different digest
 }
 
-// canConfirm reports whether this node agrees to garbage-collect an item. It must store either exactly the
-// item's record or nothing for the key, and the item's other conditions must hold. A record quarantined after
-// a disk rollback prevents confirmation, because its history is unknown.
+// canConfirm reports whether this node agrees to garbage-collect the record it.Key. The node must hold either
+// the exact version that it.Digest names, or no copy. The node also refuses while other local records, such
+// as the key's collection items, still depend on this one.
+//
+// A copy that was quarantined after a disk rollback makes the node refuse too, because the copy's history is
+// unknown.
 func (e *examiner) canConfirm(it Item) bool {
 	held, ok := e.getIfMatches(it.Key, it.Digest)
 	if !ok || e.hasPending(it.Key) || it.OwnDigest != 0 && !e.ownRecordMatches(it, !held.Absent()) {
@@ -248,9 +264,11 @@ func (e *examiner) canConfirm(it Item) bool {
 	return e.checkTotals(it, held)
 }
 
-// hasPending reports whether a linearizable write of the key is still pending in the key's log record, or the
-// key is itself a log record with pending writes. Either blocks garbage collection: the write may be a
-// committed PERSIST that cancels an expiry, and a log record with pending writes must not change.
+// hasPending reports whether an unapplied write blocks garbage collection of the key. In a linearizable
+// bucket, a write is first committed to a log record, and applied to its key later. There are two cases:
+//
+//   - The key has an unapplied write. That write might be a PERSIST, which cancels the key's expiry.
+//   - The key is itself a log record with unapplied writes. Such a record must not change.
 func (e *examiner) hasPending(key kv.Key) bool {
 	if log := key.Log(); e.logKey != log {
 		e.logKey = log
@@ -274,10 +292,11 @@ func (e *examiner) getIfMatches(key kv.Key, want uint64) (held kv.Record, ok boo
 	return held, true
 }
 
-// ownRecordMatches checks a collection item that expired together with its key. It reports whether this node
-// and the sender of the request have the same version of the key's main record, which holds the expiry. A
-// node that holds the item without that record could still update the item, so it must not agree to the
-// item's removal.
+// ownRecordMatches checks a collection item that is to be removed because its parent key has expired. It
+// reports whether this node has the same version of the parent key's record as the sender of the request.
+//
+// A node that lacks the parent key's record passes only if it lacks the item too. Otherwise the node would
+// not know of the expiry, and might still update the item as if it were live.
 func (e *examiner) ownRecordMatches(it Item, holdsItem bool) bool {
 	if key := it.Key.Own(); e.own.key != key || e.own.want != it.OwnDigest {
 		held, ok := e.getIfMatches(key, it.OwnDigest)
@@ -300,9 +319,12 @@ func (e *examiner) hasItemsOfKind(key kv.Key, kind kv.ItemKind, prefix string) b
 	return found || err != nil
 }
 
-// isReceiptApplied reports whether every local copy of a counter has already used a receipt to discard
-// duplicates of a retried increment. The argument named "of" is the counter's key. If the node has the
-// counter but not the receipt, it cannot tell, and the result is false.
+// isReceiptApplied reports whether a receipt is no longer needed on this node. A receipt is a record that
+// lists the attempts of one increment, so that the counter can discard duplicates. It is needed until every
+// local copy of the counter has discarded them.
+//
+// The parameter "of" is the counter's key. If the node has the counter but not the receipt, it cannot tell,
+// and the result is false.
 func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true
@@ -316,9 +338,10 @@ func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	return true
 }
 
-// checkTotals handles an item that proposes to combine a counter's per-actor totals. If this node still
-// increments one of them, it adds that actor to e.activeActors, so that the total stays separate. It reports
-// whether the item still has anything to garbage-collect without such totals.
+// checkTotals examines a proposal to compact a counter. A counter keeps one subtotal per actor (writer), and
+// it.Totals lists the subtotals to combine. A subtotal to which this node still adds must stay separate, so
+// checkTotals appends its actor to e.activeActors. It reports whether the proposal still has anything to
+// garbage-collect after that.
 func (e *examiner) checkTotals(it Item, held kv.Record) bool {
 	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
 		e.activeActors = append(e.activeActors, held.Mine.Actor)

@@ -79,8 +79,9 @@ func TestConfirm(t *testing.T) {
 	}
 }
 
-// A member must confirm each record of a garbage collection request independently. One confirmed record is
-// enough to make it store the round's number.
+// A garbage collection request proposes several records for removal, and a member must decide on each one
+// separately. If the member agrees to even one, it must store the request's round number (7 here), which
+// makes it reject stale copies.
 func TestConfirmSome(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = newer
@@ -93,9 +94,9 @@ func TestConfirmSome(t *testing.T) {
 	}
 }
 
-// A member that restarts during a garbage collection round may have lost its disk. So if a peer restarts
-// while this member is confirming a round, either the peer must learn the round's number, or this member must
-// refuse the round.
+// A peer that restarts may have lost its disk, and with it the number of the current garbage collection
+// round. The peer asks the other members for that number. If it restarts just as this member stores the
+// number, it may get the old one. This member must then refuse the round.
 func TestConfirmWhileAMemberStarts(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = deleted
@@ -193,8 +194,9 @@ func TestMemberErrors(t *testing.T) {
 	}
 }
 
-// A member confirms the removal of collection items, expiries and counter totals only if none of its other
-// records could resurrect them.
+// Some records depend on others. For example, removing a key's expiry would make the key's expired set
+// members visible again. A member must refuse to garbage-collect a record if its other records could then
+// bring data back.
 func TestConfirmItems(t *testing.T) {
 	ended := expiringAt(ago(time.Hour), ago(3*time.Hour))
 	value := recordOf(siblingSpec{written: ago(2 * time.Hour)})
@@ -272,8 +274,8 @@ func TestConfirmItems(t *testing.T) {
 	}
 }
 
-// A member must not agree to garbage-collect any part of a key while a linearizable write of that key is
-// pending in the log.
+// In a linearizable bucket, a write is committed to a log record before it is applied to its key. In between,
+// a member must refuse to garbage-collect any part of that key.
 func TestPendingWritesBlockReaping(t *testing.T) {
 	for _, pending := range []bool{false, true} {
 		d := newMemberFixture(t)
@@ -329,7 +331,8 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		// only the second host is in a newer session (41), so it no longer uses its actor
+		// The hosts' current sessions are 40, 41 and 42. The second host wrote its subtotal in an earlier
+		// session, so it will not add to that subtotal again. The other two hosts still may.
 		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]}
 		host.records[slot] = mine
 	}

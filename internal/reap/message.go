@@ -38,11 +38,12 @@ type Item struct {
 	// agrees to collect the record. By then the values being removed have expired, and their writes can no
 	// longer be retried. Zero means no constraint.
 	Due time.Time
-	// OwnDigest is set for a collection item that counts as expired because its parent key has expired. It is
-	// the digest of the parent key's record, which a member must then hold too. Zero means no constraint.
+	// OwnDigest is set for a collection item, such as a hash field, that is to be removed because its parent
+	// key has expired. It is the digest of the parent key's record, which holds the expiry. A member that has
+	// the item must have that same version of the parent's record. Zero means no constraint.
 	OwnDigest uint64
-	// IsCounter is set if the record has been incremented. A member then agrees to collect it only if it
-	// holds no receipts for it (records that deduplicate retried increments).
+	// IsCounter is set if the record has been incremented. A member refuses to garbage-collect a counter
+	// while the member still holds receipts, the records that deduplicate the counter's retried increments.
 	IsCounter bool
 }
 
@@ -51,15 +52,16 @@ func (it Item) isPlain() bool {
 	return it.Key.Kind == 0 && it.OwnDigest == 0 && !it.IsCounter && len(it.Totals) == 0 && it.Cut == 0
 }
 
-// removesKeyState reports whether garbage-collecting this item would remove a key's tombstone or expiry.
-// Without it, old elements of the key's collections would become visible again, so a member agrees only if it
-// stores no such elements.
+// removesKeyState reports whether this Item would remove a key's tombstone or expiry. The tombstone or expiry
+// hides the old elements of the key's collections. A member therefore refuses the removal while it stores any
+// such elements.
 func (it Item) removesKeyState() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
-// withoutTotals returns a copy of the item that leaves alone the counter totals of the given actors, because
-// a member still increments them. ok is false if nothing is then left to garbage-collect.
+// withoutTotals returns a copy of the Item with the given actors removed from Totals. A counter keeps one
+// subtotal per actor (writer), and Totals lists the subtotals to combine. An active actor still adds to its
+// subtotal, which must therefore stay separate. ok is false if the copy has nothing left to garbage-collect.
 func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 	if len(it.Totals) == 0 {
 		return it, true
@@ -90,15 +92,17 @@ type Refusal uint8
 const (
 	// RefusedView means that the member and the sender know different ring layouts.
 	RefusedView Refusal = 1 + iota
-	// RefusedOutOfSync means that too few nodes have recorded the member's latest restart, or that it has not
-	// caught up since its disk was lost or rolled back. The member may then lack records that it will get
-	// back later.
+	// RefusedOutOfSync means that the member may be missing data, so it cannot vouch that no old copy of a
+	// record will reappear. Either the member is still catching up after its disk was lost or rolled back, or
+	// it has restarted and too few nodes have registered the restart.
 	RefusedOutOfSync
-	// RefusedNumber means that the garbage collection round has the wrong number for this member. To be
-	// confirmed, a round must be newer than the member's latest. To be applied, it must not be newer.
+	// RefusedNumber means that the request's round number does not fit the number that the member has stored.
+	// [Member.Confirm] needs a number higher than the stored one. [Member.Apply] needs a number no higher
+	// than the stored one, because Confirm must have stored it first.
 	RefusedNumber
 	// RefusedStarts means that the member and the sender disagree on how many times some node has restarted.
-	// The member may have stored the round's number anyway.
+	// The member may notice this only after it has stored Request.Number, so the refusal does not mean that
+	// its state is unchanged.
 	RefusedStarts
 )
 
@@ -128,8 +132,8 @@ type Reply struct {
 	// Done has one flag per requested item: the item was confirmed (first phase), or was present and has been
 	// removed (second phase). It is empty after a refusal.
 	Done []bool
-	// ActiveActors lists the actors whose counter totals the request proposed to combine, but which the
-	// member still increments.
+	// ActiveActors lists the actors (writer IDs) under which the member still increments a counter. The
+	// sender must remove them from Item.Totals, so that their subtotals are not combined.
 	ActiveActors []vclock.Actor
 }
 

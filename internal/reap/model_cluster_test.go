@@ -45,7 +45,7 @@ type readContext struct {
 // slotState is a member's copy of a key, regular or fallback.
 type slotState struct {
 	record kv.Record
-	known  eventSet  // all write attempts that this copy has ever seen
+	known  eventSet  // all write attempts that were ever applied to or merged into this record
 	twin   kv.Record // the record as it would be without garbage collection; see [twins]
 }
 
@@ -268,9 +268,9 @@ func (n *modelNode) coordinateWrite(w int) {
 		(len(at.record.Attempts(id)) > 0 || n.clock().Sub(id.Issued()) > idWindow || id.Compare(at.record.IDFloor) <= 0) {
 		return
 	}
-	// If the client has seen writes that this record lacks, a real coordinator fetches them from other
-	// replicas. The model skips the write instead, unless the record once had those writes and garbage
-	// collection pruned them from its vector clock.
+	// The client may have read versions that this record lacks. A real coordinator would fetch them from
+	// other replicas, but the model just skips the write. Versions that garbage collection has pruned from
+	// the record's vector clock do not count as lacking.
 	if !at.record.Clock.Dominates(in.seen.clock) && in.seen.seen&^at.known != 0 {
 		return
 	}
@@ -311,8 +311,9 @@ func (n *modelNode) offerRecord(to *modelNode, slot kv.Slot) {
 	n.sendRecord(from, to, slot, nil)
 }
 
-// sendRecord sends another node the record that n stores in the slot from. The message carries the number of
-// n's latest garbage collection round, which is read before the record.
+// sendRecord sends one of n's records to another node. The parameter "from" is the record's slot on n, and
+// "slot" is its slot on the receiver. The message carries the number of n's latest garbage collection round,
+// which must be read before the record.
 func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
 	number, carried := n.number, n.slots[from]
 	if n.flaw == flawReadBefore {
@@ -322,8 +323,9 @@ func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done f
 	n.send(func() { n.deliverRecord(from, to, slot, number, carried, done) })
 }
 
-// deliverRecord delivers a record. The receiver rejects it if it was read before the receiver's latest
-// garbage collection round. The sender then learns that round's number, rereads the record and resends it.
+// deliverRecord merges a record into the receiver. number is the latest garbage collection round that the
+// sender knew of when it read the record. If the receiver knows of a later round, it rejects the record. The
+// sender then adopts the receiver's number, and reads and sends the record again.
 func (n *modelNode) deliverRecord(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried slotState, done func()) {
 	if number < to.number && n.flaw != flawTaken {
 		number = to.number
@@ -506,7 +508,8 @@ func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
-func (n *modelNode) StartsDigest() uint64 { return 0 } // a constant suffices, because the model never loses a disk
+// restart counts only guard against lost disks, which the model does not simulate
+func (n *modelNode) StartsDigest() uint64 { return 0 }
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {
 	return fn(&modelTx{modelNode: n, confirming: sync})
@@ -556,7 +559,9 @@ func (tx *modelTx) ReapNumber(uint16) (uint64, error) {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil
 	case tx.flaw == flawNotRaised && !tx.confirming:
-		return math.MaxUint64, nil // this planted bug stores no round number, so fake one that Apply accepts
+		// With this planted bug, Confirm does not store the round number, so Apply would refuse and hide the
+		// bug. Return a number that Apply always accepts.
+		return math.MaxUint64, nil
 	}
 	return tx.number, nil
 }

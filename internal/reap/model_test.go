@@ -230,14 +230,14 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 
 		a.startRound(a.dueItems())
 		oldest := func() { do := m.inFlight[0]; m.inFlight = m.inFlight[1:]; do() }
-		for range 4 { // members a and b confirm the round; the request to the third stays in flight
+		for range 4 { // deliver four messages, after which nodes a and b have agreed to remove the tombstone
 			oldest()
 		}
 		absent.offerRecord(a, slot)
 		ask, refused := m.inFlight[0], m.inFlight[1]
 		m.inFlight = nil
 		refused()
-		oldest() // deliver the rejection: the sender learns the round's number and resends its record
+		oldest() // node a has rejected the stale record, so the third node adopts a's round number and resends it
 		late := m.inFlight[0]
 		m.inFlight = nil
 		absent.merge(slot, a.slots[slot])

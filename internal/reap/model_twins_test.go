@@ -30,13 +30,16 @@ var twinFlaws = []flaw{
 	flawNoCut, flawOwnFirst, flawAnyEnd, flawValueEnd, flawSlowClock, flawByAge, flawFoldEarly, flawTakeOver,
 }
 
-// twins holds the extra state of a model run with collection items.
+// twins holds the extra state for simulations in which the key also has collection items, expiries and
+// increments. In these runs, every record is compared with a twin, a copy that is never garbage-collected.
 type twins struct {
-	keys []kv.Key // the key itself, two collection items, and the receipts of all increments so far
+	keys []kv.Key // the key itself, two collection items, and one deduplication record (receipt) per increment
 	ops  []clientOp
-	// expires is set if the key can expire in this run. Each operation must then see all earlier ones, as it
-	// would with quorums. To ensure that, operations write to all members if writesAll is set, and otherwise
-	// first read from all members.
+	// expires is set if the key can expire in this run. In such runs the model makes every operation see all
+	// earlier ones, as quorum reads and writes would.
+	//
+	// writesAll chooses how. If it is set, each operation writes to all members. Otherwise each operation
+	// first reads from all members.
 	expires, writesAll bool
 	// mostlyAdds is set if the run consists mostly of increments and restarts.
 	mostlyAdds bool
@@ -81,8 +84,9 @@ func (n *modelNode) nextStamp() kv.HLC {
 	return n.latest
 }
 
-// afterMerge advances the member's clock and, if the merged record is an increment's receipt, applies it to
-// its counter. It then compares the record with its twin, a copy that is never garbage-collected.
+// afterMerge runs after n has merged a record. It advances n's clock past the record's timestamps. If the
+// record is a receipt, which lists the attempts of one increment, afterMerge removes the duplicate attempts
+// from the counter. Finally it compares the result with its twin, a copy that is never garbage-collected.
 func (n *modelNode) afterMerge(key kv.Key) {
 	at := n.slots[kv.Slot{Key: key}]
 	n.latest = max(n.latest, at.record.LatestStamp(), at.twin.LatestStamp())
@@ -325,8 +329,9 @@ func (m *model) stepTwins() {
 	}
 }
 
-// runQuietPeriod simulates a period with few writes: most records converge (sometimes all except the receipts
-// of increments), time passes, and a garbage collection round may complete.
+// runQuietPeriod simulates a period with few writes. The replicas of most records converge, time passes, and
+// a garbage collection round may complete. In a third of the calls, the records that deduplicate increments
+// do not converge.
 func (m *model) runQuietPeriod(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
 	if m.oneIn(3) {
@@ -351,7 +356,8 @@ func (m *model) runQuietPeriod(n *modelNode) {
 	}
 }
 
-// itemsOfTwins is like [modelNode.dueItems], but covers collection items, expiries and increments.
+// itemsOfTwins returns the records that n would now propose for garbage collection. It takes the place of
+// [modelNode.dueItems] in runs with collection items, expiries and increments.
 func (n *modelNode) itemsOfTwins() (items []Item) {
 	now := n.clock()
 	if n.flaw == flawSlowClock {
@@ -444,8 +450,9 @@ func runTwins(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) 
 	return m
 }
 
-// TestTwins checks that clients cannot tell whether collection items, expiries and increments were
-// garbage-collected. It takes the flags of [TestModel], but makes a tenth of the runs because each is slower.
+// TestTwins checks that garbage collection is invisible to clients, for keys with collection items, expiries
+// and increments. It compares each record with a twin, a copy that is never garbage-collected. It takes the
+// same flags as [TestModel], but runs only a tenth as many simulations, because each is slower.
 func TestTwins(t *testing.T) {
 	views := modelViews(t)
 	var reaped, folded, resent int

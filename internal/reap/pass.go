@@ -20,9 +20,9 @@ type pass struct {
 	partition uint16
 	pending   []candidate
 	leaf      leafCandidates
-	own       kv.Record // cached record of ownKey, the parent key of the collection items being scanned
+	own       kv.Record // the record of ownKey, cached while the scan visits that key's collection items
 	ownKey    kv.Key
-	young     int // how many receipts of the counter youngOf in a row were too new to remove
+	young     int // length of the current run of receipts that are too new to remove; see countYoungReceipt
 	youngOf   kv.Key
 	foundDue  bool          // the scan found a record that is ready for garbage collection
 	nextDue   time.Time     // earliest time at which another record may become ready for collection
@@ -36,19 +36,21 @@ type candidate struct {
 	Item
 
 	deleted time.Time
-	blocked bool // the key's collection items or increment receipts must be removed first
+	blocked bool // the record must stay while other records, such as the key's collection items, depend on it
 }
 
-// leafCandidates holds the records of one Merkle leaf that are ready for garbage collection. They wait until
-// the leaf is fully scanned, because a collection item later in the leaf may forbid their removal.
+// leafCandidates holds the records of one Merkle leaf that are ready for garbage collection, until the scan
+// reaches the end of the leaf. A key's tombstone must stay while the key has collection items, and the scan
+// sees those items only after the key.
 type leafCandidates struct {
 	number uint8
 	list   []*candidate
 	byKey  map[kv.Key]*candidate
 }
 
-// noteItem marks as blocked the records that must not be garbage-collected while the given collection item or
-// increment receipt exists.
+// noteItem blocks the removal of records that the given record depends on. A collection item, such as a hash
+// field, blocks the removal of its key's tombstone or expiry. A record that deduplicates an increment blocks
+// the removal of its counter.
 func (l *leafCandidates) noteItem(item kv.Key) {
 	if c := l.byKey[item.Own()]; c != nil && c.removesKeyState() {
 		c.blocked = true
@@ -58,9 +60,9 @@ func (l *leafCandidates) noteItem(item kv.Key) {
 	}
 }
 
-// maxHeld limits how many collectable records the scan buffers until it reaches the end of a Merkle leaf,
-// which may have millions of collection items. Proposing their removal before the end is safe, because each
-// member, including this one, checks that a key has no items left before it confirms.
+// maxHeld limits the size of [leafCandidates], because one Merkle leaf may have millions of records. At the
+// limit, the scan proposes the buffered records for removal without having seen the rest of the leaf. That is
+// safe: every member checks for itself that no collection item depends on a proposed record.
 const maxHeld = 16 * MaxItems
 
 func (l *leafCandidates) add(c *candidate) {
@@ -158,8 +160,9 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 // counter can have a million receipts.
 const maxYoungReceipts = 64
 
-// countYoungReceipt counts how many increment receipts of one counter in a row were too new to
-// garbage-collect.
+// countYoungReceipt updates p.young for a scanned record. A receipt is a record that deduplicates one
+// increment of a counter. p.young counts the consecutive receipts of one counter that are too new to
+// garbage-collect; see [maxYoungReceipts].
 func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	of, _, ok := key.Received()
 	switch {
@@ -172,8 +175,8 @@ func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	}
 }
 
-// lastReceipt takes the key of an increment's receipt, and returns the highest key that any receipt of the
-// same counter can have.
+// lastReceipt returns a key at which the scan can resume to skip the rest of a counter's receipts, the
+// records that deduplicate its increments. The argument is the key of any of those receipts.
 func lastReceipt(key kv.Key) kv.Key {
 	of, id, _ := key.Received()
 	for i := range id {
@@ -194,8 +197,8 @@ func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 	return p.own, nil
 }
 
-// finishLeaf ends the scan of a Merkle leaf. It queues the leaf's collectable records for garbage collection,
-// except those that must wait for their collection items.
+// finishLeaf ends the scan of a Merkle leaf. It queues the leaf's candidates for removal, except those that
+// [leafCandidates.noteItem] has blocked.
 func (p *pass) finishLeaf() {
 	for _, c := range p.leaf.list {
 		if !c.blocked {
@@ -257,10 +260,11 @@ func (p *pass) markMissing(id kv.NodeID) {
 	}
 }
 
-// maxNumberStep is the largest difference between the numbers of two consecutive garbage collection rounds.
-// The difference is random, so that a number is not reused if the only member that confirmed it loses its
-// disk. Otherwise a backup that recorded the number would wrongly suggest that nothing has been
-// garbage-collected since.
+// maxNumberStep limits the random amount by which the round number grows with each garbage collection round.
+//
+// The step is random to avoid reusing a number. Suppose that only one member has stored a number, a backup
+// records that number, and the member loses its disk. If a later round used the same number, a restore would
+// wrongly conclude that nothing had been garbage-collected since the backup.
 const maxNumberStep = 1 << 16
 
 // runRound runs one round of garbage collection: the members first confirm the items, and then remove them.
@@ -295,15 +299,15 @@ func (p *pass) requestConfirm(ctx context.Context, to kv.NodeID, rd *round) erro
 	return err
 }
 
-// applyRound tells all members to remove the confirmed items. This node removes its copies last, so that its
-// next scan still finds them if it crashes midway. A member that misses the request keeps the records, and
-// may replicate them back to the others until a later round removes them.
+// applyRound tells all members to remove the records that they all agreed to remove. This node goes last, so
+// that its next scan still finds the records if it crashes midway. A member that misses the request keeps the
+// records, and may replicate them back to the others until a later round removes them.
 func (p *pass) applyRound(ctx context.Context, rd *round) error {
 	for i := range rd.members {
 		to := rd.members[len(rd.members)-1-i]
 		reply, err := p.applyAt(ctx, to, rd.Request)
 		switch {
-		case to != p.Self: // ignore other members' errors: a later round removes what they keep
+		case to != p.Self: // ignore a peer's error: a later round removes the records from that peer
 		case err != nil:
 			return fmt.Errorf("apply round locally: %w", err)
 		default:
@@ -332,10 +336,12 @@ func (p *pass) throttle(ctx context.Context, seen int) {
 	}
 }
 
-// round tracks the confirmation phase of garbage collection. It asks the members one at a time, each only
-// about the items that all previous members confirmed, and stops at the first refusal. That avoids needless
-// confirmations, which are costly: after confirming, a member rejects all records that were already in flight
-// to it.
+// round tracks the first phase of a garbage collection round, in which every member must agree to remove the
+// proposed records.
+//
+// Agreeing is costly: the member raises its round number, and so rejects all replication messages in flight,
+// which carry the old number. The members are therefore asked one at a time, and only about the records that
+// all previous members agreed to. The first refusal ends the round.
 type round struct {
 	Request
 
@@ -372,9 +378,10 @@ func (r *round) nextMember() (kv.NodeID, bool) {
 	return r.members[r.asked], true
 }
 
-// handleReply processes the reply of the member that nextMember returned. It removes from the round the items
-// that the member did not confirm, and the counter totals that the member still increments. Earlier members
-// need not be asked again, because they confirmed a superset.
+// handleReply narrows the round's proposal to what one more member has agreed to. The reply is from the
+// member that nextMember returned. handleReply drops the records that the member did not confirm, and leaves
+// out the counter subtotals of reply.ActiveActors. The proposal only shrinks, so earlier members need not be
+// asked again.
 func (r *round) handleReply(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
@@ -393,8 +400,8 @@ func (r *round) handleReply(reply Reply) error {
 	return nil
 }
 
-// isConfirmed reports whether every member has been asked, and at least one item was confirmed by all of
-// them.
+// isConfirmed reports whether all members have agreed to garbage-collect the records in r.Items, and there is
+// at least one such record.
 func (r *round) isConfirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
 
 // RefusedError reports that a member refused to take part in a round of garbage collection.

@@ -21,10 +21,12 @@ type Local interface {
 	ReapNumber(partition uint16) uint64
 	// Root returns a hash that changes whenever a record of the partition changes.
 	Root(partition uint16) uint64
-	// Scan calls fn for each record of a partition and its digest, excluding hints and quarantined records.
-	// It starts after the given key, or at the beginning if the key is zero, and stops when fn returns an
-	// error. The order is stable. Within a Merkle leaf, top-level keys come first, then collection items,
-	// then increment receipts.
+	// Scan calls fn for each record of a partition, and passes the record's digest too. It skips hints and
+	// quarantined records. It starts after the given key, or at the beginning if the key is zero, and stops
+	// when fn returns an error.
+	//
+	// The order is stable. Within a Merkle leaf, top-level keys come first, then collection items, then the
+	// records that deduplicate increments ([kv.ItemReceipt]).
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 	// Get returns this node's record of a key, or an absent record if there is none. It ignores hints and
 	// quarantined records.
@@ -52,17 +54,17 @@ type Config struct {
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	LastWriteWins func(bucket string) bool
-	// Random returns random bits, used to jitter Interval and to choose the numbers of garbage collection
-	// rounds. It is never called concurrently.
+	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
+	// each garbage collection round. Random is never called concurrently.
 	Random func() uint64
 	Log    *zap.Logger
 
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan is the minimum time before a partition in which a scan found no garbage is scanned again because
-	// of new writes, which rarely become garbage soon. If a record that the scan saw becomes collectable
-	// earlier, the partition is rescanned then. Default After/16, at most 10 min.
+	// Rescan limits how often a partition without garbage is scanned. New writes rarely become garbage soon,
+	// so they cause a new scan only after this much time. The next scan comes earlier if a record from the
+	// last scan is due for removal by then. Default After/16, at most 10 min.
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
@@ -73,7 +75,7 @@ type Config struct {
 // Result summarizes one garbage collection pass over a partition.
 type Result struct {
 	Rounds    int // garbage collection rounds started
-	Confirmed int // records that all members agreed to garbage-collect
+	Confirmed int // number of records whose removal all members agreed to
 	Reaped    int // records that this node removed or shrank
 	Refused   int // batches of records not collected because a member refused or was unreachable
 	// Oldest is the timestamp of the oldest tombstone that was due for collection but was not removed, or
@@ -88,7 +90,8 @@ type Stats struct {
 	// Rounds, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
 	Rounds, Confirmed, Reaped, Refused uint64
 
-	// Oldest and Missing combine the [Result] fields of the same names over the last complete sweep of this
+	// Oldest is the timestamp of the oldest tombstone that was due for removal but remained. Missing lists
+	// the members that kept garbage collection from finishing. Both describe the last complete sweep of this
 	// node's partitions.
 	Oldest  time.Time
 	Missing []kv.NodeID
@@ -98,8 +101,9 @@ type Stats struct {
 }
 
 // Reaper garbage-collects tombstones and expired values in the partitions whose first replica is this node.
-// Two Reapers on one partition are harmless, because rounds are numbered and a member confirms each number
-// only once.
+//
+// It is safe for two Reapers to work on one partition. A member agrees to a round only if the round's number
+// is higher than any it has seen, so two rounds cannot both succeed with the same number.
 type Reaper struct {
 	Config
 
@@ -131,8 +135,9 @@ func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) boo
 // minSleep is the shortest wait that is worth a timer.
 const minSleep = 10 * time.Millisecond
 
-// maxAttempts limits how many times garbage collection of one batch is tried when members reject the round's
-// number as too low.
+// maxAttempts limits the garbage collection rounds that are started for one batch of records. A member
+// refuses a round if it already knows of one with the same or a higher sequence number. The reaper then
+// retries with a higher number.
 const maxAttempts = 3
 
 // New returns a Reaper. It does nothing until Run or Reap is called.

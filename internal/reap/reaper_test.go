@@ -93,8 +93,8 @@ func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	}
 }
 
-// A garbage collection round must stop once no record is left to confirm, so that the remaining members do
-// not store its number.
+// If one member refuses to remove any of the proposed records, the reaper must not ask the remaining members.
+// They would raise their round numbers for nothing.
 func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -123,8 +123,9 @@ func TestReapInBatches(t *testing.T) {
 
 var errLost = errors.New("lost")
 
-// While one member is unreachable, no garbage collection round may start. The round could not finish, yet the
-// members that confirmed it would reject records in flight.
+// While one member is unreachable, no garbage collection round may start. The round could not finish, and it
+// would have a cost: each member that agrees to it raises its round number, and so rejects the replication
+// messages in flight.
 func TestReapWithoutAMember(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -352,7 +353,7 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 		r.Now = time.Now
 		key := keysOf(h.view, 1, 1)[0]
 		looks := make([]int, 0, 12)
-		for range 12 { // one cycle per minute; each run stops before the next cycle starts
+		for range 12 { // each iteration runs the reaper for just under a minute, which allows exactly one sweep
 			c.putAll(1, recordOf(siblingSpec{deletes: true, written: time.Now()}), key)
 			before := h.scans
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute-time.Millisecond)

@@ -14,23 +14,28 @@ const (
 	// Keep leaves the decision to an operator, because the record may hold either a lost write or a value that was deleted
 	// and garbage-collected.
 	Keep    Verdict = iota
-	Drop            // discard the old record, which holds nothing that the replicas have not seen
+	Drop            // discard the record, because the replicas already know all of its versions
 	Restore         // nothing was garbage-collected since, so the record can be merged
 )
 
-// ClassifyOld decides what to do with the record old, which was read when the partition's reap number was
-// then. present is the key's current record, merged from all other replicas, and now is the current reap
-// number.
+// ClassifyOld decides whether a record from a backup or a rolled-back disk can be merged without bringing
+// deleted data back. The parameters are:
 //
-// If the numbers are equal, nothing has been garbage-collected, so merging the old record cannot resurrect
-// anything. Otherwise a version that present has not seen may be a lost write, or a write that was deleted
-// and garbage-collected. The two cases look the same, so the record is neither served nor discarded. An old
-// tombstone is dropped if the key does not exist.
+//   - old: the record in question.
+//   - present: the key's current record, merged from all other replicas.
+//   - then: the number of the partition's latest garbage collection round when the old record was read.
+//   - now: the number of the partition's latest round at this time.
 //
-// A receipt is never left to an operator. It holds no user data, and only tells which increments are attempts
-// of the same write. After a round it must not be merged, because its counter may have been folded. Nor is it
-// needed: an increment that no other node has seen is not merged either, so a later attempt of that increment
-// correctly counts.
+// If the two numbers are equal, nothing has been garbage-collected in between, and merging is safe.
+//
+// Otherwise, a version that the replicas do not know is ambiguous. It may be a lost write, or a write that
+// was deleted and then garbage-collected. The result is Keep, which leaves the decision to an operator. Two
+// kinds of record are dropped instead:
+//
+//   - A tombstone for a key that does not exist.
+//   - A [kv.ItemReceipt] record, which holds no user data and only deduplicates the attempts of one
+//     increment. Merging it is unsafe, because garbage collection may have compacted the counter. It is also
+//     not needed: an attempt that no other node has seen is not merged either, so a retry correctly counts.
 func ClassifyOld(key kv.Key, old, present kv.Record, then, now uint64) Verdict {
 	switch {
 	case then == now && !present.Covers(old):

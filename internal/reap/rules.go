@@ -25,9 +25,9 @@ type Rules struct {
 	// FoldEntries is how many obsolete entries a record's vector clock must have before garbage collection
 	// prunes them. Default 16.
 	FoldEntries int
-	// FoldTotals determines when garbage collection combines a counter's per-actor totals: once there are at
-	// least n + FoldTotals of them. The replication factor n is added because each replica may still be using
-	// one total. Default 8.
+	// FoldTotals determines when garbage collection compacts a counter. A counter keeps one subtotal for each
+	// actor (writer) that has incremented it. Up to n subtotals may be in use, one per replica, so they are
+	// combined once there are at least n + FoldTotals. Default 8.
 	FoldTotals int
 	// FoldQuiet is how long a record must go without writes before its vector clock is pruned or its counter
 	// totals are combined. Default 10 s.
@@ -89,8 +89,8 @@ func (u Rules) evaluateReceipt(it Item, r kv.Record, now time.Time) (Item, bool)
 	return it, !it.Due.IsZero() && !it.Due.After(now)
 }
 
-// idRejectedAt takes the key of an increment's receipt, and returns the time from which all nodes reject
-// retries of that increment as too old.
+// idRejectedAt returns the time from which all nodes reject retries of an increment as too old. The argument
+// is the key of the record that deduplicates those retries, which contains the increment's write ID.
 func (u Rules) idRejectedAt(receipt kv.Key) time.Time {
 	_, id, ok := receipt.Received()
 	if !ok {
@@ -145,17 +145,19 @@ type lifetime struct {
 	Rules
 	kv.Record
 
-	// cutoff is the timestamp before which siblings count as expired. It is the key's most recent expiry time
-	// that may already have passed on some member's clock.
+	// cutoff is the last time at which the key expired. Siblings written before it count as expired. To allow
+	// for clock skew, an expiry that is less than Skew in the future counts too.
 	cutoff kv.HLC
-	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
-	// that time expire with the key.
+	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. It applies only to
+	// siblings written before that time.
 	keyExpiry int64
-	// isOwnRecord is set for the record of a key itself, as opposed to one of its collection items. That
-	// record holds the key's expiry, and must therefore be removed after the items.
+	// isOwnRecord is set for a key's main record, and not for the records of its collection items. The main
+	// record holds the key's expiry. It must be removed last, because expired items would become visible
+	// again without it.
 	isOwnRecord bool
-	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. The key's expiry
-	// overrides the TTLs of values that had not expired by then.
+	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. Values may also
+	// have TTLs of their own. For a value that was still live at expirySetAt, the key's expiry replaces that
+	// TTL.
 	expirySetAt kv.HLC
 }
 
@@ -168,7 +170,9 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}
-	if own.Notes != nil { // ignore the key's upcoming expiry: in a bucket with siblings, each value has its own TTL
+	// In a bucket with siblings, each value has its own TTL, so keyExpiry stays 0. Only an expiry that has
+	// already taken effect applies, and Notes.Cut records it.
+	if own.Notes != nil {
 		l.cutoff = own.Notes.Cut
 	}
 	return l
@@ -194,8 +198,8 @@ func (l lifetime) valueExpiresAt(s *kv.Sibling) time.Time {
 	return time.UnixMilli(s.Expires).Add(l.Skew)
 }
 
-// agesOutAt returns when a sibling without a value, such as a tombstone, is old enough to be removed with the
-// whole record. It returns zero for a sibling with a value.
+// agesOutAt returns the time at which a sibling without a value, such as a tombstone, is old enough to be
+// garbage-collected. It returns zero for a sibling with a value.
 func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd && s.Kind != kv.KindNameTail {
 		return time.Time{}
@@ -207,10 +211,14 @@ func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 	return at
 }
 
-// planRemoval returns the instruction that removes the whole record. The result at is the earliest time to
-// apply it: by then every sibling is an old tombstone or has expired, and no retry of its writes is accepted.
-// due is the time that each member's own clock must have reached. ok is false if the record will never become
-// removable by waiting.
+// planRemoval plans the removal of the whole record. The results are:
+//
+//   - p: the instruction that removes the record.
+//   - at: the earliest time to propose p. By then every sibling is an old tombstone or has expired, and no
+//     retry of its write is accepted.
+//   - due: the time that each member's clock must have reached before the member agrees. Unlike "at", it
+//     ignores the minimum age of tombstones.
+//   - ok: false if waiting will never make the record removable.
 func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	for i := range l.Live {
 		s := &l.Live[i].Value
@@ -240,8 +248,10 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 }
 
 // expiredSiblings returns the dots of the expired siblings that can be dropped from the record. It returns
-// nil if all siblings have expired, because [lifetime.planRemoval] handles that case. Siblings from retries
-// of the same write are returned all or not at all: dropping only some would make the rest look overwritten.
+// nil if all siblings have expired, because [lifetime.planRemoval] handles that case.
+//
+// A retried write can leave several siblings, one per attempt. They are dropped only when all of them have
+// expired. If one attempt were missing, the write would seem to have been overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.expiresAt(&v.Value)
@@ -283,9 +293,10 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 	return whole, refused
 }
 
-// foldableTotals returns the actors whose per-actor totals in a counter could be combined into one. It
-// returns nil unless the totals outnumber the replicas by at least FoldTotals, so that some must be unused.
-// It leaves out totals that may have expired, which must not be added to a live total.
+// foldableTotals returns the actors (writers) whose subtotals in a counter could be combined into one. Each
+// replica uses at most one subtotal at a time. foldableTotals returns nil until there are at least FoldTotals
+// more subtotals than replicas. It leaves out subtotals that may have expired, because they must not be added
+// to a live one.
 func (l lifetime) foldableTotals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {
@@ -299,8 +310,8 @@ func (l lifetime) foldableTotals() []vclock.Actor {
 	return actors
 }
 
-// dependsOnOwn reports whether garbage-collecting a collection item as p describes relies on the expiry
-// stored with its parent key.
+// dependsOnOwn reports whether the garbage collection plan p for a collection item is valid only with the
+// current expiry of the item's parent key.
 func (l lifetime) dependsOnOwn(p kv.Reaping) bool {
 	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
 		return v.Value.Stamp < l.cutoff && slices.Contains(p.Drop, v.Dot)

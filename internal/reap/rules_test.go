@@ -277,7 +277,7 @@ func TestEvaluateItems(t *testing.T) {
 		kv.Reaping
 
 		due     time.Time
-		rests   bool // the item's removal depends on the record of its parent key
+		rests   bool // whether Item.OwnDigest is set, which makes the removal conditional on the key's main record
 		counted bool
 	}
 	minuteAfter := hourAgo.Add(time.Minute)
@@ -474,8 +474,9 @@ func TestNextDueOfItems(t *testing.T) {
 	}
 }
 
-// If members still increment some per-actor totals of a counter, the other totals must be combined anyway,
-// provided that there are at least two.
+// A counter keeps one subtotal per actor, and garbage collection combines them. withoutTotals must exclude
+// the subtotals of actors that are still writing. It must keep the other subtotals in the plan, unless fewer
+// than two remain.
 func TestWithoutTotals(t *testing.T) {
 	totals := func(list ...vclock.Actor) Item { return Item{Reaping: kv.Reaping{Totals: list}} }
 	for _, tt := range []struct {

@@ -49,22 +49,23 @@ type Reply struct {
 // digests cover only ring layouts that the node has stored on disk.
 type Status struct {
 	View        uint64 // digest of the node's active ring layouts
-	PendingView uint64 // digest of its active and proposed ring layouts; see [ring.View.Ahead]
+	PendingView uint64 // digest of the node's active and proposed ring layouts; see [ring.View.Ahead]
 	Start       uint64 // how many times the node has been started
-	// Registered is set if enough members of every active ring layout have recorded that the node's current
-	// process has started.
+	// Registered is set once enough members know of the node's latest restart. Until then, the node cannot
+	// rule out that its disk was rolled back. Each active ring layout must have enough such members.
 	Registered bool
 	// Synced is set if the node has merged, from every other replica, each partition that it owns in an
 	// active or proposed ring layout. A merge counts only if both nodes knew the same layouts at the time.
 	Synced bool
 	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
 	WantsToJoin bool
-	// Partitions is the number of partitions that the node must merge from other replicas, and Behind is how
-	// many of them remain.
+	// These fields show the node's progress in copying data for a topology change. Partitions is how many
+	// partitions the node must fetch from other replicas in total. Behind is how many it has yet to fetch.
 	Behind, Partitions uint64
-	// Unowned counts the records that the node stores but does not own. ToHandOff counts the records that it
-	// holds as hints for other replicas or in quarantine and, if the node is leaving, the unowned ones as
-	// well.
+	// Unowned counts the records that the node stores although it is not one of their replicas.
+	//
+	// ToHandOff counts the records that the node must pass on to other nodes. These are its hints and its
+	// quarantined records. On a node that is leaving, the unowned records count too.
 	Unowned, ToHandOff uint64
 	// Bytes is the size of the node's data on disk, and Free the space available for more.
 	Bytes, Free uint64

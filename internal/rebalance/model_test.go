@@ -22,7 +22,7 @@ type modelCluster struct {
 	cuts   map[[2]kv.NodeID]bool
 	named  map[kv.NodeID]bool // nodes that some request asked to take out of the cluster
 	healed bool               // once set, no more faults are injected
-	nested int                // nesting depth of concurrent actions
+	nested int                // how many actions are suspended while another action runs, to simulate concurrency
 }
 
 // modelNode holds the ring layouts that one node knows, and handles them as a real node does.
@@ -278,7 +278,9 @@ func (c *modelCluster) randomAction() {
 		link := [2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}
 		c.cuts[link] = d != o && !c.cuts[link]
 	case 7:
-		if d.up || c.nested == 0 { // work interrupted by a crash must not continue after a restart
+		// A node may crash at any time, but may restart only while no other action is suspended. Otherwise
+		// the node's suspended action would resume as if it had survived the crash.
+		if d.up || c.nested == 0 {
 			d.up = !d.up && !d.gone
 			d.lost = d.lost && !d.up // a node that was declared lost may still come back
 		}
@@ -341,7 +343,9 @@ func (d *modelNode) repeatRequests() {
 	for _, m := range view.Ahead(prospect).Members() {
 		if o := d.nodes[m.ID-1]; o.lost || o.gone && int(o.ID) > d.first {
 			if !d.submit(ChangeRequest{Kind: KindRemove, Nodes: []string{m.Name}, Minority: true}) {
-				d.submit(ChangeRequest{Kind: KindCancel, Minority: true}) // the removal was refused because all other members are leaving
+				// A removal is refused if all other members are leaving. Cancel their departure, so that the
+				// removal can succeed next time.
+				d.submit(ChangeRequest{Kind: KindCancel, Minority: true})
 			}
 			return
 		}

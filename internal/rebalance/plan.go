@@ -71,7 +71,7 @@ type Plan struct {
 	Basis string `json:"basis"`
 	// Layout is the version of the ring layout that results from the plan.
 	Layout uint64 `json:"layout"`
-	// Done is set if the topology change needs no further steps once the members have received the plan.
+	// Done is set if the plan takes full effect as soon as it is applied, so that no rebalancing follows.
 	Done   bool    `json:"done"`
 	Shares []Share `json:"shares,omitempty"`
 	// Replicas is the total number of partition replicas, and Moved is how many of them move to another node.
@@ -91,13 +91,15 @@ type Plan struct {
 	from     ring.View     // the ring layouts from which the plan was computed
 }
 
-// ChangesView reports whether the plan changes which ring layouts are active or retired, rather than only the
-// proposed layout.
+// ChangesView reports whether the plan changes which ring layouts are active or retired. It returns false for
+// a plan that only proposes a new layout.
 func (p Plan) ChangesView() bool { return p.View.Digest() != p.from.Digest() }
 
-// NextView returns the ring layouts that apply after the plan. It fails if the current layouts (the argument
-// now) differ from those from which the plan was computed. Otherwise a plan could withdraw a proposed layout
-// that has meanwhile become the only active one, and leave none.
+// NextView returns the ring layouts that apply after the plan. Its argument holds the current layouts.
+// NextView fails if they have changed since the plan was computed.
+//
+// The check prevents a race. A plan may withdraw a proposed layout, which meanwhile becomes the only active
+// layout. Applying that plan would leave the cluster without a layout.
 func (p Plan) NextView(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errViewChanged
@@ -173,8 +175,8 @@ func (p *planner) computeLayout() {
 	}
 }
 
-// newProposal returns the ring layout that the plan proposes, or nil if it proposes none. Reverting to the
-// previous layout needs no proposal, because it moves no data.
+// newProposal returns the ring layout that the plan proposes, or nil if it proposes none. A plan that cancels
+// a change usually proposes none, because the previous layout's replicas still have all their data.
 func (p *planner) newProposal() *ring.Layout {
 	if proposed := p.plan.Prospect.Proposed; proposed != p.Prospect.Proposed {
 		return proposed

@@ -150,7 +150,8 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 			sharing++
 		}
 	}
-	if sharing == 0 || len(zones) == 1 && zones[""] { // no zone is shared, or the cluster does not use zones
+	// every partition has its replicas in different zones, or the cluster does not use zones
+	if sharing == 0 || len(zones) == 1 && zones[""] {
 		return
 	}
 	remedy := fmt.Sprintf("even out the weights of the %d zones", len(zones))

@@ -161,7 +161,9 @@ func (p *planner) planRemove() {
 	switch {
 	case len(members) == len(target.Members()): // the nodes to remove are already leaving, so no new ring layout is needed
 	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
-		p.withdrawProposal() // the proposal differed from the current layout only in the removed nodes
+		// Without the removed nodes, the proposed layout has the same members as the current one, so it is
+		// not needed.
+		p.withdrawProposal()
 		p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	default:
 		p.proposeMembers(members)
@@ -225,7 +227,8 @@ func (p *planner) planCancel() {
 	}
 	p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	gone := p.nodesToDrop(root)
-	// A removed member never returns, and must not appear in any later layout.
+	// Check whether a member of the original layout has been permanently removed since. If so, that layout
+	// cannot be restored, and a new one without the member is proposed instead.
 	removed := len(stay) < len(root.Members())
 	if len(p.View.Active()) > 1 && !removed {
 		view, err := p.View.With(p.View.Ahead(p.Prospect).Restore(root))
@@ -278,7 +281,8 @@ func (p *planner) nodesToDrop(root *ring.Layout) (gone []kv.NodeID) {
 	return gone
 }
 
-// membersDiffer reports whether the remaining members of l differ from members in ID, weight or zone.
+// membersDiffer compares the members of layout l with the given list, and reports whether they differ in ID,
+// weight or zone. It ignores members of l that have been permanently removed.
 func (p *planner) membersDiffer(l *ring.Layout, members []ring.Member) bool {
 	return !slices.EqualFunc(p.remainingMembers(l), members, func(a, b ring.Member) bool {
 		return a.ID == b.ID && a.Weight == b.Weight && a.Zone == b.Zone

@@ -245,7 +245,8 @@ func TestReplaceMovesOnlyThatShare(t *testing.T) {
 func TestReplaceByTheSameName(t *testing.T) {
 	k := newState(t, "n1 n2 n3", "n8 n9")
 	k.nodeNamed("n2").Status = nil
-	k.nodeNamed("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier n2, which was removed
+	// Node 8 is a decoy: it is also named n2, but has been removed. The plan must choose node 9.
+	k.nodeNamed("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8}
 	k.nodeNamed("n9").Name = "n2"
 	p, err := newRequest(KindReplace, "n2").Plan(k)
 	if err != nil {

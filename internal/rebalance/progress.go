@@ -18,8 +18,9 @@ type Progress struct {
 	// to be in progress.
 	Target   ring.Hash
 	Blockers []Blocker
-	// Replicas is the number of partition replicas that the change must merge, and Remaining is how many are
-	// left. Bytes estimates how much data has yet to be copied.
+	// These fields show how much data the topology change has to copy. Replicas is the total number of
+	// partition replicas to bring up to date, and Remaining is how many of them are not done. Bytes estimates
+	// how much data has yet to be copied.
 	Remaining, Replicas, Bytes uint64
 	// Age is how long the change has been running, and Stalled how long it has made no progress.
 	Age, Stalled time.Duration
@@ -77,7 +78,8 @@ func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	return p
 }
 
-// bytesToCopy estimates how many bytes have yet to be copied to reach the ring layout given as next.
+// bytesToCopy estimates how many bytes have yet to be copied for the cluster to move from the layout "now" to
+// the layout "next".
 func (s Situation) bytesToCopy(now, next *ring.Layout, n int) (bytes uint64) {
 	size := replicaSize(now.Replicas(n), func(id kv.NodeID) (uint64, bool) {
 		status, replied := s.Statuses[id]

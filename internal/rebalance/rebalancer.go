@@ -86,7 +86,7 @@ type Rebalancer struct {
 // statusCache holds the statuses that members reported. They are valid for one set of active and proposed
 // ring layouts.
 type statusCache struct {
-	pendingView uint64 // digest of the active and proposed ring layouts that the statuses refer to
+	pendingView uint64 // digest of the active and proposed ring layouts for which byNode is valid
 	byNode      map[kv.NodeID]timedStatus
 }
 
@@ -137,7 +137,7 @@ func (s *Rebalancer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		time.Sleep(wakeDelay) // lets the several wake-ups from one layout change coalesce
 		select {
-		case <-s.wake: // discard a pending wake-up, because the next iteration does its work
+		case <-s.wake: // discard a pending wake-up, because runOnce is about to run anyway
 			s.nextPoll = time.Time{}
 		default:
 		}
@@ -159,8 +159,8 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	if _, member := pending.Member(s.Self); !member {
 		return idleInterval
 	}
-	// A leaving member must not lead: it exits after the last step, and could not tell the others about that
-	// step.
+	// Choose the member that drives the topology change. It must not be a leaving member. Such a member exits
+	// as soon as the change is complete, so it could not announce the completion to the others.
 	leader := Leader(pending.Newest().Members(), func(id kv.NodeID) bool {
 		return !prospect.IsGone(id) && (id == s.Self || s.Layouts.Alive(id))
 	})
@@ -197,8 +197,9 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	return min(left, selfCheckInterval)
 }
 
-// checkSelf updates this node's ready flag. When the node becomes ready, checkSelf schedules an immediate
-// poll so that the leader finds out.
+// checkSelf checks whether this node is ready for the next step of the topology change, and stores the result
+// in s.ready. If the node has just become ready, checkSelf moves this node's next poll forward to now, so
+// that the leader learns of it without delay.
 func (s *Rebalancer) checkSelf(ctx context.Context, now Situation, leader kv.NodeID) {
 	was := s.Ready()
 	own, err := s.Layouts.Sync(ctx, s.Self)

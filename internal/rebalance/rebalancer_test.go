@@ -124,8 +124,8 @@ func (w *fakeCluster) runRebalancers() {
 	running.Wait()
 }
 
-// newFakeCluster returns a cluster whose node count is the argument all. The argument members says how many
-// are in the initial ring layout. The rest want to join.
+// newFakeCluster returns a cluster of nodes, some of which are members of the initial ring layout. The other
+// nodes want to join. For example, newFakeCluster(t, 3, 5) has five nodes, of which three are members.
 func newFakeCluster(t *testing.T, members, all int) *fakeCluster {
 	t.Helper()
 	w := &fakeCluster{nodes: make(map[kv.NodeID]*fakeNode)}
@@ -240,7 +240,8 @@ func TestAChangeWaitsForAMember(t *testing.T) {
 	})
 }
 
-// A leaving member exits after the last step, so it must not lead the change even if it has the smallest ID.
+// The member with the smallest ID normally drives a topology change. A leaving member must not do so, because
+// it exits before it can announce that the change is complete.
 func TestMemberWithSmallestIDLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFakeCluster(t, 4, 4)
@@ -299,7 +300,7 @@ type lossyNode struct {
 	down        bool
 	view        ring.View
 	prospect    ring.Prospect
-	pendingView uint64    // digest of the ring layouts for which the node is copying data
+	pendingView uint64    // digest of the active and proposed layouts when the node began its simulated copy
 	copied      time.Time // when the node finishes copying
 	traffic     traffic
 }
@@ -491,7 +492,7 @@ func (w *lossyCluster) setDown(ids []kv.NodeID, down bool) {
 	defer w.mu.Unlock()
 	for _, id := range ids {
 		w.nodes[id].down = down
-		w.nodes[id].rebalancer.Wake() // as a real node does when it starts
+		w.nodes[id].rebalancer.Wake() // a real node wakes its rebalancer at startup
 	}
 }
 

@@ -14,8 +14,8 @@ import (
 type Situation struct {
 	View     ring.View
 	Prospect ring.Prospect
-	// Statuses has the replies of the members of all active and proposed ring layouts, including this node.
-	// Members that did not reply have no entry.
+	// Statuses holds the latest Status that each member has reported. It includes this node, and nodes that
+	// are members only of the proposed layout. A member that did not respond has no entry.
 	Statuses map[kv.NodeID]Status
 }
 
@@ -74,8 +74,9 @@ type Blocker struct {
 
 // Next returns the next step. For [Wait] it also returns the blocking members, sorted by ID.
 //
-// Old layouts are retired before a proposal is adopted, because requests need a quorum in every active
-// layout. The exception is when retiring would drop a member that the proposal keeps.
+// Old layouts are normally retired before a proposed layout is adopted, because requests need a quorum in
+// every active layout. The proposal is adopted first only if retiring would permanently remove one of its
+// members; see [Situation.shouldRetire].
 func (s Situation) Next() (Step, []Blocker) {
 	proposed := s.Prospect.Under(s.View).Proposed
 	switch {
@@ -84,17 +85,19 @@ func (s Situation) Next() (Step, []Blocker) {
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
-		// The newest layout names removed nodes, because a change was canceled after they had left. In that
-		// layout, a key may have no replicas left. The step Join creates a new layout without those nodes.
+		// The newest layout contains nodes that have been permanently removed. This happens if a change is
+		// canceled after the nodes' removal. Some keys may have no live replica in that layout, so Join
+		// creates a new layout without those nodes.
 		return Join, nil
 	case s.shouldRetire():
 		return s.stepOrWait(Retire)
 	case proposed == nil:
-		// The only layout names a removed node. This happens when two change requests ran concurrently, and
-		// one did not know that the other removed a member.
+		// There is one active layout, and it still contains a node that has been permanently removed. This
+		// happens when two change requests run concurrently, and one does not know that the other removed a
+		// member.
 		return Amend, nil
 	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
-		return Amend, nil // the proposed layout is stale: it predates the current one and arrived late
+		return Amend, nil // The proposal arrived late, and is not based on the current layout. Amend withdraws it.
 	case s.Prospect.Paused():
 		return Wait, []Blocker{{Reason: ReasonPaused}}
 	}
@@ -107,10 +110,11 @@ func (s Situation) isIdle() bool {
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
 
-// shouldRetire reports whether the next step is to retire all active ring layouts but the newest. That must
-// wait if a member is missing from the newest active layout, but is in an older one and in the proposed one,
-// as after its departure was canceled. Retiring would leave that member in no active layout, which removes it
-// permanently.
+// shouldRetire reports whether the next step is to retire all active ring layouts but the newest.
+//
+// Retiring permanently removes every member that the newest layout lacks. It must therefore wait if the
+// proposed layout contains such a member. For example, an operator lets a node leave, and then cancels. The
+// newest layout lacks the node, but the proposed layout brings it back.
 func (s Situation) shouldRetire() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
@@ -159,8 +163,8 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Rea
 	status, replied := s.Statuses[id]
 	next := s.View.Newest()
 	if step == Adopt {
-		// Leaving members must hand off their records before the proposed layout becomes active. Otherwise
-		// requests would need a quorum in both layouts during the handoff.
+		// Judge who is leaving by the proposed layout, so that leaving members hand off their records before
+		// it is adopted. Otherwise requests would need a quorum in both layouts during the handoff.
 		next = s.Prospect.Proposed
 	}
 	_, stays := next.Member(id)
@@ -202,10 +206,11 @@ func DroppedMembers(before, after ring.View) []kv.NodeID {
 	return ids
 }
 
-// MergeHeads reconciles ring layouts that were changed concurrently. It returns one layout that succeeds all
-// heads of v (its layouts without a successor). A node is a member if it is in every head or if one head
-// added it. A node that any head dropped stays out, because retiring the layout that contained it removes it
-// permanently.
+// MergeHeads reconciles ring layouts that were created concurrently. These layouts are the heads of v: they
+// have no successor. MergeHeads returns one layout that succeeds them all.
+//
+// The result keeps the membership changes of every head. A node that any head added is a member. A node that
+// any head dropped is not, because retiring the older layout may already have removed that node permanently.
 func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	heads, roots := v.Heads(), v.Roots()
 	was := func(id kv.NodeID) bool {
@@ -229,9 +234,11 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	return v.Succeed(members)
 }
 
-// amendPlan returns a plan that corrects the ring layouts. If a stale layout is proposed, the plan withdraws
-// it, because the records that its new nodes copied may since have been deleted everywhere else. If nothing
-// is proposed, the plan proposes the current layout without its permanently removed members.
+// amendPlan returns a plan that corrects the ring layouts. There are two cases:
+//
+//   - A proposed layout is out of date. The plan withdraws it. The nodes that it adds may have copied records
+//     that the cluster has since deleted and garbage-collected, and would bring those records back.
+//   - No layout is proposed. The plan proposes the current layout without its permanently removed members.
 func (s Situation) amendPlan() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)

@@ -19,7 +19,7 @@ func allReady(k ClusterState) Situation {
 	return s
 }
 
-// withStatus returns a Situation in which the function differ has modified one node's status.
+// withStatus applies the callback to the status of the named node, and returns s.
 func (s Situation) withStatus(node string, differ func(*Status)) Situation {
 	said := s.Statuses[idOf(node)]
 	differ(&said)
@@ -195,7 +195,8 @@ func TestHalfOfTheMembersAreGone(t *testing.T) {
 	}
 }
 
-// An operator cancels while n1 is leaving and n4 is lost. n1 must stay a member throughout.
+// An operator lets n1 leave, removes the failed node n4, and then cancels n1's departure. n1 must stay a
+// member throughout.
 func TestCancelKeepsLeavingMember(t *testing.T) {
 	k := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(KindLeave, "n1")).afterAdoption(t)
 	k = k.afterRequest(t, newRequest(KindRemove, "n4")).afterRequest(t, newRequest(KindCancel))
@@ -215,8 +216,8 @@ func TestCancelKeepsLeavingMember(t *testing.T) {
 	}
 }
 
-// A plan that withdraws a proposed ring layout must fail if that layout has meanwhile become the only active
-// one.
+// An operator cancels a join, but the join completes before the cancellation is applied. The cancellation
+// must then fail, because it would withdraw the only active ring layout.
 func TestWithdrawnTooLate(t *testing.T) {
 	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	plan, err := newRequest(KindCancel).Plan(joining)

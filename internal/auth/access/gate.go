@@ -143,7 +143,8 @@ func (v *Session) CanRead(bucket string) bool {
 }
 
 // RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
-// creation of tokens, because a token created then would stay valid after authentication is turned on.
+// creation of tokens. Otherwise anyone could create a token while authentication is off, and use it after
+// authentication is turned on.
 func (v *Session) RequireToken(needs Role, bucket string) error {
 	admin, err := v.identify()
 	if admin || err != nil {

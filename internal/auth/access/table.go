@@ -17,9 +17,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Limits on the creation of tokens. Merges ignore them, so that all nodes converge. A revoked token stays in
-// the table until it would have expired. Otherwise a node that was down during the revocation could bring the
-// token back.
+// Limits on the size of the token table. They apply only when a token is created. Merging two nodes' tables
+// ignores them, so that all nodes converge.
+//
+// Revoked tokens take up space too. A revoked token stays in the table until its expiry, so that a node that
+// missed the revocation cannot bring the token back.
 const (
 	// MaxTokens is the number of tokens that can be valid at the same time.
 	MaxTokens = 10_000
@@ -52,7 +54,7 @@ var (
 // Mode records the latest command that turned authentication on or off.
 type Mode struct {
 	AuthRequired bool
-	At           kv.HLC // time of the command; zero if the mode was never set
+	At           kv.HLC // when authentication was last turned on or off; zero if never
 	By           kv.NodeID
 }
 

@@ -67,7 +67,7 @@ func applyRandomChange(t *rapid.T, tables []Table, i int) Table {
 		next = next.SetByDefault()
 	default:
 		g := Grant{Role: Read}
-		if token > 0 { // a real token is created only once, so give each test token a fixed expiry
+		if token > 0 { // a token never changes in production, so every test node must create it with the same expiry
 			g.Until = epoch.Add(time.Duration(token) * time.Second)
 		}
 		if !next.tokens[hash].Revoked {

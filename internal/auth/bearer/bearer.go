@@ -21,10 +21,10 @@ const (
 
 // Token adds an access token to requests.
 //
-// Over plain HTTP to another machine, it sends the token only after that host has replied with 401. A
-// Starling node never replies with 401 on such a connection: with authentication on it accepts no token
-// there, and with authentication off it needs none. A 401 therefore comes through something that protects the
-// rest of the path, such as a proxy on the node's machine.
+// To avoid leaking the token, Token withholds it from a remote plain-HTTP host until that host replies with
+// 401. A 401 shows that there is a proxy that protects the rest of the path, such as one on the node's
+// machine. A Starling node that is reached directly over remote plain HTTP never replies with 401, because it
+// either needs no token or refuses all tokens there.
 //
 // The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {
@@ -49,8 +49,9 @@ func (t *Token) AddHeader(h http.Header) {
 	}
 }
 
-// Do sends r by calling send. Over an unencrypted connection, it may first omit the token. If the reply is
-// then 401, it sends r again with the token.
+// Do sends r by calling send, and adds the token. To avoid leaking the token, Do first tries a remote
+// plain-HTTP host without it, provided that r can be sent twice. If the host replies with 401, Do sends r
+// again with the token.
 func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Request) (*http.Response, error) {
 	if t == nil {
 		return send(r)

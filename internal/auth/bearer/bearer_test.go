@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// The token may go unencrypted to another machine only after that machine has replied with 401. The retried
-// request must carry the whole body.
+// Over plain HTTP to a remote host, the client must first try without the token. If the host replies with
+// 401, the client must repeat the request with the token and the same body.
 func TestWhenTokenIsSent(t *testing.T) {
 	const token, none = "Bearer st_1", ""
 	for _, c := range []struct {

@@ -134,7 +134,8 @@ func (s Set) Admins() Admins {
 // During a rotation, a node may know only the old or only the new secret.
 func (a Admins) Token() string { return strings.Join(a, ".") }
 
-// maxAdmins limits how many dot-separated admin tokens are checked in one bearer token.
+// maxAdmins limits the work of [Admins.Has]. A client may join several admin tokens with dots (see
+// [Admins.Token]), and Has splits them into at most this many parts.
 const maxAdmins = 8
 
 // Has reports whether a bearer token is one of the admin tokens. If it consists of several tokens joined by
@@ -157,9 +158,9 @@ type Use struct {
 	Ended map[string]time.Time `json:"ended,omitempty"`
 }
 
-// Order reorders the secrets from a node's secret file so that the one to use comes first. That is the secret
-// already in use, as long as the file contains it. A node that has never used a secret takes the file's last
-// one, which the other nodes have known longest.
+// Order returns the secrets from a node's secret file, with the secret that the node should use moved to the
+// front. The node keeps its current secret (u.Now) as long as the file contains it. A new node picks the last
+// secret in the file, because the other nodes have known that secret longest.
 func (u Use) Order(file Set) Set {
 	used := slices.IndexFunc(file, func(one []byte) bool { return Fingerprint(one) == u.Now })
 	switch {
@@ -171,8 +172,9 @@ func (u Use) Order(file Set) Set {
 	return slices.Concat(file[used:used+1], file[:used], file[used+1:])
 }
 
-// Next returns u updated with the secret that the node should use now. That is the first secret in the file
-// if all nodes know it (known is true), and otherwise the secret that Order puts first.
+// Next returns the node's state after it has chosen which secret to use. The argument known says whether all
+// nodes have the first secret in the file. If so, the node switches to that secret. Otherwise [Use.Order]
+// chooses.
 func (u Use) Next(file Set, known bool, now time.Time) Use {
 	next := Fingerprint(u.Order(file)[0])
 	if known {

@@ -23,7 +23,7 @@ func TestParse(t *testing.T) {
 		padded + "\n":                         {a},
 		strings.TrimRight(padded, "="):        {a},
 		wrapped:                               {b},        // base64 that spans several lines is one secret
-		inHex[:60] + "\n" + inHex[60:] + "\n": {asBase64}, // wrapped hex, as xxd -p writes it, is read as base64
+		inHex[:60] + "\n" + inHex[60:] + "\n": {asBase64}, // hex wrapped by xxd -p is also valid base64, and must be decoded as base64
 		"# next\r\n" + inHex + "\r\n" + inHex: {a, a},
 		padded + "\n" + padded:                {a, a},
 		inHex + "\n\n" + wrapped:              {a, b},

@@ -122,8 +122,9 @@ func (b *creation) prepare(ctx context.Context) error {
 	}
 	b.Parts = make([]backup.Part, b.Space)
 	b.Spans, b.New, b.Unreachable = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
-	// When resuming, keep the partition ranges: a checkpoint has no record count from which to compute new
-	// ones.
+	// Reuse the earlier backup's division into partition ranges (spans) if the number of spans is unchanged.
+	// A resumed backup must always reuse it, because the interrupted backup saved no record count to divide
+	// by.
 	if resumes || len(b.Spans) == len(before) {
 		b.Spans = slices.Clone(before)
 		copy(b.Parts, b.base.Parts) // copy the partition summaries too, because the earlier backup's indexes may be reused
@@ -294,8 +295,8 @@ func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index
 	return x, nil
 }
 
-// finishSpan records in the manifest that a range of partitions has been backed up. The map entries holds its
-// index entries by partition, or is nil if nothing changed.
+// finishSpan records in the manifest that span i, a range of partitions, has been backed up. entries[p] holds
+// the index entries of partition p. If the span is unchanged, entries is nil.
 func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, entries map[int][]backup.Entry, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

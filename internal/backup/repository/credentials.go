@@ -80,7 +80,7 @@ func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (
 		case value.AccessKeyID != "" || value.SecretAccessKey != "":
 			err = &credentialError{errors.New("only one of the access key and its secret is set: set both")}
 		}
-		// any other error means that the provider's file does not exist
+		// Remember only a credentialError. Other errors just mean that this provider has no credentials file.
 		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil {
 			failed = wrong
 		}

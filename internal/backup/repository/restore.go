@@ -18,8 +18,9 @@ import (
 type Target interface {
 	Source
 
-	// Restore sends records to their replicas, which merge them unless they may have been deleted since the
-	// backup. To decide that, a replica checks whether tombstones may have been garbage-collected since then.
+	// Restore sends records to their replicas, to be merged. If tombstones may have been garbage-collected
+	// since the backup, a replica cannot tell a lost record from a deleted one. It then skips the record, so
+	// that deleted data does not come back.
 	Restore(ctx context.Context, records []backup.Record) (RestoreResult, error)
 	// Undelete is like Restore, but also writes the records that were deleted since the backup.
 	Undelete(ctx context.Context, batches []backup.KeyBatch) (RestoreResult, error)
@@ -63,7 +64,7 @@ type RestoreOptions struct {
 	*backup.Manifest
 
 	Target Target
-	Into   backup.Space // number of partitions of the cluster that is restored into
+	Into   backup.Space // number of partitions in the target cluster
 	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
 	// Now is the time against which the expiry of collections is checked.
@@ -128,16 +129,17 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
-	// Summarize makes the replicas merge first, so that a record that only some of them have is not mistaken
-	// for a deleted one.
+	// Get the cluster's Merkle trees for the same keys. Summarize syncs the replicas before it returns a
+	// tree. Otherwise a record that only some replicas have could be mistaken for a deleted one.
 	from, to := m.Space().MapRange(s.First, s.Last, m.Into)
 	summaries, err := m.Target.Summarize(ctx, from, to)
 	if err != nil {
 		return nil, 0, err
 	}
 	if first, last := m.Into.MapRange(from, to, m.Space()); m.Hashes != backup.HashVersion || first < s.First || last > s.Last {
-		// The Merkle trees cannot be compared, because the cluster's trees use another hash version or cover
-		// keys outside this range of partitions.
+		// The cluster's Merkle trees cannot be compared with the backup's: they use another hash version, or
+		// they also cover keys outside the span s. Without summaries, every record counts as possibly
+		// missing.
 		summaries = nil
 	}
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
@@ -208,9 +210,9 @@ func (v *Repository) restorePack(
 	return out, err
 }
 
-// readWanted calls fn with each record of a pack file that is listed in the map wanted, and removes it from
-// that map. fn may keep the records. A damaged pack is read as far as possible, and the lost records are
-// returned as failures.
+// readWanted reads the pack file p, and calls fn for each record that the caller wants. It deletes the keys
+// of those records from the "wanted" map. fn may keep the records. If the pack is damaged, readWanted reads
+// as much as it can, and returns the remaining wanted records as failures.
 func (v *Repository) readWanted(
 	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, fn func(backup.Record) error,
 ) (lost []Failure, err error) {
@@ -231,9 +233,9 @@ func (v *Repository) readWanted(
 	return lostRecordFailures(p, wanted, damage), nil
 }
 
-// recountExpired corrects the result out: collection items that the cluster reported as deleted are counted
-// as expired if their key has expired. The cluster cannot tell the difference, because the key's expiry is in
-// another record of the backup.
+// recountExpired moves collection items from out.Deleted to the count out.Expired if their key has expired.
+// The cluster reports such items as deleted, because it does not see the key's expiry, which is in another
+// record of the backup.
 func (v *Repository) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *RestoreResult) error {
 	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
 	for _, key := range out.Deleted {
@@ -292,9 +294,9 @@ func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.R
 // errFound is returned by a callback of readPack to stop reading early.
 var errFound = errors.New("found")
 
-// Find returns the records of a key in a backup: first the key's own record, then its collection items.
-// Committed writes that had not yet been copied from a log record to those records are applied to them. The
-// result is empty if the backup does not contain the key.
+// Find returns the records of a key in a backup: first the key's own record, then its collection items. The
+// records include committed writes that the backup holds only in a commit log record. The result is empty if
+// the backup does not contain the key.
 func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
@@ -409,8 +411,8 @@ func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Fa
 	return out
 }
 
-// lostRecordFailures returns a failure for each record in the map wanted, which were not found in the pack
-// file p.
+// lostRecordFailures reports records that could not be read from the pack file p. It returns one Failure for
+// each key of the given map, sorted by key.
 func lostRecordFailures(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
 	if damage == nil && len(wanted) > 0 {
 		damage = fmt.Errorf("%w: %s lacks records that its index lists", backup.ErrDamaged, p.Name)

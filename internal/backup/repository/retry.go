@@ -50,7 +50,7 @@ func (p *backoff) nextDelay(now time.Time, err error) (pause time.Duration, agai
 		p.timeouts++
 	}
 	if resp, _ := errors.AsType[minio.ErrorResponse](err); resp.Region != "" && p.tries == 1 {
-		return 0, true // the client has learned the bucket's region, and sends the retry there
+		return 0, true // retry immediately: the error named the bucket's region, which the S3 client uses from now on
 	}
 	pause = min(firstPause<<min(p.tries-1, 10), maxPause)
 	return pause, isTransient(err) && p.timeouts < maxTimeouts && now.Add(pause).Sub(p.since) <= retryWindow

@@ -18,8 +18,8 @@ type undeleter struct {
 	now    kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
-	partial map[kv.Key][]backup.Record // by key, the records read so far of keys that are still incomplete
-	logs    map[kv.Key]backup.Record   // by key, the log record with writes that are not yet in the key's own records
+	partial map[kv.Key][]backup.Record // buffers each key's records until all of them have been read
+	logs    map[kv.Key]backup.Record   // for each key, the commit log record that holds its unapplied writes, if any
 
 	queue          []backup.KeyBatch
 	records, bytes int // number and size of the records in the queue
@@ -53,16 +53,19 @@ func (v *Repository) undeletePacks(
 	return u.out, err
 }
 
-// findPendingWrites reads the log records before any other records. A log record commits an atomic change to
-// several keys, whose own records are updated later, so it may hold the only copy of an acknowledged write.
-// The function also restores the keys that exist only in a log record.
+// findPendingWrites finds the writes that were committed but not yet applied when the backup was taken. Such
+// a write exists only in a commit log record, so the log records must be read before the keys that they
+// change.
+//
+// If a key has no records of its own in the backup, findPendingWrites restores the key from its pending
+// writes immediately.
 func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
 	u.logs = make(map[kv.Key]backup.Record)
 	for i, p := range x.Packs {
 		logs := maps.Clone(wanted[i])
 		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
-		// Ignore records that are missing from a damaged pack: the caller reads the pack again and reports
-		// them.
+		// Ignore the records that are lost if the pack is damaged. The caller later reads every pack to
+		// restore it, and reports the losses then.
 		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
 			return err
 		}
@@ -79,7 +82,7 @@ func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x back
 	return nil
 }
 
-// noteLog remembers the log record r for every key that it holds a pending (not yet applied) write for.
+// noteLog indexes the commit log record r in u.logs, under each key for which r has an unapplied write.
 func (u *undeleter) noteLog(r backup.Record) error {
 	for _, pending := range r.Record.Pending() {
 		u.logs[pending.Of(r.Key).Own()] = r
@@ -105,7 +108,7 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 // addRecord buffers a record, and restores its key if this was the key's last record.
 func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
-	// a key that belongs to no key group has no separate log record: its own record holds its pending writes
+	// In this bucket, keys do not share a commit log record. Any unapplied writes are in r itself.
 	if !kv.Grouped(key.Bucket) {
 		_ = u.noteLog(r)
 	}
@@ -121,8 +124,8 @@ func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 
 var errIncompleteList = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
 
-// restoreRemaining restores the keys of which some records were lost in damaged files, and sends all queued
-// batches.
+// restoreRemaining finishes a restore. Keys are still incomplete at this point only if a file was damaged. It
+// restores their surviving records, except those of lists and streams, and then sends all queued batches.
 func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
 		var usable []backup.Record

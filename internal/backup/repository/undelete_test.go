@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// A Redis list is stored as a head record and chunk records. The head must be restored first, and the last
-// batch after all others, or the list is unusable.
+// A Redis list is stored as a head record and chunk records, and a long list is restored in several batches.
+// The head must arrive first and the final batch last, or the list is unusable.
 func TestUndeleteSendsAListInOrder(t *testing.T) {
 	const chunks = 2*backup.BatchRecords + 10
 	dir, c := t.TempDir(), newCluster("one")

@@ -272,8 +272,9 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 	return s.checkOnlyNeeded(c.Only)
 }
 
-// checkOnlyNeeded returns an error if any node other than the named ones is still a member, or is needed by a
-// topology change in progress.
+// checkOnlyNeeded returns nil if the cluster needs only the named nodes, so that all other nodes can be
+// stopped permanently. It returns an error if another node is still a member, or takes part in an unfinished
+// topology change.
 func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 	var members, leaving []string
 	for _, m := range s.Members {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// A leaving node is still needed until the topology change is complete.
+// checkOnlyNeeded must not allow a leaving node to be stopped until the topology change is complete.
 func TestClusterOnly(t *testing.T) {
 	s := ClusterSummary{Members: []memberRow{{Node: "n1"}, {Node: "n2"}}, Others: []string{"n3", "n9"}}
 	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err != nil {

@@ -130,8 +130,8 @@ type QuarantineState struct {
 	more     bool // whether the list was cut off at the requested number of records
 }
 
-// formatRecordName returns the name of a quarantined record for display. For the receipt of a counter
-// increment, it omits the item name, which is a binary ID.
+// formatRecordName returns the name of a quarantined record for display. It omits the item name of a
+// [kv.ItemReceipt] record, which deduplicates retried increments, because that name is a binary ID.
 func formatRecordName(bucket, key, itemKind, item string) string {
 	switch itemKind {
 	case "":

@@ -218,7 +218,8 @@ Examples:
   starling cluster confirm-start n2`
 }
 
-// Run confirms that a restarted node's disk was not rolled back, and waits until the node serves its data.
+// Run tells a restarted node that the operator vouches for its disk: the disk was not rolled back. Run then
+// waits until the node serves its data.
 func (c *clusterConfirmStartCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {

@@ -20,8 +20,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// ConcurrentRanges is the number of partition ranges that are compared concurrently. Each range needs one
-// streamed response from every node, however large it is.
+// ConcurrentRanges is the number of ranges into which the partitions are split, to be compared concurrently.
+// A range of any size takes one streamed response from each node.
 const ConcurrentRanges = 4
 
 // maxExamples is the maximum number of inconsistent keys that a report lists.
@@ -85,8 +85,8 @@ func (c *StatusCmd) printReplicaComparison(ctx context.Context, env *base.Env, c
 	return nil
 }
 
-// CompareReplicas compares the records that the members store, in ConcurrentRanges concurrent ranges of
-// partitions.
+// CompareReplicas compares the records that the members store. It splits the partitions into
+// [ConcurrentRanges] ranges, and compares the ranges concurrently.
 func CompareReplicas(ctx context.Context, env *base.Env, l *schema.Layout, members []base.AdminEndpoint) (ReplicaReport, error) {
 	parts := make([]ReplicaReport, ConcurrentRanges+1)
 	progress := base.NewProgress(env, "compared", "partitions", len(l.Partitions))

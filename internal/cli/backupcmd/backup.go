@@ -107,8 +107,9 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	// Before reading any data, fetch the number of times that each bucket has been deleted. If a bucket is
-	// deleted during the backup, a restore then treats it as deleted after the backup.
+	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
+	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
+	// before any data, so that a delete during the backup is detected too.
 	if _, err := source.Summarize(ctx, 0, 0); err != nil {
 		return err
 	}
@@ -276,7 +277,8 @@ func recordNames(keys []kv.Key) (names []string) {
 }
 
 // printRestoreResult prints the result of a restore. With --deleted, it also lists the keys that were skipped
-// because they have newer data, since the operator then expects particular keys to come back.
+// because they have newer data. An operator who uses that flag wants specific keys back, and needs to know
+// which ones were not restored.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	counts := []string{"restored " + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
 	for _, skipped := range []struct {

@@ -140,9 +140,10 @@ func releaseSnapshots(ctx context.Context, target string) {
 // consistent one.
 var errUnsettled = errors.New("no consistent snapshot")
 
-// checkSettled rejects snapshots that may hold only part of an atomic change. It accepts such a snapshot if
-// too few of the partition's replicas are up for a quorum, because an operator must be able to back up a
-// failing cluster. The backup then ends with a warning.
+// checkSettled returns an error if a snapshot may hold only part of an atomic change.
+//
+// There is one exception. If so many replicas are down that the partition has no quorum, the snapshot is
+// accepted and the backup ends with a warning. An operator must be able to back up a failing cluster.
 func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
@@ -251,9 +252,9 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		if p.Partition != batch[i].Partition {
 			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
 		}
-		// The backup has also missed the replicas that precede this one in the preference list, because this
-		// node lacks any write that only they stored. The first reachable replica was chosen, so if one of
-		// them is reachable, the ring layout must have changed.
+		// The backup reads from the first reachable replica in the preference list, so all earlier replicas
+		// should be unreachable. If one is reachable, the ring layout has changed. Otherwise report the
+		// earlier replicas as missed, because a write with a small n may be stored only on them.
 		before := p.EarlierOwners
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
@@ -271,8 +272,8 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 	return out, nil
 }
 
-// checkMergedBy returns an error unless o is the node that merged the other replicas' copies of these
-// partitions for this backup. Any other node may lack some of their records.
+// checkMergedBy returns an error unless o is the node that summarized these partitions earlier in this
+// backup. That node first fetched the other replicas' records, so only that node is sure to have them all.
 func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -316,9 +317,10 @@ func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 // response open for that long.
 const ReadChunkBytes = 8 << 20
 
-// Read calls fn with each record in the Merkle leaves that wants lists. If a replica fails, the error tells
-// the caller to request new Merkle trees, because another replica may lack records that the failed one had
-// merged.
+// Read calls fn with each record in the Merkle leaves that wants lists. It reads from the replica that
+// computed the Merkle trees, because only that replica has fetched all other replicas' records. If that
+// replica fails, the error tells the caller to request the trees again, so that another replica fetches the
+// records first.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
 	var failed error         // the first error that fn returned
@@ -401,8 +403,9 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 	return out, nil
 }
 
-// advanceTo drops the Merkle leaves before the key's leaf from the list of leaves to read. That is safe
-// because replicas send leaves in order. It reports whether the key's record has already been read.
+// advanceTo moves the cursor to a record that has just arrived, and reports whether the record is a
+// duplicate. Replicas send Merkle leaves in order, so all leaves before the one that contains key are
+// complete. advanceTo removes those leaves from r.wants.
 func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
 	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
 		w := &r.wants[0]

@@ -26,8 +26,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// newTestCluster returns a cluster with one partition, whose replicas are owners. The nodes named in members
-// all share one URL, the argument at.
+// newTestCluster returns a cluster with one partition. Its parameters are the names of the partition's
+// replicas, the URL that all members share, and the names of the members.
 func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	found := &router{refreshing: make(chan struct{}, 1)}
 	list := make([]base.AdminEndpoint, len(members))
@@ -38,9 +38,12 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
 }
 
-// Records must be read from the replica that merged the other replicas' data, because another one may lack
-// some. If the first replica in the preference list is skipped, the backup must report that, because only
-// that replica has the writes made with n=1.
+// The test checks two rules:
+//
+//   - A backup must read records from the replica that computed the Merkle tree. Only that replica has
+//     fetched the other replicas' records.
+//   - If that replica is not the first in the preference list, the backup must report the first as missed.
+//     Writes with n=1 are stored only on the first.
 func TestReadUsesOwnerThatMerged(t *testing.T) {
 	var before atomic.Value
 	before.Store([]string{})
@@ -257,8 +260,9 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 	})
 }
 
-// The fake node's first snapshot may hold only part of an atomic change, and its second is consistent. The
-// backup must retry to get the second, unless too few replicas are up for a quorum.
+// The fake node marks its first snapshot as possibly inconsistent, and its second as consistent. The backup
+// must retry to get the second. If a majority of the replicas is down, a retry cannot help, so the backup
+// must accept the first.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
 		first   schema.PartitionTree

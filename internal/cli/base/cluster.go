@@ -246,9 +246,9 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 	return o
 }
 
-// FindAnyAdminEndpoint connects to the admin address of the node that reported the given cluster state, and
-// accepts any node of that cluster there. The address is loopback by default, so it leads to whichever node
-// runs on this machine.
+// FindAnyAdminEndpoint finds the admin port of some node in the cluster. It dials the admin address of
+// own.Node, the node that reported the cluster state. That address is loopback by default, so a different
+// node, which runs on this machine, may respond. Any node of the same cluster is accepted.
 func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if self.AdminAddr == "" {

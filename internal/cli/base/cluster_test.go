@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Admin addresses are on loopback, so dialing a remote node's admin address reaches the local node instead.
-// The local node must then be used as a proxy.
+// Nodes advertise loopback admin addresses by default, so the CLI can reach only the admin port of the node
+// on its own machine. It must send admin requests for the other nodes through that node.
 func TestAdminEndpointsThroughProxy(t *testing.T) {
 	members := []schema.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
 	here := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

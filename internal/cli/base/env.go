@@ -29,14 +29,16 @@ type Env struct {
 
 // RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {
-	// Pending returns what the node is still waiting for before it can serve requests and holds its share of
-	// the data.
+	// Pending lists what the node is still waiting for. The list is empty once the node can serve requests
+	// and has received its share of the data.
 	Pending() []string
 	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error
 	Close() error
-	// Rejoin is called with the error that stopped the node. It returns nil if the node has lost its disk and
-	// may be started again to replace the member of the same name.
+	// Rejoin decides whether to restart a node that stopped with the given error. It handles one case: the
+	// node has an empty disk, and the cluster already has a member with the node's name. Rejoin returns nil
+	// if the caller should start the node again, to replace that member. Otherwise it returns the error to
+	// report.
 	Rejoin(failed error) error
 }
 

@@ -75,7 +75,8 @@ type mutationCmd struct {
 	Key     base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
-// runMutation calls the function change with a client, the key, and the write options from the flags.
+// runMutation connects to the cluster and runs the callback. It passes the client, the key, and the write
+// options from the flags.
 func (c *mutationCmd) runMutation(ctx context.Context, change func(*client.Client, kv.Key, client.Write) error) error {
 	w, err := writeFlags{requestFlags: requestFlags{N: c.N, Timeout: c.Timeout}, W: c.W, Sync: c.Sync, WriteID: c.WriteID}.writeOptions()
 	if err != nil {

@@ -63,7 +63,8 @@ type ImportResult struct {
 	Failed   int    `json:"failed"`
 	Retried  int    `json:"retried_attempts"`
 	Replaced int    `json:"replaced"` // number of files that overwrote a different value
-	// number of overwritten values that an import of this directory had not written
+	// ReplacedOthers counts the overwritten values that did not come from an earlier import of this
+	// directory.
 	ReplacedOthers int `json:"replaced_others"`
 	// number of existing values that differ from their file but were left in place because of --keep
 	Kept           int              `json:"kept"`
@@ -148,8 +149,8 @@ const (
 	alreadyStored fileOutcome = iota // the key already held the same content
 	keptExisting                     // the key held a different value, which was kept
 	storedNew                        // the key held no value
-	replacedOwn                      // replaced a value imported from the same directory
-	replacedOther                    // replaced a value from another source
+	replacedOwn                      // the file replaced a value from an earlier import of this directory
+	replacedOther                    // the file replaced a value that was not imported from this directory
 )
 
 // importFile stores one file unless it is already stored, and counts the outcome.

@@ -127,7 +127,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
 		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase),
 	}
-	if n.Redis != "" { // pass quorums explicitly, because the Redis port requires r + w > n and the cluster's defaults may be lower
+	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
 	}
 	if n.Zone != "" {
@@ -162,7 +162,7 @@ type devPrinter struct {
 	json            bool
 	nodes, portBase int
 	keepsData       bool   // whether the data is kept after the cluster stops
-	command         string // the command that runs this program in another terminal
+	command         string // the command name to show in instructions to the user; see commandFor
 	ready           int    // number of ready events so far, for all nodes
 }
 

@@ -52,7 +52,7 @@ func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap
 		return node.Config{}, err
 	}
 	getenv := env.Getenv
-	if !serve.hasIdentity { // use a dummy secret, or serve would create a secret file
+	if !serve.hasIdentity { // supply a dummy secret, so that building the configuration does not create a secret file
 		getenv = func(name string) string {
 			if name == base.SecretVariable {
 				return strings.Repeat("00", secret.MinBytes)

@@ -32,7 +32,7 @@ type Pool struct {
 type sourceGroup struct {
 	from  source
 	size  int
-	known bool // the address was already among the KnownSources when this group was created
+	known bool // whether the address was in KnownSources when this sourceGroup was created
 }
 
 // New returns a pool for up to capacity connections.

@@ -87,7 +87,7 @@ func (p *Port) Handshake(c net.Conn, early []byte, timeout time.Duration) (*tls.
 	inner := &handshakeConn{Conn: c, early: early, handshaking: true}
 	secured := tls.Server(inner, p.config)
 	cpuSlots <- struct{}{}
-	err := c.SetDeadline(deadline) // fails if c was evicted while waiting for the CPU, so the handshake is skipped
+	err := c.SetDeadline(deadline) // fails if the pool of unauthenticated connections has closed c to make room
 	if err == nil {
 		err = secured.Handshake() //nolint:noctx // limited by the deadline, or by closing c
 	}
