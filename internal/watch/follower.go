@@ -69,14 +69,15 @@ type follower struct {
 	q     Query
 	c     Cursor
 	start Cursor // cursor with which this connection started
-	// now is [Query.Now]: skip the existing records of nodes for which the cursor has no sequence number.
+	// now is true if the client wants only changes from now on ([Query.Now]). It applies to each node for
+	// which the cursor has no sequence number yet.
 	now     bool
 	send    sendFunc
 	backoff time.Duration
 
 	sentAt time.Time // time of the last call of send
-	// owesCursor is true if the client must be sent a cursor even without new events: it has received none
-	// yet, or only one from the middle of a batch (Partial).
+	// owesCursor is true if the client needs a new cursor even when there are no new events. That is the case
+	// before its first cursor, and after a cursor that covered only part of a batch of events.
 	owesCursor bool
 }
 
@@ -100,8 +101,8 @@ func (r *follower) runOnce(ctx context.Context) {
 	r.deliverEvents(ctx, events, c, changed)
 }
 
-// deliverEvents advances the client's cursor to c, and sends it the events. If there are no events, it sends
-// only the cursor if the client needs one, and otherwise waits for a change.
+// deliverEvents sends the client the events, together with its new cursor c. Without events, it usually waits
+// for the next change. But if r.owesCursor is set, it sends the cursor by itself.
 func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor, changed <-chan struct{}) {
 	r.c = Cursor{Delivered: c.Delivered}
 	switch {
@@ -109,8 +110,8 @@ func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor,
 		c.Partial = c.Partial || c.Equal(r.start)
 		_ = r.send(events, c) // the error is handled: r.send cancels ctx with it
 	case changed == nil: // more log entries are ready, so do not wait for a new change
-	// The client wants only changes from now on, but no node has reported its current sequence number yet.
-	// Wait for one before sending a cursor.
+	// The client wants only changes from now on, but the cursor is still empty. Wait until some node has
+	// reported a sequence number from which the client can start.
 	case r.now && c.IsZero():
 		select {
 		case <-changed:
@@ -150,7 +151,9 @@ func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
 	case err == nil:
 		r.backoff = 0
 	case errors.Is(err, errMustReset):
-		r.c, r.now = Cursor{}, false // the client discards its state, so it needs every key
+		// On a reset event, the client discards all that it has received. So start over, and send the
+		// existing keys too.
+		r.c, r.now = Cursor{}, false
 		_ = r.send([]*Event{{Reset: true}}, r.c)
 	default:
 		r.backOff(ctx)
@@ -191,22 +194,25 @@ func (f *feed) awaitReady(ctx context.Context) error {
 	}
 }
 
-// logReader tracks how far a client has read a feed's log of recent events. It also ensures that the client
-// never receives an older value of a key after a newer one.
+// logReader is one client's position in the log of recent events, which all watchers of a bucket share. It
+// also ensures that the client never receives an older value of a key after a newer one.
 //
-// The cursor cannot ensure that, because it does not say which values the client has seen. The client may
-// have received a newer value outside the log: on an earlier connection, from a scan, or from a read made
-// only for this client. So a logged event is sent only if its quorum read began after any such delivery of
-// the key. Otherwise the key is read again.
+// A client can receive a key's value outside the log: on an earlier connection, from a scan of the records,
+// or from a read made only for this client. That value may be newer than the event in the log, and the cursor
+// does not reveal it. So a logged event is sent only if its quorum read began after the client last received
+// the key outside the log. Otherwise the key is read again.
 type logReader struct {
-	logIndex int  // index of the next entry to read in the log of events; -1 if not determined yet
-	from     int  // index in the log of events at which the client started reading
-	since    tick // the feed's logical time when the client started reading
-	// missed lists the changes, one per key, whose logged event is absent or may be older than a value that
-	// this client already has. Their keys must be read again.
+	logIndex int // index of the next entry to read in the log of events; -1 if not determined yet
+	from     int // index in the log of events at which the client started reading
+	// since is the logical time at which the client started to read the log. An event whose quorum read began
+	// earlier may be stale for this client.
+	since tick
+	// missed lists the changed keys that must be read again for this client, one entry per key. For these
+	// keys, the log either has no event, or has an event that may be older than the client's value.
 	missed []*change
-	// reread holds the logical time at which each key was last read separately for this client. An entry is
-	// kept as long as an older event for the key may still be added to the log.
+	// reread maps a key to the logical time of its last quorum read for this client only. Shared events whose
+	// read began earlier are stale for the client. An entry is kept as long as such an event may still
+	// appear.
 	reread map[string]tick
 }
 
@@ -225,10 +231,11 @@ func (r *logReader) noteReread(now tick) {
 	r.missed = nil
 }
 
-// readLog returns the client's next events from the feed's log, and the cursor after them. If keys must be
-// read again for this client, it adds them to r.missed instead. If there is nothing to send, the channel
-// changed is closed when there may be more. The result lacking lists the nodes that must scan their records,
-// because the log does not reach back to the client's cursor.
+// readLog returns the client's next events from the shared log of recent events, and the cursor c that
+// follows them. Keys that need a fresh read for this client go into r.missed instead.
+//
+// If the log does not reach back to the client's cursor, lacking lists the nodes that must scan their records
+// to fill the gap. If there is nothing to send, changed is a channel that is closed when there may be more.
 func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID, changed <-chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -258,9 +265,9 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 	return nil, c, lacking, f.changed
 }
 
-// readOne processes one entry of the feed's log for a client. It returns false if the current batch of events
-// must be sent first. That is the case if the batch is full, or if it would mix logged events with keys that
-// must be read again.
+// readOne adds one log entry to the client's next batch: either as an event, or as a key in r.missed that
+// needs a fresh read. A batch holds only one of these two kinds. readOne returns false if the batch is full
+// or holds the other kind. The caller must then send the batch first.
 func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
@@ -291,15 +298,17 @@ func (r *logReader) scheduleReread(c *change) {
 		r.missed = append(r.missed, c)
 		return
 	}
-	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated} // copy, because other clients share the log's changes
+	// Combine the two changes in a new value, because other clients use the originals too.
+	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated}
 	for _, n := range slices.Concat(r.missed[i].records, c.records) {
 		both.add(n)
 	}
 	r.missed[i] = both
 }
 
-// isDelivered reports whether a client with the cursor c has already received the change that o identifies.
-// It returns false if the node that reported the change has since lost its disk.
+// isDelivered reports whether a client with the cursor c has already received a change. o gives the change's
+// node and sequence number. If that node has lost its disk since the change, the cursor proves nothing, and
+// the result is false.
 func (f *feed) isDelivered(c Cursor, o origin) bool {
 	m := f.members[o.node]
 	return m != nil && o.at >= m.floor && positionOf(c.Delivered, o.node) >= o.at
@@ -316,10 +325,13 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// findLagging returns the reachable nodes for which the cursor c is behind the sequence number until(node).
-// It may also advance c, to the sequence number of a node's latest poll. It does so if c has reached
-// until(node) and the log has no later changes of the node, or if now is true and c has no number for the
-// node.
+// findLagging returns the reachable nodes whose changes the client has not fully received. For each node,
+// until gives the sequence number that the cursor c must have reached.
+//
+// findLagging also advances c to a node's latest polled sequence number in two cases:
+//
+//   - c has reached the required number, and the log holds no later changes from the node.
+//   - The client wants only new changes (now is true), and c has no number for the node yet.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := positionOf(c.Delivered, id)

@@ -58,8 +58,8 @@ type Hub struct {
 
 	mu    sync.Mutex
 	feeds map[string]*feed
-	// requested holds, for each bucket whose expiries this node tracks, the time of the last poll for that
-	// bucket's changes.
+	// requested holds, by bucket, the time at which a node last called [Hub.Changes]. This node reports a
+	// bucket's expiring keys only as long as such calls keep coming.
 	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close
@@ -78,8 +78,8 @@ func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(
 	return w
 }
 
-// Changes serves a poll for this node's changes in a bucket, from any node that has watching clients. As long
-// as such polls keep coming, keys that expire in the bucket are reported as changed too.
+// Changes returns this node's recent changes in a bucket. Nodes with watching clients poll it. While the
+// polls keep coming, this node also reports the bucket's expiring keys as changes.
 func (w *Hub) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, error) {
 	reply, err := w.store.Changes(ctx, req)
 	if err == nil {

@@ -44,7 +44,7 @@ func withHub(t *testing.T, test func(context.Context, *cluster, *Hub)) {
 	})
 }
 
-// write changes the values of the keys, and waits until every watcher is blocked.
+// write changes the values of the keys, and gives the watchers time to process the changes.
 func (c *cluster) write(names ...string) { c.applyChanges(1, names) }
 
 func (c *cluster) setDown(member kv.NodeID) {
@@ -68,8 +68,9 @@ func (c *cluster) cursor() (out Cursor) {
 	return out
 }
 
-// applyChanges records a change of each named key, and raises the version counter of the key's record by the
-// given amount. An amount of 0 simulates a change of a collection item, which has a separate record.
+// applyChanges reports a change of each named key, and advances the key's version vector by the given amount.
+// Pass 0 to simulate a write to an element of a collection: elements have their own records, so the key's
+// version stays the same.
 func (c *cluster) applyChanges(by uint64, names []string) {
 	c.mu.Lock()
 	for _, name := range names {
@@ -250,8 +251,8 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 	})
 }
 
-// The only member that holds a key fails in the middle of a client's first scan. The client must still
-// receive the key.
+// A new client gets the existing keys from a scan of all members. The only member that holds a key fails once
+// during that scan. The scan must ask that member again, so that the client still receives the key.
 func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		c.write("cart")
@@ -348,8 +349,9 @@ func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
 	})
 }
 
-// Release 0.3 issued cursors that still named the Merkle leaf at which a scan had failed. A client that
-// resumes from such a cursor must not miss the keys before that leaf.
+// A cursor stores the position (a Merkle leaf) from which an unfinished scan continues. Release 0.3 left that
+// position in the cursor after a scan had failed. A new scan must ignore the position, or it would skip the
+// keys before it.
 func TestOldCursorWithALeftoverLeaf(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		token := vclock.Token{Floor: c.cursor().Delivered, Reap: merkle.Leaves / 2}
@@ -381,8 +383,8 @@ func TestResetListsAllKeysDespiteNow(t *testing.T) {
 	})
 }
 
-// A long-polling client stops at the first cursor without Partial, or earlier if its response is large. In
-// both cases its cursor must have advanced, whether the events come from a scan of the records or from the
+// A long-polling client disconnects after one batch of events, or in mid-batch if its response grows large.
+// Its cursor must have advanced either way. The test covers events from a scan of the records and from the
 // log of recent events.
 func TestCursorAdvancesWithinABatch(t *testing.T) {
 	errStop := errors.New("stop")

@@ -22,7 +22,7 @@ const (
 // ChangesRequest asks a node for its changes in a bucket after a sequence number.
 type ChangesRequest struct {
 	Bucket string
-	Since  kv.Moment     // 0 requests only the current sequence number
+	Since  kv.Moment     // If Since is 0, the node lists no changes and only returns its current sequence number.
 	Wait   time.Duration // how long to wait if there is no change yet
 }
 
@@ -30,7 +30,7 @@ type ChangesRequest struct {
 type ChangesReply struct {
 	Changes []kv.News
 	Until   kv.Moment
-	Floor   kv.Moment // sequence number at which the history on the node's current disk begins
+	Floor   kv.Moment // Floor is the first sequence number on the node's present disk. Earlier changes were lost with a former disk.
 	// Complete is false if the node no longer remembers all requested changes. The caller must then send a
 	// [ScanRequest].
 	Complete bool

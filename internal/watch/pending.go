@@ -10,30 +10,32 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a linearizable bucket, one replica (the key's home) orders the writes. It may acknowledge a write that
-// is so far only listed in a log record, which acts as a write-ahead log. If the home then dies, the key's
-// own record does not change until another replica takes over, and that happens only when the key is next
-// used. Watching clients do not use a key before its event arrives, so the replicas of a watched bucket
-// trigger the takeover themselves.
+// This file ensures that watchers see every acknowledged write in a linearizable bucket.
+//
+// In such a bucket, one replica (the key's home) orders the writes. The home commits a write in a write-ahead
+// log record, and may acknowledge the write before it updates the key. If the home dies in between, the key
+// stays unchanged until the next request for it makes another replica take over. A watcher sends no such
+// request: it only waits for an event. So in a watched bucket, the replicas look for stuck writes and trigger
+// the takeover themselves.
 
 const (
 	// stuckAfter is how long committed writes may remain unapplied before a replica prompts the key's home
 	// (the replica that orders its writes) to apply them.
 	stuckAfter = time.Second
-	// maxPendingLogs limits how many records with committed but unapplied writes are tracked for one bucket.
+	// maxPendingLogs limits how many write-ahead log records one bucketLogs tracks.
 	maxPendingLogs = 1 << 15
 )
 
-// bucketLogs tracks this node's log records in one bucket that list pending writes: writes that are committed
-// but not yet applied to their keys. It is safe for concurrent use.
+// bucketLogs tracks the unfinished write-ahead log records of one bucket on this node. Such a record holds
+// committed writes that have not been applied to their keys yet. bucketLogs is safe for concurrent use.
 type bucketLogs struct {
 	mu       sync.Mutex
 	since    map[string]time.Time // when each tracked record last changed, by key name
 	overflow bool                 // whether a record went untracked because the limit maxPendingLogs was reached
 }
 
-// noteRecord starts tracking the record r if it lists committed writes that are not yet applied, and
-// otherwise stops tracking it.
+// noteRecord updates the tracking of r, a write-ahead log record. It tracks r as long as r holds writes that
+// have not been applied to their keys.
 func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -47,9 +49,11 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	}
 }
 
-// takeStuck stops tracking up to limit log records that have listed the same unapplied writes for stuckAfter,
-// and returns their names. If there are none, missedSome reports whether any records went untracked because
-// of the limit maxPendingLogs.
+// takeStuck returns the names of up to limit write-ahead log records whose writes have been waiting to be
+// applied for at least stuckAfter. It stops tracking those records.
+//
+// missedSome is true if the tracker has overflowed (see maxPendingLogs), so that stuck records may have gone
+// unnoticed. It is reported only when names is empty.
 func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -70,8 +74,9 @@ func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	return names, false
 }
 
-// PendingLogs tracks, in watched buckets, this node's records that list committed but unapplied writes. The
-// zero value is ready to use, and safe for concurrent use.
+// PendingLogs helps to find stuck writes in watched, linearizable buckets. It tracks this node's write-ahead
+// log records whose writes have not been applied to their keys yet. The zero value is ready to use, and safe
+// for concurrent use.
 type PendingLogs struct {
 	buckets sync.Map // maps bucket names to *bucketLogs
 }
@@ -87,17 +92,17 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 	}
 }
 
-// promptHomes sends a linearizable read for each record whose committed writes have remained unapplied for
-// too long. The read makes the key's current home (the replica that orders its writes) apply them. Failed
-// reads are retried later.
+// promptHomes completes writes that are stuck in a write-ahead log record: committed, but not applied to
+// their keys. It sends a linearizable read for each such record. The read makes the replica that now orders
+// the key's writes (its home) apply them. Failed reads are retried later.
 func (t *expiryTracker) promptHomes(ctx context.Context) {
 	if time.Since(t.prompted) < stuckAfter/4 {
 		return
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		// Some records with unapplied writes went untracked because there were too many. Trigger a pass over
-		// the whole bucket to find them.
+		// The tracker overflowed, so it may have missed stuck writes. Lowering unknownFrom schedules a pass
+		// over the whole bucket, which finds them.
 		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
 	var err error

@@ -39,8 +39,9 @@ type scan struct {
 	send           sendFunc
 }
 
-// run asks the nodes in the argument lacking to scan their records for missed changes, or resumes an
-// unfinished scan that the cursor records. It returns the client's new cursor.
+// run brings the client up to date by asking nodes to scan their records, and returns the client's new
+// cursor. If the cursor holds an unfinished scan, run resumes that scan. Otherwise it starts a scan on the
+// nodes listed in lacking.
 func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	asked := lacking
 	if len(s.c.Until) > 0 {
@@ -61,9 +62,9 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.send(nil, s.c)
 }
 
-// startScan asks the nodes for their current sequence numbers and for what they have garbage-collected. It
-// then checks that the client cannot have missed a garbage-collected delete. For a node that does not reply,
-// the cursor keeps its old sequence number.
+// startScan prepares a scan. It asks each node for its current sequence number, at which the scan will end,
+// and for what it has garbage-collected. It fails if the client may have missed a delete whose tombstone is
+// gone. A node that does not reply keeps its old sequence number in the cursor.
 func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
 	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, WantHistory: true})
@@ -120,8 +121,9 @@ func (s *scan) scanNext(ctx context.Context) error {
 
 func (s *scan) leafOf(key kv.Key) Leaf { return LeafOf(s.nodes.Partition(key), key) }
 
-// sendPages sends the events for changes, whose keys all lie before the Merkle leaf upto. It sends them in
-// pages, ordered by leaf, so that the client's cursor advances with each page.
+// sendPages reads the changed keys and sends their events to the client, a page at a time. It sends the keys
+// in the order of their Merkle leaves, so that each page advances the cursor's scan position. After the last
+// page, that position is the leaf upto.
 func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) error {
 	slices.SortStableFunc(changes, func(a, b *change) int { return cmp.Compare(s.leafOf(a.key), s.leafOf(b.key)) })
 	for {
@@ -172,7 +174,9 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 // RemovalHistory tells which past changes a node can no longer report, because it has lost its disk or
 // garbage-collected the records.
 type RemovalHistory struct {
-	Floor  kv.Moment            // sequence number at which the history on the node's current disk begins
+	// Floor is the first sequence number on the node's present disk. Earlier changes were lost with a former
+	// disk.
+	Floor  kv.Moment
 	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
 
@@ -185,9 +189,11 @@ const (
 	mustReset         // the client may have missed garbage-collected deletes, and must start over
 )
 
-// checkResume decides whether the client may have missed a delete whose tombstone has since been
-// garbage-collected. The function current reports whether the client already has all changes of a node. The
-// map histories describes what each of the other reachable nodes has garbage-collected.
+// checkResume decides whether a client may resume from the cursor c. The client must start over if it may
+// have missed a delete whose tombstone has since been garbage-collected.
+//
+// histories tells what each queried node has garbage-collected. For a node that is not in histories,
+// current(node) reports whether the client already has all its changes.
 func (c Cursor) checkResume(
 	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {
@@ -207,7 +213,7 @@ func (c Cursor) checkPartition(
 		since, reported := c.deliveredUpTo(o, p)
 		switch {
 		case !reported:
-			return canResume // the client has no keys of this partition, so it cannot have missed a delete
+			return canResume // The client has received no keys from this partition yet, so no delete there can affect it.
 		case !asked:
 			sure = sure || current(o)
 		case since < m.Floor:

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// A client may resume from its cursor only if it cannot have missed a garbage-collected delete. All cases
-// have one partition, with nodes 1 to 3 as its replicas.
+// A client must start over if it may have missed a delete whose tombstone was garbage-collected. Otherwise it
+// may resume from its cursor. All cases have one partition, with nodes 1 to 3 as its replicas.
 func TestCheckResume(t *testing.T) {
 	const floor, now = kv.Moment(100), kv.Moment(1000)
 	kept, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: now}
