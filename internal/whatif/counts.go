@@ -7,33 +7,37 @@ import (
 	"time"
 )
 
-// Counts aggregates the sampled requests of one bucket. Its size depends on the replication factor, not on
-// the number of samples. Nodes exchange it as JSON.
+// Counts aggregates the sampled requests of one bucket. It holds only totals and histograms, so it does not
+// grow with the number of samples. Nodes exchange it as JSON.
 type Counts struct {
-	Since  time.Time `json:"since,omitzero"` // time of the first sample
-	W      int       `json:"w,omitempty"`    // the bucket's default write quorum, as of the latest sampled read
-	Reads  []Row     `json:"reads,omitempty"`
-	Writes []Row     `json:"writes,omitempty"`
-	Misses []Misses  `json:"misses,omitempty"`
+	Since time.Time `json:"since,omitzero"` // time of the first sample
+	// W is the bucket's default write quorum. Each sampled read notes it, so that stale reads can be
+	// estimated even if no write was sampled.
+	W      int      `json:"w,omitempty"`
+	Reads  []Row    `json:"reads,omitempty"`
+	Writes []Row    `json:"writes,omitempty"`
+	Misses []Misses `json:"misses,omitempty"`
 }
 
 // Row aggregates how the sampled requests would have fared with N replicas and a read or write quorum of
 // Count.
 type Row struct {
-	N       int       `json:"n"`
-	Count   int       `json:"count"`
-	Samples uint32    `json:"samples"`
-	Chosen  uint32    `json:"chosen,omitempty"` // sampled requests that really used this N and this quorum
-	Failed  uint32    `json:"failed,omitempty"`
-	Took    Histogram `json:"took,omitempty"`
+	N       int    `json:"n"`
+	Count   int    `json:"count"`
+	Samples uint32 `json:"samples"`
+	// Chosen counts the samples whose request actually ran with N replicas and the quorum Count. For the
+	// other samples, the row is hypothetical.
+	Chosen uint32    `json:"chosen,omitempty"`
+	Failed uint32    `json:"failed,omitempty"`
+	Took   Histogram `json:"took,omitempty"`
 	// Acked is a histogram of the time from a write's timestamp until Count replicas had acknowledged it. It
 	// is empty in rows for reads.
 	Acked Histogram `json:"acked,omitempty"`
 }
 
-// Misses counts the sampled reads that would have been stale with the settings N, R and W: the first R
-// replies lacked a write that at least W other replicas had. The reads are binned by the age of the oldest
-// such write.
+// Misses counts the sampled reads that would have been stale with the settings N, R and W. A read is stale if
+// its first R replies lack a write that is already on at least W replicas. Ages is a histogram with one entry
+// per stale read: the age of the oldest write that it missed.
 type Misses struct {
 	N      int           `json:"n"`
 	R      int           `json:"r"`
@@ -50,7 +54,7 @@ func findRow(rows []Row, n, count int) *Row {
 	return nil
 }
 
-// ensureRow returns the row for n replicas and a quorum of count, and adds it if necessary.
+// ensureRow is like findRow, but appends an empty row to rows if none matches.
 func ensureRow(rows *[]Row, n, count int) *Row {
 	if r := findRow(*rows, n, count); r != nil {
 		return r
@@ -94,8 +98,9 @@ func mergeRows(rows *[]Row, more []Row) {
 	}
 }
 
-// Counts computes how the sampled read would have fared with every read quorum, at its own replication factor
-// and at each smaller one.
+// Counts evaluates the read that s has sampled under every alternative setting: each replication factor up to
+// the actual one, and each read quorum. For each setting, it computes the read's latency, and whether the
+// read would have failed or been stale.
 func (s *Survey) Counts() *Counts {
 	c := &Counts{W: s.W}
 	for n := 1; n <= len(s.Replies); n++ {
@@ -117,8 +122,8 @@ func (s *Survey) Counts() *Counts {
 	return c
 }
 
-// addMisses records for which write quorums w a sampled read would have been stale: those for which one of
-// the writes that it missed was on at least w replicas.
+// addMisses counts one sampled read as stale, separately for each write quorum w. lacking lists the writes
+// that the read missed. The read is stale for w if one of those writes was on at least w replicas.
 func (c *Counts) addMisses(n, r int, lacking []missedWrite) {
 	for w := 1; w <= n; w++ {
 		m := Misses{N: n, R: r, W: w}

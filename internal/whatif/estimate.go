@@ -37,12 +37,14 @@ type Traffic struct {
 type Option struct {
 	N       int    `json:"n"`
 	Count   int    `json:"count"` // quorum size: r for reads, w for writes
-	Now     bool   `json:"now"`   // whether most real requests used this N and this quorum
+	Now     bool   `json:"now"`   // Now marks the setting in current use: most sampled requests ran with this N and Count.
 	Samples uint64 `json:"samples"`
 	// Missed is the fraction of reads that would miss an acknowledged write, for a client with no network
-	// delay to the node. MissedRemote is the same for a client whose round trip takes [RemoteRTT]. The
-	// estimate for a read quorum assumes the write quorum that real requests used, and vice versa. Both are
-	// nil if no read was sampled.
+	// delay to the node. MissedRemote is the same for a client whose round trip takes [RemoteRTT]. The two
+	// fields are nil if no read was sampled.
+	//
+	// An option changes only one quorum, r or w. The estimate assumes that the other quorum stays as it was
+	// in the sampled requests.
 	Missed       *Share  `json:"missed,omitempty"`
 	MissedRemote *Share  `json:"missed_10ms_away,omitempty"`
 	Oldest       float64 `json:"oldest_seconds,omitempty"` // age of the oldest write that a read would have missed
@@ -141,8 +143,9 @@ func (m *missEstimate) add(o missEstimate, weight float64) {
 	}
 }
 
-// missedWithR estimates the number of stale reads with n replicas and the read quorum r. It averages over the
-// write quorums that sampled writes used. If no write was sampled, it uses the bucket's default write quorum.
+// missedWithR estimates the number of stale reads with n replicas and the read quorum r. The result also
+// depends on the write quorum, so it is averaged over the quorums of the sampled writes. Without write
+// samples, the bucket's default write quorum is used.
 func (c *Counts) missedWithR(n, r int) (m missEstimate) {
 	timed := countSamples(c.Writes)
 	if timed == 0 {
@@ -194,10 +197,12 @@ func (c *Counts) estimateMisses(n, r, w int) (m missEstimate) {
 	return m
 }
 
-// ackedShare returns the fraction of writes that have been acknowledged at the given age. Without write
-// samples it assumes immediate acknowledgement, which overestimates the misses.
+// ackedShare returns the fraction of writes that are already acknowledged when they reach the given age.
+// Without write samples, it assumes that writes are acknowledged immediately. That overestimates the number
+// of stale reads.
 //
-// Timestamps are rounded down to the millisecond, so a write can be up to 1 ms younger than it seems.
+// Timestamps are rounded down to the millisecond, so a write can be up to 1 ms younger than it seems. The
+// result is therefore averaged over that millisecond.
 func ackedShare(acked Histogram, age time.Duration) (share float64) {
 	const steps = 4
 	for i := range steps {

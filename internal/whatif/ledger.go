@@ -20,8 +20,8 @@ const (
 const (
 	// TopBuckets is the number of buckets that a report lists.
 	TopBuckets = 10
-	// maxTracked limits the number of buckets whose samples are counted separately. It exceeds TopBuckets so
-	// that rarely used buckets evict one another, and not one of the busiest that a report lists.
+	// maxTracked limits the number of buckets whose samples are counted separately. It is larger than
+	// TopBuckets, so that a rarely used bucket does not evict a bucket that belongs in the report.
 	maxTracked = 32
 	// Others is the name under which the samples of all buckets beyond maxTracked are counted together. No
 	// real bucket has this name.
@@ -57,8 +57,8 @@ type span struct {
 	counts Counts
 }
 
-// add merges c, the samples of the interval that starts at begins, into s if s covers the same interval. If
-// c's interval is newer, c replaces the contents of s. If it is older, c is ignored.
+// add adds the samples c to s. begins is the start of the time interval that the samples belong to. Samples
+// from a later interval replace the contents of s, and samples from an earlier interval are ignored.
 func (s *span) add(begins time.Time, c *Counts) {
 	if begins.After(s.begins) {
 		*s = span{begins: begins}

@@ -62,7 +62,7 @@ type Write struct {
 // Ack is one replica's response to a write.
 type Ack struct {
 	Failed bool
-	After  time.Duration // time from the write's timestamp to the acknowledgement
+	After  time.Duration // After is how long this replica took to acknowledge the sampled write, measured from the write's timestamp.
 }
 
 // repliesAmong returns the successful replies of the first n replicas.
@@ -81,7 +81,8 @@ func (w *Write) ackTimesAmong(n int) (after []time.Duration) {
 	return after
 }
 
-// missedWrite is a write that a read would not have seen.
+// missedWrite is a write that is absent from the first r replies to a sampled read. A read with the quorum r
+// would have missed it.
 type missedWrite struct {
 	holders int // number of replicas that have the write
 	age     time.Duration
@@ -119,8 +120,8 @@ type comparison struct {
 func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	var oldest time.Duration
 	for _, v := range other.Live {
-		// Replicas garbage-collect tombstones and expired values at different times, so a read that finds no
-		// record has not missed such a sibling.
+		// If the read found nothing, a tombstone or expired value on another replica does not make it stale.
+		// Replicas merely garbage-collect those at different times.
 		ended := v.Value.Kind == kv.KindTombstone || v.Value.Expired(c.at)
 		if c.read.Clock.Covers(v.Dot) || ended && len(c.read.Live) == 0 {
 			continue
@@ -134,15 +135,17 @@ func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	return append(all, c.missedOverwritten(other, oldest)...)
 }
 
-// maxExtraAge caps the estimated time between an overwritten write, whose timestamp is lost, and the write
-// that replaced it. The estimate assumes evenly spaced writes, so it would be far too high for a key that had
-// been idle for days.
+// maxExtraAge caps how much older than its successor an overwritten write is assumed to be. missedOverwritten
+// must guess that age, and assumes evenly spaced writes. Without the cap, the guess would be far too high for
+// a key that had been idle for days.
 const maxExtraAge = 100 * time.Millisecond
 
-// missedOverwritten returns, for each actor, the first write that the read missed and that another replica
-// has already overwritten. The argument age is the age of the overwriting value. The timestamps of
-// overwritten writes are lost, so they are estimated by assuming that each actor's writes were evenly spaced.
-// Without this, a replica that lags far behind on a busy key would seem to lack only the newest write.
+// missedOverwritten returns missed writes that have already been overwritten in other, another replica's
+// record. Without them, a replica that lags far behind on a busy key would seem to lack only the newest
+// write. The result has at most one write per actor: the first that the read missed.
+//
+// An overwritten write leaves no timestamp, so its age is estimated by assuming evenly spaced writes. age is
+// the age of the value that overwrote it.
 func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {

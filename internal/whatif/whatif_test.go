@@ -16,7 +16,7 @@ const ms = time.Millisecond
 
 var noon = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 
-// overwrite returns r after a write that replaces all siblings and is timestamped age before noon.
+// overwrite replaces all siblings of r with a new one. The new sibling's timestamp is noon minus age.
 func overwrite(r kv.Record, kind kv.Kind, age time.Duration) kv.Record {
 	s := kv.Sibling{Kind: kind, Stamp: kv.Instant(noon.Add(-age).UnixMilli())}
 	r, _ = r.Put(s, r.Clock, 1, func() vclock.Actor { return 7 }, time.Time{})
@@ -151,7 +151,9 @@ func TestNoneOfNMeansUnderThreeInN(t *testing.T) {
 
 func TestSmallerNUsesFirstReplicas(t *testing.T) {
 	s := newSurvey(1, old, old, freshRecord(time.Second))
-	s.Replies[0].Position, s.Replies[2].Position = 2, 0 // this node is the third replica, and the first replica is slow
+	// Reverse the preference order: the fastest reply now comes from the last replica, and the slowest from
+	// the first.
+	s.Replies[0].Position, s.Replies[2].Position = 2, 0
 	got := estimateFrom(s, newWrite(1, 8*ms, 4*ms, ms))
 	assertNear(t, "missed with n=2", findOption(t, got.ByR, 2, 1).Missed.Ratio, 1, 0)
 	assertNear(t, "missed with n=1", findOption(t, got.ByR, 1, 1).Missed.Ratio, 0, 0)
