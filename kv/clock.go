@@ -85,8 +85,9 @@ func (c *Clock) Hear(h HLC) {
 		return
 	}
 	raiseTo(&c.last, uint64(h))
-	// h has only millisecond precision, so this leaves the clock slightly behind the sender's. That is
-	// intended: two clocks that kept overtaking each other would drift ahead without bound.
+	// Move this clock forward to the time in h. That time is rounded down to the millisecond, so this clock
+	// stays slightly behind the sender's. If the two clocks could overtake each other, they would push each
+	// other ahead without bound.
 	raiseTo(&c.hybridOffset, h.Time().UnixNano()-own)
 }
 
@@ -109,7 +110,7 @@ func (c *Clock) Own() time.Time { return c.local() }
 // Runs reports whether the clock has been synchronized by [Clock.Agree] since the node started.
 func (c *Clock) Runs() bool { return c.synced.Load() }
 
-// Day returns the time of day according to the median of the nodes' system clocks.
+// Day returns the cluster's wall clock time: the median of the nodes' system clocks.
 func (c *Clock) Day() time.Time { return c.local().Add(time.Duration(c.dayOffset.Load())) }
 
 // Passed returns the latest time that both the hybrid logical clock and the wall clock have reached, that is,
@@ -151,19 +152,23 @@ func (c *Clock) DayOf(end int64) int64 {
 // seconds. With well-set clocks the result is 0, so a client reads back exactly the expiry time that it set.
 func (c *Clock) expiryOffset() int64 { return c.Ahead().Round(time.Second).Milliseconds() }
 
-// Nodes synchronize two kinds of time. The time of day is the median of their system clocks. Hybrid time,
-// which timestamps writes, is passed on between nodes: a starting node adopts it from the running ones, and
-// initializes it from the time of day only if none is running. So one wrong system clock affects no other
-// node, and setting the system clock does not disturb a running node.
+// Nodes synchronize two clocks:
+//
+//   - The wall clock (the time of day) is the median of all nodes' system clocks.
+//   - The hybrid logical clock timestamps writes. A starting node copies it from the running nodes. If no
+//     other node is running, the node sets it from the wall clock.
+//
+// As a result, one wrong system clock affects no other node, and setting the system clock does not disturb a
+// running node.
 
-// Reading is a measurement of another node's clocks. Machine and Hybrid are lower bounds on how far those
-// clocks are ahead of this node's local time ([Clock.Own]). The true offsets may be larger by up to Trip, the
-// round-trip time of the measurement.
+// Reading is one measurement of another node's system clock (Machine) and hybrid logical clock (Hybrid). Each
+// field says how far that clock is at least ahead of this node's local time, [Clock.Own]. The true offset may
+// be larger by up to Trip, the round-trip time of the measurement.
 type Reading struct {
-	Machine time.Duration // offset of the other node's system clock
+	Machine time.Duration // how far the measured node's system clock is ahead of [Clock.Own]
 	Hybrid  time.Duration
 	Trip    time.Duration
-	Runs    bool // whether the other node has synchronized its clock since its start
+	Runs    bool // Runs is true if Hybrid is valid, because the measured node has synchronized its clock since it started.
 }
 
 // Middle holds a lower and an upper bound on the median of several clock offsets. For an even number of
@@ -184,12 +189,14 @@ func (c *timeBounds) median() Middle {
 	return Middle{c.lower[(n-1)/2], c.upper[n/2]}
 }
 
-// Nearest returns the clock offset between m.Low and m.High that is nearest to c.
+// Nearest clamps the clock offset c to the range from m.Low to m.High.
 func (m Middle) Nearest(c time.Duration) time.Duration { return min(max(c, m.Low), m.High) }
 
-// Off returns how far the clock offset c is from the median, or 0 if the distance is at most [MaxAhead]. If
-// half of the clocks disagree with the other half, there is no way to tell which are right, and all are
-// reported as off.
+// Off returns how far a clock with the offset c deviates from m, the median of the cluster's clocks. It
+// returns 0 for a deviation of at most [MaxAhead].
+//
+// The deviation is measured from the farther end of the range m. So if the clocks split into two equal groups
+// that disagree, Off is nonzero for every clock, because nobody can tell which group is right.
 func (m Middle) Off(c time.Duration) time.Duration {
 	off := c - m.Low
 	if (c - m.High).Abs() > off.Abs() {
@@ -201,9 +208,9 @@ func (m Middle) Off(c time.Duration) time.Duration {
 	return off
 }
 
-// Agree synchronizes the clock with readings from the other members, and returns the median of all system
-// clocks. The machine argument is how far this machine's system clock is ahead of [Clock.Own]. Calls must not
-// overlap.
+// Agree synchronizes c with the other members, given one reading from each. machine is this node's own system
+// clock. The result is the median of all system clocks. Both are expressed as offsets from [Clock.Own]. Calls
+// must not overlap.
 func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	var machines, running timeBounds
 	machines.add(machine, 0)
@@ -221,7 +228,9 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	case c.synced.Load():
 		running.add(now, 0)
 		if to := running.median().Nearest(now); (to - now).Abs() > MaxAhead {
-			c.setOffset(now, to) // far from the other nodes' hybrid time: this node was suspended, or ran alone with a wrong clock
+			// This node's hybrid clock is far from the other nodes', so adopt their time. The node was
+			// suspended, or ran alone with a wrong clock.
+			c.setOffset(now, to)
 		}
 	case len(running.lower) > 0:
 		c.setOffset(now, running.median().Nearest(day))
@@ -230,8 +239,8 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	}
 	c.synced.Store(true)
 	if certain := middle.High-middle.Low <= MaxAhead; certain && day-time.Duration(c.hybridOffset.Load()) > MaxAhead {
-		// hybrid time is far behind the wall clock: all machines were suspended, or their clocks were set
-		// forward
+		// The hybrid clock is far behind the wall clock, so move it forward to the wall clock time. This
+		// happens when all machines were suspended, or their clocks were set forward.
 		raiseTo(&c.hybridOffset, int64(day))
 	}
 	return middle

@@ -49,8 +49,9 @@ func TestClockKeepsItsLead(t *testing.T) {
 	}
 }
 
-// Noise in measuring the system clock must not count as an offset between hybrid time and wall clock time. If
-// it did, an overwrite in the same millisecond as the previous write would leave siblings.
+// [Clock.Ahead] must ignore nanoseconds of measurement noise. The noise could otherwise shift a write into
+// the previous millisecond. The write would then look older than the value that it overwrites, and both would
+// remain as siblings.
 func TestClockIsNotAheadByNoise(t *testing.T) {
 	c, _ := newTestClock()
 	c.Agree(0, nil)

@@ -101,8 +101,8 @@ func AppendMine(dst []byte, m Mine) []byte {
 	return dst
 }
 
-// The first byte of a record on disk has a flag for each field of the replica-local state ([Mine]) that
-// follows. Releases before [SchemaTimes] know only the first flag.
+// A record on disk begins with a byte of flags. Each flag says that one field of [Mine], the replica-local
+// state, is stored after that byte. Releases before [SchemaTimes] know only the first flag.
 const (
 	mineHasActor = 1 << 0
 	mineHasAt    = 1 << 1
@@ -313,9 +313,9 @@ func readMeta(rd *wire.Reader) []Meta {
 	return meta
 }
 
-// recordVersionNotes is the first byte of an encoded record that holds more than values and tombstones, such
-// as a counter or an expiry. The format is that of [recordVersion], followed by the record's [Notes]. The
-// siblings may be of any kind.
+// recordVersionNotes is the format version, stored in the first byte, of a record that needs features such as
+// counters or key expiry. It extends the format [recordVersion] in two ways: it allows siblings other than
+// values and tombstones, and it appends the record's [Notes].
 const recordVersionNotes = 2
 
 // recordVersionHome is the first byte of an encoded record from a linearizable bucket. The format is that of
@@ -443,12 +443,17 @@ type Schema uint64
 const (
 	SchemaPlain Schema = 2
 	SchemaItems Schema = 3 // adds collection items, counters and expiry of whole keys
-	SchemaHomes Schema = 4 // adds the records of linearizable buckets
+	SchemaHomes Schema = 4 // SchemaHomes adds linearizable buckets to the disk format.
 	SchemaLists Schema = 5 // adds lists and streams
-	SchemaTimes Schema = 6 // adds the sequence numbers by which clients watch for changes
-	// SchemaLarge adds long names of collection items, transaction log records with more than
-	// [MaxPendingWritesOld] writes, acknowledged writes that are stored only in such a log record, and blob
-	// files for large values.
+	// SchemaTimes adds a sequence number ([Mine.At]) to each stored record. The change feed uses it to find
+	// the records that have changed.
+	SchemaTimes Schema = 6
+	// SchemaLarge adds these features to the disk format:
+	//
+	//   - Collection items may have long names.
+	//   - A write-ahead log record (see [Key.Log]) may hold more than [MaxPendingWritesOld] writes.
+	//   - A write may be acknowledged while it is stored only in such a log record.
+	//   - Large values may be stored in blob files.
 	SchemaLarge Schema = 7
 
 	// SchemaLatest is the newest schema that this release supports.

@@ -250,7 +250,8 @@ func TestDecodeRefuses(t *testing.T) {
 			}
 		},
 		"id without dots": func(r *Record) {
-			// the second write id is padding: without it, the input would be rejected as too short
+			// The first id is the invalid one. The second only pads the encoding, so that the decoder's
+			// length check does not reject the record first.
 			r.IDs = []IssuedID{{idOf(1), nil}, {idOf(2), []vclock.Dot{dot(1, 1), dot(2, 1)}}}
 		},
 		"id with dots not in order": func(r *Record) { r.IDs[0].Dots = []vclock.Dot{dot(2, 1), dot(1, 1)} },
@@ -352,7 +353,8 @@ func TestDecodeAcceptsMinimalElements(t *testing.T) {
 	}
 }
 
-// TestDecodeRefusesBytes checks that the decoder rejects the typical record with single bytes corrupted.
+// TestDecodeRefusesBytes corrupts one byte at a time in a valid encoded record, and checks the decoder's
+// error.
 func TestDecodeRefusesBytes(t *testing.T) {
 	typical := AppendLocal(nil, goldenRecords()["typical"])
 	const local = 1 + 8 + 8 // size in bytes of the replica-local prefix of a stored record

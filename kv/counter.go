@@ -18,12 +18,11 @@ func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
 
-// total is the sum of the increments that one actor has made to a counter since the actor last started from
-// zero. It is stored as a sibling in the counter's record, and the actor's next increment replaces that
-// sibling.
+// total is one actor's share of a counter: the running sum of that actor's increments. It is stored as a
+// sibling in the counter's record. Each increment by the actor replaces that sibling with an updated one.
 type total struct {
-	// from is the actor's counter in the version vector just before the first increment in this sum. The
-	// actor's writes up to that counter are not part of the sum.
+	// from marks where the total starts. The total includes only the increments whose dots have a Counter
+	// greater than from.
 	from  uint64
 	count uint64 // number of increments
 	sum   Number
@@ -44,9 +43,9 @@ func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals decides which of two counter totals (sums of one actor's increments) with the same dot wins a
-// merge. The two can differ if garbage collection ([Reaping]) has added other actors' totals to one of them.
-// That one compares as greater, and wins.
+// compareTotals orders two siblings that have the same dot and each hold a sum of increments. The greater one
+// wins a merge. They differ if garbage collection ([Reaping]) has run on only one copy, and has added other
+// actors' sums to it. That copy is the greater one.
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -66,7 +65,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	if by.Siblings {
 		now, _, counts = r.Counter(0)
 	}
-	if !counts { // no counter exists yet, so the current value, if any, must be a number
+	if !counts { // This is the first increment. It fails if the key already holds a value that is not a number.
 		var err error
 		if now, _, err = r.Number(0); err != nil {
 			return r, vclock.Dot{}, err
@@ -131,9 +130,9 @@ func (r Record) netTotal(v *Version) total {
 	return t
 }
 
-// foldTotals combines the given actors' counter totals (the sums of their increments) into one sibling. That
-// sibling takes the last of their dots, so that a writer that has seen all the totals has also seen the
-// combined one.
+// foldTotals replaces the given actors' sums of increments with one sibling that holds their grand total. The
+// new sibling reuses the highest of their dots. A client that had read all the separate sums therefore still
+// overwrites the combined one.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
 		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v.Value, 0)
@@ -164,13 +163,12 @@ func (r Record) foldTotals(actors []vclock.Actor) Record {
 	return out.noteRemoved(r.Live)
 }
 
-// rootField is the metadata field that links one actor's sum of increments (a total) to the counter that it
-// belongs to.
+// rootField is the name of the metadata field that says which value a sum of increments belongs to.
 //
-// In a bucket that keeps siblings, a counter is one of the siblings. Its increments add to the value that the
-// counter started from, and every other value is a separate sibling. Version vectors cannot tell these apart,
-// so each total names the root of its counter: the dot of the starting value or, if there was none, of the
-// first increment. Older releases store this field but ignore it.
+// Suppose that a key has the siblings 7 and 80, and an increment of 1 was made on the 7. Readers must see 8
+// and 80, but version vectors do not say which sibling was incremented. So in a bucket that keeps siblings,
+// each sum stores the counter's root: the dot of its initial value, here the 7. A counter without an initial
+// value uses the dot of its first increment. Older releases store this field but ignore it.
 
 const rootField = "on"
 
@@ -178,9 +176,11 @@ func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
 }
 
-// RootOf returns the root of the counter whose increments the sibling s sums up: the dot of the value or
-// increment that the counter started from. There is no root in collection items, in last-write-wins buckets,
-// or if an older release wrote s.
+// RootOf returns the root that is stored in s, a sibling that holds a sum of increments. The root identifies
+// the counter: it is the dot of the counter's initial value or, without one, of its first increment.
+//
+// ok is false if s has no root. That is the case in collection items, in last-write-wins buckets, and if an
+// older release wrote s.
 func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	if s.Kind != KindTotal || len(s.Meta) != 1 || s.Meta[0].Name != rootField {
 		return root, false
@@ -190,12 +190,13 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	return root, rd.Close() == nil
 }
 
-// findBaseValue returns the index in r.Live of the value that the counter's increments add to, or -1 if there
-// is none. The result counts is false if there are no increments.
+// findBaseValue finds the initial value of r's counter: for a key that was set to 7 and then incremented, the
+// sibling 7. It returns the sibling's index in r.Live, or -1 if there is none. The second result reports
+// whether r has any increments.
 //
-// Increments normally store the dot of that value (their root). If it was overwritten concurrently, they add
-// to the latest numeric value instead. Increments that store no root can add only to a value with an earlier
-// timestamp than theirs.
+// Increments normally store the dot of the initial value (see [RootOf]). If that value was overwritten
+// concurrently, the latest numeric value takes its place. If the increments store no such dot, only a value
+// older than the increments qualifies.
 func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
 		for i := range r.Live {
@@ -234,15 +235,15 @@ func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	return r.latestNumber(since, last), true
 }
 
-// isLiveTotal reports whether the i-th sibling is an unexpired sum of counter increments, of which at least
-// one is neither removed nor a duplicate.
+// isLiveTotal reports whether r.Live[i] is a sum of increments that still contributes to the counter. It does
+// not if it has expired, or if all its increments were removed or are duplicates.
 func (r Record) isLiveTotal(i int, since HLC) bool {
 	v := &r.Live[i]
 	return v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) && r.netTotal(v).count > 0
 }
 
-// latestNumber returns the index in r.Live of the latest numeric value whose timestamp lies between the
-// arguments since and before, or -1 if there is none.
+// latestNumber returns the index in r.Live of the latest numeric value, or -1 if there is none. It considers
+// only timestamps in the range [since, before).
 func (r Record) latestNumber(since, before HLC) int {
 	at := -1
 	for i := range r.Live {
@@ -288,8 +289,9 @@ func (r Record) countsIncrement(d vclock.Dot) bool {
 	return false
 }
 
-// chooseRoot returns the root for a new increment of r: the dot of the value or first increment that the
-// counter started from. The argument next is the dot of the new increment.
+// chooseRoot returns the dot that a new increment stores to identify its counter (see [RootOf]). That is the
+// dot of the counter's initial value or, without one, of its first increment. next is the new increment's own
+// dot.
 func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	at, counts := r.findBaseValue(0)
 	if !counts {
@@ -313,8 +315,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// hasRoot reports whether any increments in r store the dot of the write that their counter started from (see
-// [RootOf]). They do so only in a bucket that keeps siblings.
+// hasRoot reports whether [RootOf] succeeds for any sibling of r. That happens only for counters in a bucket
+// that keeps siblings.
 func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
@@ -324,9 +326,9 @@ func (r Record) hasRoot() bool {
 	return false
 }
 
-// Counter returns the value of r's counter in a bucket that keeps siblings. It also returns the dot of the
-// value that the increments add to, or zero if there is none. The result ok is false if there are no
-// increments.
+// Counter returns the value of r's counter in a bucket that keeps siblings: the initial value plus all
+// increments. The second result is the dot of the initial value, or zero if the counter has none. ok is false
+// if r has no increments.
 func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 	at, counts := r.findBaseValue(since)
 	if !counts {
@@ -340,8 +342,8 @@ func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 	return base.plusIncrements(n), r.Live[at].Dot, true
 }
 
-// primaryValue returns the value whose TTL applies to the whole key. For a counter in a bucket that keeps
-// siblings, that is the value to which the increments add. Otherwise it is the latest value.
+// primaryValue returns the value whose TTL applies to the whole key. Normally that is the latest value. For a
+// counter in a bucket that keeps siblings, it is the counter's initial value.
 func (r Record) primaryValue() (v Version, ok bool) {
 	if r.hasRoot() {
 		if at, counts := r.findBaseValue(0); at >= 0 {
@@ -353,9 +355,11 @@ func (r Record) primaryValue() (v Version, ok bool) {
 	return r.Latest(0)
 }
 
-// Crowded reports whether r holds both a counter and conflicting values that are not part of it. Garbage
-// collection must not combine the per-actor sums of such a counter. The combined sum would no longer record
-// which value it adds to, and could be added to the wrong one.
+// Crowded reports whether r holds a counter and, as a sibling, a value that conflicts with it.
+//
+// Garbage collection normally combines a counter's per-actor sums into one, but must not do so in a crowded
+// record. The combined sum would lose the reference to the counter's initial value, and could be added to the
+// conflicting value instead.
 func (r Record) Crowded() bool {
 	if !r.hasRoot() {
 		return false
@@ -364,8 +368,9 @@ func (r Record) Crowded() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
-// Beside returns the elements of values, r's visible values, that conflict with r's counter. It omits the
-// counter's base value, which has the dot on, and any duplicates of that value left by retries.
+// Beside returns the values that conflict with r's counter. The caller passes r's visible values, and the dot
+// that [Record.Counter] returned for the counter's initial value. Beside filters out that initial value, and
+// any duplicates of it that retries have left.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
 	return filterOut(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })

@@ -14,9 +14,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file simulates replicas of a key with two items, which exchange records in any order and with long
-// delays. Each operation is applied to the state of one replica. A [historyChecker] verifies that a removal
-// removes exactly the writes it had seen, and that every increment counts once.
+// This file simulates the replicas of one key that has two collection items. The replicas exchange records in
+// any order and with long delays. Each operation runs on one replica. A [historyChecker] verifies that a
+// removal removes exactly the writes it had seen, and that every increment counts once.
 
 const retryWindow = 8 // number of steps during which a write may be retried
 
@@ -71,7 +71,8 @@ type counterModel struct {
 	// receiptsBlocked keeps replicas from exchanging receipts, the records that deduplicate retried
 	// increments.
 	receiptsBlocked bool
-	// healing makes every exchange between replicas include the receipts.
+	// healing is true while the model makes the replicas converge. Every exchange then includes the receipts,
+	// the records that deduplicate retried increments.
 	healing  bool
 	finished bool
 	stats    map[string]int
@@ -150,8 +151,8 @@ func (p *counterModel) receive(l modelMessage) {
 		p.stats["messages refused"]++
 		return
 	}
-	// The receiver catches up to the sender's round number of tombstone garbage collection. A real cluster
-	// would make the sender read the record again.
+	// If the sender has seen a later round of garbage collection, the receiver adopts that round number. This
+	// is a shortcut: a real cluster would make the sender read the record again.
 	r.reap = max(r.reap, l.reap)
 	r.recs[l.rec] = r.recs[l.rec].Merge(l.record)
 	if p.flaw == flawPrune {
@@ -190,8 +191,8 @@ func (p *counterModel) pull(i, j int) {
 	// The receipts that deduplicate increments are separate records, so they may arrive before, between or
 	// after the data records.
 	from, first := p.replicas[j], p.rnd.IntN(4)
-	// The sender catches up to the receiver's round number of tombstone garbage collection before it sends
-	// its records.
+	// A replica refuses records from a sender that has missed a round of garbage collection. So the sender
+	// first adopts the receiver's round number.
 	from.reap = max(from.reap, p.replicas[i].reap)
 	for n := range 4 {
 		if n == first && (p.healing || !p.receiptsBlocked && p.rnd.IntN(4) > 0) {
@@ -272,7 +273,7 @@ func (p *counterModel) step() {
 	case len(p.inFlight) > 0:
 		n := p.rnd.IntN(len(p.inFlight))
 		l := p.inFlight[n]
-		if p.rnd.IntN(5) > 0 { // otherwise the message stays queued and is delivered again
+		if p.rnd.IntN(5) > 0 { // One time in five, leave the message in the queue, so that it is delivered again.
 			p.inFlight = slices.Delete(p.inFlight, n, n+1)
 		}
 		p.receive(l)
@@ -387,8 +388,9 @@ func (p *counterModel) reapRound(i, rec int) {
 	p.check(i, rec)
 }
 
-// unusedActors returns the actors that have incremented the record's counter but that no replica uses any
-// more. It returns nil as long as one of the increments could still turn out to be a duplicate.
+// unusedActors returns the actors that have incremented the record's counter and will never do so again.
+// Garbage collection may combine their sums. The result is nil while any replica holds a receipt for the
+// record, because a receipt can still cancel a retried increment.
 func (p *counterModel) unusedActors(rec int) []vclock.Actor {
 	for _, r := range p.replicas {
 		for id := range r.receipts {
@@ -414,15 +416,16 @@ type opAttempt struct {
 	val     int64
 	at      HLC
 	dot     vclock.Dot
-	seen    uint64 // operations on the key itself (not its items) that the replica had seen
-	removed uint64 // earlier operations whose effect this attempt removed
+	seen    uint64 // seen is a bit mask of the events on the key's own record that the writing replica had seen.
+	removed uint64 // removed is a bit mask of the earlier events that this event deleted or overwrote.
 }
 
 // historyChecker is the reference model for counters. It keeps the complete history of each record, and
 // represents sets of events as bit masks.
 type historyChecker struct {
 	events [3][]opAttempt
-	// into maps actor a to actor b if garbage collection has added a's sum of increments to b's.
+	// into records how garbage collection has combined the actors' sums of increments: the sum of actor a was
+	// added to the sum of actor into[a].
 	into      map[vclock.Actor]vclock.Actor
 	violation string
 }
@@ -435,7 +438,7 @@ func (j *historyChecker) failf(format string, args ...any) {
 
 func has(set uint64, i int) bool { return set>>i&1 == 1 }
 
-// add appends an event to the history of a record, and returns the set that contains only that event.
+// add appends an event to the history of a record, and returns a bit mask with only that event's bit set.
 func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	for i, o := range j.events[rec] {
 		for n, first := range j.events[0] {
@@ -448,8 +451,9 @@ func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	return 1 << (len(j.events[rec]) - 1)
 }
 
-// removedEvents returns the events in the set known whose effect is undone by removing the siblings for which
-// gone returns true. For a sibling that sums up increments, these are all increments in the sum.
+// removedEvents returns a bit mask of the events that a removal undoes. The removal drops each sibling of old
+// that matches gone. Dropping a sum of increments undoes every increment in it. Only events in the bit mask
+// known are considered.
 func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone func(Version) bool) (set uint64) {
 	for _, v := range old.Live {
 		if !gone(v) {
@@ -464,7 +468,8 @@ func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone f
 	return set
 }
 
-// isPartOf reports whether the increment with the dot d is included in the counter sum with the dot t.
+// isPartOf reports whether an increment is included in a sibling that holds a sum of increments. d is the dot
+// of the increment, and t is the dot of the sibling.
 func (j *historyChecker) isPartOf(r Record, d, t vclock.Dot) bool {
 	for d.Actor != t.Actor {
 		live := func(v Version) bool { return v.Value.Kind == KindTotal && v.Dot.Actor == d.Actor }
@@ -477,8 +482,8 @@ func (j *historyChecker) isPartOf(r Record, d, t vclock.Dot) bool {
 	return d.Counter <= t.Counter
 }
 
-// noteFolded records which actors' counter sums a round of garbage collection has combined, and into which
-// actor's sum.
+// noteFolded updates j.into after a round of garbage collection. It compares the record before and after the
+// round to find out which actors' sums of increments were combined.
 func (j *historyChecker) noteFolded(before, after Record) {
 	var last vclock.Actor
 	for _, v := range after.Live {
@@ -497,7 +502,9 @@ func (j *historyChecker) noteFolded(before, after Record) {
 type expectation struct {
 	sum    int64
 	exists bool
-	unsure []int64 // increments that may or may not count, because a removal saw only some of their attempts
+	// unsure lists the amounts of increments that may or may not count. Each was retried, and a removal saw
+	// some of its attempts but not all.
+	unsure []int64
 }
 
 func (j *historyChecker) expect(rec int, known uint64) (v expectation) {
@@ -546,8 +553,9 @@ func isSum(n int64, parts []int64) bool {
 	return slices.Contains(sums, n)
 }
 
-// awaitsReceipt reports whether the set known contains two attempts at one increment. The replica may then
-// count both, until it gets the receipt record that marks one as a duplicate.
+// awaitsReceipt reports whether a replica has seen both an increment and its retry. known is the bit mask of
+// the events that it has seen. The replica may count both until it receives their receipt, the record that
+// identifies one as a duplicate.
 func (j *historyChecker) awaitsReceipt(rec int, known uint64) bool {
 	seen := map[int]bool{}
 	for i, e := range j.events[rec] {

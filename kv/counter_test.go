@@ -131,7 +131,8 @@ func TestRemovalKeepsConcurrentIncrements(t *testing.T) {
 	a.expectNumber("0.25", 9)
 }
 
-// A removal leaves no floating-point rounding error behind in the counter.
+// A counter that is deleted and then incremented starts from exactly zero. The floating-point rounding error
+// of its earlier increments must not survive.
 func TestFractionsBeginAtZero(t *testing.T) {
 	a, _ := twoReplicas(t)
 	a.add("0.1", 1)
@@ -226,8 +227,8 @@ func TestEmptiedClearsExpiry(t *testing.T) {
 	}
 }
 
-// Two attempts at one increment get different dots at different replicas. Once a replica has the receipt, a
-// record that lists both attempts, it must count only the first.
+// An increment and its retry get different dots at different replicas. A separate record, the receipt, lists
+// both dots. A replica that has the receipt must count only the first.
 func TestReceiptsMakeOneIncrement(t *testing.T) {
 	a, b := twoReplicas(t)
 	a.add("1", 1)
@@ -245,7 +246,7 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	if all := both.Increments(); len(all) != 2 || all[0].Dot.Actor != 1 || all[0].Amount != five {
 		t.Fatalf("the receipt lists %v", all)
 	}
-	early := Record{}.Honour(both) // the receipt, which lists both attempts, arrives before either increment
+	early := Record{}.Honour(both) // This replica learns of the duplicate before it receives the increment or its retry.
 	if early.Absent() {
 		t.Error("a record that knows of a void increment is absent")
 	}
@@ -449,7 +450,7 @@ func (f *mergeModel) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
 }
 
 // Merging records with counters and expiries is commutative, associative and idempotent, as for plain
-// records, and their encoding is equally strict.
+// records. Every such record must also pass checkCodec.
 func TestCounterMergeLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := &mergeModel{replicas: make([]Record, 3), sessions: make([]uint64, 3), sent: make([]Record, 1)}
@@ -489,7 +490,7 @@ func checkCodec(t *rapid.T, r Record) {
 type siblingsWrite struct {
 	put, add bool
 	seen     uint64 // writes that the replica had seen
-	live     uint64 // writes that the replica had seen and that were still live
+	live     uint64 // the subset of seen that had not been deleted or overwritten when this write was made
 	removed  uint64
 }
 
@@ -498,8 +499,8 @@ type siblingsReplica struct {
 	known   uint64
 	session uint64
 	clock   HLC
-	// old is true if the replica runs an older release, whose increments do not name the value that they add
-	// to.
+	// old is true if the replica runs an older release, whose increments do not store the dot of the
+	// counter's initial value (see [RootOf]).
 	old bool
 }
 
@@ -538,8 +539,8 @@ func (w *siblingsWorld) filter(set uint64, is func(siblingsWrite) bool) (some ui
 	return some
 }
 
-// splitCounter returns the writes that make up the counter of r, and the values that are its siblings, each
-// as a bit mask.
+// splitCounter returns two bit masks of the writes that are visible in r. number has the writes that make up
+// the counter, and beside has the values that conflict with the counter.
 func splitCounter(r Record) (number, beside uint64, counts bool) {
 	values, _ := r.Visible(Instant(1 << 40).Time())
 	n, on, counts := r.Counter(0)
@@ -639,8 +640,8 @@ func (w *siblingsWorld) pull(s *siblingsReplica, from siblingsReplica) {
 	w.check(s)
 }
 
-// Replicas merge in any order, and every live write must be visible exactly once. The counter holds all
-// increments and the value that it started from, and every other value is a sibling.
+// Replicas merge in any order, and every live write must be visible exactly once. The increments and the
+// counter's initial value must appear as one number. Every other value must appear as a separate sibling.
 func TestSiblingsOfACounter(t *testing.T) {
 	seen := map[string]int{}
 	for seed := range trials.Of(4000) {
@@ -677,8 +678,8 @@ func TestSiblingsOfACounter(t *testing.T) {
 	}
 }
 
-// Crowded must be true while a counter has a conflicting value. This keeps garbage collection from combining
-// the counter's sums, which would lose track of the value that they add to.
+// [Record.Crowded] must be true while a counter has a conflicting sibling. Otherwise garbage collection would
+// combine the counter's per-actor sums, and lose track of which sibling was incremented.
 func TestCrowded(t *testing.T) {
 	by := Author{N: 3, Stamp: 5, Session: 1, Siblings: true, Mint: func() vclock.Actor { return 7 }}
 	began, _ := by.putSibling(Record{}, value("7", WriteID{}))

@@ -7,31 +7,34 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// An exclusive write succeeds only if the key has no value, so it can serve as a lock. Several attempts at
-// one such write may run at the same time, and removing the value of one attempt removes the values of all
-// (see [Record.dropRetries]). An attempt that loses to a rival must therefore not withdraw the value while
-// another attempt may have been granted the lock. To tell, the attempts leave claims and markers in the
-// record:
+// An exclusive write succeeds only if the key has no value, so it can serve as a lock. A write that loses to
+// a concurrent one must remove its value again.
 //
-//   - Each attempt has a claim. It is the value that the attempt wrote or, if the attempt found the value of
-//     an earlier one, a retry marker.
-//   - An attempt that loses adds an abandon marker, which names its claim. Once a replica holds an abandon
-//     marker, it reports no attempt at that write as the winner.
-//   - The value may be withdrawn once every claim is abandoned. A winner never abandons its claim.
+// Retries complicate this, because several attempts at one write may run at the same time. Removing the value
+// of one attempt removes the values of all (see [Record.dropRetries]). So a losing attempt must first be sure
+// that no other attempt was granted the lock. For that purpose, the attempts leave markers in the record:
 //
-// Markers are tombstones with one metadata field, so they need no new record format.
+//   - Each attempt has a claim. The claim is the value that the attempt wrote. An attempt that finds the
+//     value already there adds a retry marker as its claim.
+//   - An attempt that loses adds an abandon marker, which names its claim. A replica that holds an abandon
+//     marker lets no attempt at that write win.
+//   - The value may be removed once every claim is abandoned. A winner never abandons its claim.
+//
+// A marker is a tombstone with one metadata field, so markers need no new record format.
 
 const (
-	// retryField is the metadata field of a marker that records a retry of an exclusive (set-if-absent)
-	// write. Its value is the write id.
+	// retryField is the name of a metadata field. A tombstone with this field records that an exclusive
+	// (set-if-absent) write was retried. The field's value is the write id.
 	retryField = "retry"
-	// abandonField is the metadata field of a marker that records that one attempt has lost. Its value is the
-	// write id and the attempt's dot.
+	// abandonField is the name of a metadata field. A tombstone with this field records that one attempt at
+	// an exclusive write has lost to a concurrent write. The field's value is the write id and the attempt's
+	// dot.
 	abandonField = "abandon"
 )
 
-// markerOf reports whether s is a marker: a tombstone that records that an exclusive (set-if-absent) write
-// was retried or abandoned. If so, it returns the marker's metadata field and the id of the write.
+// markerOf reports whether s is a marker: a note that an exclusive (set-if-absent) write was retried or
+// abandoned. A marker is encoded as a tombstone with one metadata field. markerOf also returns that field and
+// the id of the write.
 func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	if s.Kind != KindTombstone || len(s.Meta) != 1 || len(s.Meta[0].Value) < len(id) {
 		return m, id, false
@@ -41,8 +44,8 @@ func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	return m, id, m.Name == retryField || m.Name == abandonField
 }
 
-// isDelete reports whether s is the tombstone of a real delete. Tombstones also serve as internal markers of
-// exclusive writes, and to hold the values of pending writes.
+// isDelete reports whether s represents a client's delete. Not every tombstone does. The same kind of sibling
+// also encodes two things that clients must not see: see [markerOf] and [IsAttachment].
 func isDelete(s *Sibling) bool {
 	_, _, marker := markerOf(s)
 	return s.Kind == KindTombstone && !marker && !s.External
@@ -56,15 +59,15 @@ func (by Author) putMarker(r Record, m Meta) (Record, vclock.Dot) {
 	return by.putSibling(r, Sibling{Kind: KindTombstone, Checksum: Checksum(nil), Meta: []Meta{m}})
 }
 
-// Claim records in r that a retry of an exclusive (set-if-absent) write has found the value that an earlier
-// attempt wrote. That keeps the value from being rolled back while the retry may still succeed. Claim returns
-// a dot that identifies the retry, for [Author.Abandon].
+// Claim registers a retry of an exclusive (set-if-absent) write. The retry calls it when it finds that an
+// earlier attempt has already stored the value. From then on, the value cannot be rolled back until the retry
+// gives up with [Author.Abandon]. Claim returns the dot to pass to Abandon.
 func (by Author) Claim(r Record, id WriteID) (Record, vclock.Dot) {
 	return by.putMarker(r, Meta{Name: retryField, Value: string(id[:])})
 }
 
 // Abandon records in r that one attempt at an exclusive (set-if-absent) write has lost to a concurrent write.
-// The dot claim identifies the attempt.
+// claim is the dot of the attempt's value, or the dot that [Author.Claim] returned.
 func (by Author) Abandon(r Record, id WriteID, claim vclock.Dot) Record {
 	r, _ = by.putMarker(r, abandonMarker(id, claim))
 	return r
@@ -80,9 +83,14 @@ func (r Record) Abandoned(id WriteID, claim vclock.Dot) bool {
 	})
 }
 
-// Withdraw rolls back an exclusive (set-if-absent) write that has lost, by removing its values and markers.
-// It changes nothing and returns false if one of the write's attempts may have won. That is the case if an
-// attempt has not called [Author.Abandon], or if the value is already gone, as after the release of a lock.
+// Withdraw rolls back an exclusive (set-if-absent) write that has lost to a concurrent write. It removes the
+// write's values and bookkeeping from r.
+//
+// Withdraw changes nothing and returns false if the client may have been told that the write succeeded. That
+// is possible in two cases:
+//
+//   - The first attempt or a retry has not given up with [Author.Abandon].
+//   - The value is already gone, as after the release of a lock.
 func (r Record) Withdraw(id WriteID) (Record, bool) {
 	if !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.WriteID == id }) {
 		return r, false
@@ -100,11 +108,14 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone checks whether the exclusive (set-if-absent) write with the dot d has won. The result alone is true
-// if the write's value is live and has no rival. A rival is any other write with a timestamp at or after
-// since, except retries of the same write. If there are rivals, the result first reports whether the write is
-// older than all of them. The caller should then wait for the rivals to be rolled back. Both results are
-// false once any attempt at the write has called [Author.Abandon].
+// Alone checks whether the exclusive (set-if-absent) write with the dot d has won. Its rivals are the other
+// writes whose timestamps are not before since. Retries of the same write are not rivals. The results are:
+//
+//   - alone: the write's value is live and has no rival.
+//   - first: there are rivals, but the write is older than all of them. The caller should wait for the rivals
+//     to be rolled back.
+//
+// Both are false once any attempt at the write has called [Author.Abandon].
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// An exclusive (set-if-absent) write can be rolled back only after both its first attempt and its retry have
-// lost, whatever else is written to the key in between.
+// An exclusive (set-if-absent) write is retried. Its value can be rolled back only after both the first
+// attempt and the retry have given up. Other writes to the key in the meantime must not change that.
 func TestClaimsOfAnExclusiveWrite(t *testing.T) {
 	first, retry := twoReplicas(t)
 	id := NewWriteID(time.UnixMilli(1), func() uint64 { return 7 })

@@ -13,12 +13,12 @@ import (
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
 // removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether the sibling s has expired along with its key. The cutoff is the later of the
-// argument since and the key's last expiry as stored in r. Any sibling written before the cutoff is gone.
+// isGone reports whether the sibling s was removed when its whole key expired. since is the time of that
+// expiry. If r stores a later expiry in Notes.Cut, that time is used instead.
 //
-// A value written later is gone too if its own TTL had run out by the cutoff, which can happen because
-// timestamps may run ahead of clocks. If an expiry was set for the whole key, the TTL is compared with the
-// time at which it was set instead.
+// Every sibling written before the key expired is gone. Timestamps can run ahead of clocks, so a value may
+// seem to be written later although its own TTL had run out by then. Such a value is gone too. There is one
+// exception: an expiry set on the whole key overrides the TTLs that were still running when it was set.
 func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
@@ -32,9 +32,11 @@ func (r Record) isGone(s *Sibling, since HLC) bool {
 	return since >= Instant(s.Expires)
 }
 
-// Told returns when the whole key was first given an expiry (not when it expires), or 0 if it has none. A
-// key's expiry overrides the TTLs of the values that were still live when it was set. r must be the key's own
-// record, not that of a collection item.
+// Told returns the timestamp of the write that first set the key's expiry, or 0 if no expiry is set. For
+// example, after an EXPIRE at noon, it returns noon. Values that were still live at that time follow the
+// key's expiry instead of their own TTLs.
+//
+// r must not be the record of a collection item.
 func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
@@ -74,8 +76,9 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Replace(isExpiryOrDelete), newExpirySibling(end, setAt))
 }
 
-// Emptied clears the expiry in r, the record of a key that held a collection. Call it after the collection's
-// last item is removed, so that a new collection does not inherit the old expiry.
+// Emptied returns r as it must be after the last item of the key's collection is removed. It replaces the
+// key's expiry with a tombstone, so that a new collection does not inherit the expiry. It also returns the
+// tombstone's dot.
 func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
@@ -91,7 +94,7 @@ func (r Record) Removes() bool {
 			kept, hasData = max(kept, s.Stamp), true
 		case KindTombstone, KindEnd:
 			gone = max(gone, s.Stamp)
-		default: // other kinds of siblings, such as the small receipts of increments, do not count as data
+		default: // the remaining kinds are only bookkeeping, and do not count as data
 		}
 	}
 	return gone > kept || !hasData
@@ -124,9 +127,12 @@ func (r Record) End() int64 {
 	return 0
 }
 
-// extendedEnd returns the key's expiry time end, postponed so that it does not cut short the TTL of a
-// concurrently written value. Such a value has a timestamp between the argument set, when the expiry was set,
-// and end. Its writer cannot have seen the expiry, or the write would have replaced it.
+// extendedEnd postpones a key's expiry so that it does not cut short the TTL of a concurrently written value.
+// end is the expiry time, and set is the timestamp of the write that set it. The result is the new expiry
+// time.
+//
+// A value with a timestamp between those two times is concurrent: if its writer had seen the expiry, the
+// write would have replaced the expiry.
 func (r Record) extendedEnd(end int64, set HLC) int64 {
 	for extended := true; extended; {
 		extended = false
@@ -151,9 +157,11 @@ func (r Record) Overridden(now time.Time) bool {
 	return end == 0 || end > now.UnixMilli()
 }
 
-// Over returns the time at which the key last expired, as of now, or 0 if it never has. The values and
-// collection items written before that time have expired. r must be the key's own record, not that of an
-// item.
+// Over returns the key's most recent expiry time that is not after the time now, or 0 if there is none. A key
+// can expire more than once, because it can be written again. All values and collection items written before
+// the returned time have expired.
+//
+// r must not be the record of a collection item.
 func (r Record) Over(now HLC) HLC {
 	var since HLC
 	if r.Notes != nil {
@@ -165,9 +173,9 @@ func (r Record) Over(now HLC) HLC {
 	return since
 }
 
-// cutoffAt returns the time at which the whole key last expired, like [Record.Over], but leaves the TTLs of
-// individual values for the caller to check. The second result reports whether the key's expiry overrides
-// those TTLs.
+// cutoffAt tells a reader which siblings of r have expired. All siblings written before since have expired
+// with the whole key (see [Record.Over]). The caller must also check each value's own TTL, unless overridden
+// is true: then the key's expiry applies instead.
 func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	if isPlain(&r) {
 		return 0, false
@@ -181,9 +189,9 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	return since, false
 }
 
-// Conclude makes a key's expiry irreversible if it has passed at now: it removes the expired siblings from r
-// and stores the time of the expiry. Call it before every write of a key's own record, as opposed to that of
-// a collection item.
+// Conclude cleans up r if the key has expired by the time now. It removes the expired siblings and stores the
+// time of the expiry, so that no later write can revive them. Call it before every write to a key's record.
+// For the record of a collection item, use [Record.Before].
 func (r Record) Conclude(now HLC) Record {
 	since := r.Over(now)
 	if since == 0 {
@@ -192,8 +200,9 @@ func (r Record) Conclude(now HLC) Record {
 	return r.Before(since).addNotes(&Notes{Cut: since})
 }
 
-// Before returns r without the siblings whose timestamp is earlier than since. Call it before every write of
-// a collection item, with the time at which the item's key last expired (see [Record.Over]).
+// Before removes the siblings that were written before the given time, and returns the rest of r. Call it
+// ahead of every write to a collection item, and pass the result of [Record.Over] for the item's key. That
+// removes the data that expired with the key.
 func (r Record) Before(since HLC) Record {
 	old := func(v Version) bool { return v.Value.Stamp < since }
 	if !slices.ContainsFunc(r.Live, old) {

@@ -2,9 +2,11 @@ package kv
 
 import "strings"
 
-// The suffix of a bucket's name determines which of its keys form a group. The keys of a group are stored in
-// the same partition, so that one replica (their home) can change several of them atomically. Because the
-// rule is part of the name, a node places keys correctly even if it has not received the bucket's settings.
+// These suffixes of a bucket's name divide the bucket's keys into groups. All keys of a group are stored in
+// the same partition, so one replica can change several of them atomically.
+//
+// Grouping is selected by the name and not by a setting. A node therefore finds a key's partition even before
+// it has received the bucket's settings.
 const (
 	GroupTag = "~tag" // keys with the same {tag} in their names form a group, which can change atomically
 	GroupAll = "~one" // all keys of the bucket form one group, which can change atomically
@@ -19,8 +21,8 @@ const (
 // split.
 const groupBits = 16
 
-// groupOfAll is the name of the key whose record logs the transactions of a [GroupAll] bucket, in which all
-// keys can change together atomically.
+// groupOfAll is the name of the key that stores the transaction log of a [GroupAll] bucket. Such a bucket is
+// a single group, so it has only one log.
 const groupOfAll = "~"
 
 // Grouped reports whether the bucket's name has a suffix, such as [GroupTag], that divides its keys into
@@ -31,7 +33,8 @@ func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 // together atomically.
 func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
 
-// HasSlots reports whether the bucket's name ends in [GroupSlot].
+// HasSlots reports whether the bucket groups its keys like the hash slots of Redis Cluster. Such a bucket's
+// name ends in [GroupSlot].
 func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
 
 // groupSuffix returns the suffix of the bucket name that selects which keys can change together atomically,
@@ -58,8 +61,8 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	// The key "x" represents the group of the keys tagged "{x}". A key without a tag thus represents its own
-	// group, and needs no separate record for the group's transaction log.
+	// The transaction log of the keys tagged "{x}" is stored in the record of the key "x". A key without a
+	// tag stores the log in its own record, so it needs no second record.
 	case GroupSlot:
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true

@@ -94,8 +94,9 @@ func nextStep(r Record, number uint64) uint64 {
 	return r.Home.Step + 1
 }
 
-// Only the home changes a counter that it has written. A receipt that arrives later must not, and neither must an old
-// copy of the counter that holds another attempt at one of its increments.
+// In a linearizable bucket, one replica (the home) orders a counter's writes. Once the home has written the
+// counter, late news of a retried increment must not change its value. That news can be a receipt, which
+// marks an increment as a duplicate, or an old copy of the counter that holds the retry.
 func TestLateAttemptLeavesHomesCounter(t *testing.T) {
 	var attempts [2]Record
 	var receipt Record
@@ -121,8 +122,9 @@ func TestLateAttemptLeavesHomesCounter(t *testing.T) {
 	}
 }
 
-// Two copies of one version may each have merged another older record. Their merge must keep the version, or else
-// any older version would replace it.
+// Two replicas hold the same version of a record, and each has merged a different older record into it.
+// Merging the two copies must still yield that version number. If the number were lost, any older version
+// would replace the record.
 func TestCopiesOfOneVersionKeepIt(t *testing.T) {
 	last := putAtHome(Record{}, 3, "last")
 	a, b := last.Merge(putAtHome(Record{}, 1, "lost")), last.Merge(putAtHome(Record{}, 2, "lost, too"))

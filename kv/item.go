@@ -56,13 +56,16 @@ func ParseItemKind(s string) (ItemKind, error) {
 	return 0, fmt.Errorf("items of kind %q are not known to this version", s)
 }
 
-// A member of a set or sorted set, or the name of a hash field, may be as long as a value. The name of a record may
-// not, because indexes, hints and messages hold thousands of them. So an item with a long name is stored under the first
-// [MaxItemBytes] of that name, followed by the SHA-256 hash of the whole name. The rest of the name, its tail, is a
-// sibling in the item's record. Repairs copy it with the value, and a removal replaces both.
+// Set members, sorted set members and hash field names may be as long as a value. Each becomes part of a
+// record's name. But record names must stay short, because indexes, hints and messages hold thousands of
+// them.
 //
-// Stored names sort like full names, except among long names that begin with the same MaxItemBytes. Readers that
-// need the exact order sort these by their tails.
+// So a long name is stored as its first [MaxItemBytes] bytes, followed by the SHA-256 hash of the whole name.
+// The remaining bytes, the tail, are stored in the item's record as an extra sibling next to the value. The
+// tail is therefore repaired and removed together with the value.
+//
+// Stored names sort like full names, except among long names that share their first MaxItemBytes bytes.
+// Readers that need the exact order sort these by their tails.
 
 // LongNameBytes is the length to which [StoredName] converts every member or field name that is longer than
 // [MaxItemBytes].
@@ -133,8 +136,9 @@ type Items struct {
 	Records uint64 // number of item records, including those of removed items
 	Sum     uint64 // XOR of the records' digests; replicas with equal sums hold the same items
 	Shown   uint64 // number of items that have not been removed
-	// First and Last are a lower and an upper bound on the timestamps of the visible items. If the key
-	// expired before First, no item is affected, and if after Last, all are. See [Record.Over].
+	// First and Last are a lower and an upper bound on the timestamps of the visible items. When a key
+	// expires, the items written until then expire with it (see [Record.Over]). So an expiry before First has
+	// removed none of these items, and an expiry after Last has removed all.
 	First, Last HLC
 }
 
@@ -166,8 +170,9 @@ func (i Items) Count(since HLC) (n uint64, known bool) {
 // Alike reports whether the summaries i and o describe the same items.
 func (i Items) Alike(o Items) bool { return i.Records == o.Records && i.Sum == o.Sum }
 
-// Plus returns the summary i after adding a difference that [Replaced] has computed. The counts are unsigned,
-// and may wrap around temporarily while differences are summed.
+// Plus updates i, the summary of a collection, for a write to one of its items. by is the change that
+// [Replaced] computed for that write. The counts are unsigned, and may wrap around temporarily while several
+// changes are summed.
 func (i Items) Plus(by Items) Items {
 	switch {
 	case i.Last == 0:
@@ -179,8 +184,8 @@ func (i Items) Plus(by Items) Items {
 	return i
 }
 
-// Replaced returns the difference that a write of one item makes to its collection's summary, given the
-// item's summary before and after the write. Apply it with [Items.Plus].
+// Replaced returns how a write to one item changes the totals of its collection. old and next are the results
+// of [ItemsOf] for the item before and after the write. Apply the change with [Items.Plus].
 func Replaced(old, next Items) Items {
 	next.Records, next.Sum, next.Shown = next.Records-old.Records, next.Sum^old.Sum, next.Shown-old.Shown
 	return next

@@ -10,23 +10,24 @@ import (
 // Notes holds the state of counters and expiry that a record needs in addition to its siblings. Notes are
 // immutable: operations create new ones. A nil *Notes is empty.
 type Notes struct {
-	// Base holds, for each actor, the sum that its increments had reached when a delete or overwrite last
-	// removed them. It is sorted by actor. If the actor kept incrementing concurrently, its newer sum still
-	// includes that amount, so reads subtract it.
+	// Base holds the part of each actor's increments that has been deleted or overwritten, sorted by actor.
+	// Suppose that a delete removes an actor's sum of 5, while that actor concurrently adds 1 and stores 6.
+	// Base holds the 5, and a read subtracts it to get 1.
 	//
-	// Base can record only sums that this record holds. A write that replaces a counter must therefore use
-	// the record's own version vector as its context, not one sent by a client.
+	// A write can add a sum to Base only if this record holds that sum. A client's causal context may cover
+	// sums that have not arrived here. So a write that replaces a counter must use the record's own version
+	// vector as its context.
 	Base []Removed
-	// Void lists the duplicate increments, sorted by dot. They do not count, because another increment was
-	// made under the same write id.
+	// Void is the list of duplicate increments that retries have caused, sorted by dot. They are left out of
+	// the counter's value.
 	Void []Repeated
-	// Cut is the time at which the key last expired, stored by the first write after that. Everything written
-	// before this time is gone.
+	// Cut is the time of the key's most recent expiry. Everything written before this time is gone. Expiry
+	// itself writes nothing, so the next write to the key sets Cut.
 	Cut HLC
 }
 
-// Removed is the sum that one actor's increments had reached when a delete or overwrite removed them from a
-// counter.
+// Removed describes the deleted or overwritten part of a counter, for one actor. Sum is the total of that
+// actor's increments up to Dot.
 type Removed struct {
 	Dot   vclock.Dot
 	Count uint64 // number of increments in Sum
@@ -43,12 +44,13 @@ type Increment struct {
 	Amount Number
 }
 
-// Repeated is an increment that shares its write id with other increments, because a write was retried.
+// Repeated describes a duplicate increment. A client's retry has applied the same increment more than once,
+// each time under a new dot. Only the attempt with the smallest dot should count.
 type Repeated struct {
 	Increment
-	// Twins are the dots of the other attempts at this increment that have smaller dots. Until the record has
-	// seen one of them, this attempt still counts, because the others may have been lost. After that, Twins
-	// is empty and this attempt is ignored.
+	// Twins lists the attempts at the same increment that have smaller dots. Those attempts may have been
+	// lost, so this one still counts while Twins is not empty. Once the record has seen any of them, Twins is
+	// cleared and this attempt stops counting.
 	Twins []vclock.Dot
 }
 
@@ -79,8 +81,8 @@ func isPlain(r *Record) bool {
 	return r.Notes == nil && r.Home == nil
 }
 
-// noteRemoved records in r.Notes which of the counter sums in previous, r's former siblings, have since been
-// deleted or overwritten.
+// noteRemoved updates [Notes.Base] after a change to r. previous holds r's siblings from before the change.
+// Each sum of increments among them that has been deleted or overwritten is added to Base.
 func (r Record) noteRemoved(previous []Version) Record {
 	var gone []Removed
 	for i := range previous {
@@ -92,7 +94,7 @@ func (r Record) noteRemoved(previous []Version) Record {
 	return r.addNotes(&Notes{Base: gone})
 }
 
-// addNotes returns r with n merged into r.Notes, its state for counters and expiry.
+// addNotes returns r with n merged into r.Notes.
 func (r Record) addNotes(n *Notes) Record {
 	if n = mergeNotes(r.Notes, n); r.Home != nil {
 		n = n.withoutOpenRepeats()
@@ -101,9 +103,12 @@ func (r Record) addNotes(n *Notes) Record {
 	return r
 }
 
-// withoutOpenRepeats returns n without the duplicate increments that still count because no other attempt at
-// them was seen (see [Repeated.Twins]). They must keep counting once a home has written the record. Merging an
-// older copy then adds that copy's dots but not its increments, and would cancel the record's only attempt.
+// withoutOpenRepeats returns n without the entries of n.Void whose [Repeated.Twins] is not empty. Such an
+// entry describes a retried increment that counts only until the record sees the original.
+//
+// In a linearizable bucket, the retry must keep counting. There, merging an older copy adds the copy's dots
+// to the version vector, but discards its increments. The record would seem to have the original, would
+// cancel the retry, and would lose the increment.
 func (n *Notes) withoutOpenRepeats() *Notes {
 	isOpen := func(i Repeated) bool { return len(i.Twins) > 0 }
 	if n == nil || !slices.ContainsFunc(n.Void, isOpen) {
@@ -131,8 +136,8 @@ func findDot(live []Version, d vclock.Dot) (int, bool) {
 	return slices.BinarySearchFunc(live, d, func(v Version, d vclock.Dot) int { return v.Dot.Compare(d) })
 }
 
-// coversCounters reports whether merging o's counter sums and Notes into r would leave r unchanged. It
-// assumes that r has already seen all siblings of o.
+// coversCounters reports whether o has no counter or expiry state that r lacks. It compares their sums of
+// increments and their [Notes]. The caller must have checked that r's version vector covers o's.
 func (r Record) coversCounters(o Record) bool {
 	for i := range o.Live {
 		v := &o.Live[i]
@@ -171,7 +176,9 @@ func mergeNotes(a, b *Notes) *Notes {
 		case last < 0 || out.Void[last].Dot != i.Dot:
 			out.Void = append(out.Void, i)
 		case len(out.Void[last].Twins) == 0 || len(i.Twins) == 0:
-			out.Void[last].Twins = nil // one of the records has seen an earlier attempt, so this one is a duplicate
+			// An empty Twins means that the increment is a confirmed duplicate. If either side of the merge
+			// says so, the result does too.
+			out.Void[last].Twins = nil
 		default:
 			out.Void[last].Twins = unionDots(out.Void[last].Twins, i.Twins)
 		}
@@ -179,14 +186,15 @@ func mergeNotes(a, b *Notes) *Notes {
 	return out
 }
 
-// pruneNotes drops the entries of n that can no longer affect the counter in set. It returns n itself if
-// there are none. It drops:
+// pruneNotes keeps n small by dropping what can no longer affect the counter in set. It returns n itself if
+// there is nothing to drop. It drops:
 //
-//   - entries about increments from before an actor's current sum began;
-//   - duplicate increments that have since been removed;
-//   - the list of an increment's other attempts (Twins), once one of them has been seen.
+//   - entries about increments that are older than their actor's running sum, and so are not part of it;
+//   - entries about duplicate increments that have since been deleted;
+//   - the [Repeated.Twins] of a duplicate, once set has seen one of those dots.
 //
-// Every merge drops the same entries again, because the start of an actor's sum only moves forward.
+// If a merge brings a dropped entry back, the entry is dropped again, because the start of a running sum only
+// moves forward.
 func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	if n == nil {
 		return nil
@@ -216,8 +224,9 @@ func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	return &Notes{Base: base, Void: void, Cut: n.Cut}
 }
 
-// totalStart returns actor a's version vector counter just before the first increment in a's current sum, or
-// 0 if the siblings in live include no sum of a.
+// totalStart finds the sibling that holds the running sum of actor a's increments, and returns where that sum
+// starts. The sum includes only dots with a Counter greater than the result. If there is no such sibling, the
+// result is 0.
 func totalStart(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {

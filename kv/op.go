@@ -18,7 +18,9 @@ const (
 	VerbAdd    Verb = 2 // add Op.Amount to the current number, or to 0 if there is none
 	VerbRemove Verb = 3 // remove the value or item
 	VerbExpire Verb = 4 // make the key and all its items expire at Op.Ends
-	VerbSettle Verb = 5 // clear the key's expiry, because the last item of its collection was removed
+	// VerbSettle clears the key's expiry after the last item of its collection was removed. A new collection
+	// under the same key would otherwise inherit the expiry.
+	VerbSettle Verb = 5
 )
 
 // Op is one operation on a key's value or on one of its items.
@@ -46,9 +48,11 @@ type Op struct {
 	Amount Number
 	Whole  bool
 
-	// Ends is an expiry time in Unix milliseconds, or 0 for never. With VerbSet it applies to the written
-	// value, and with VerbExpire to the whole key. With VerbSettle, a nonzero Ends is a condition: the key's
-	// expiry is cleared only if it equals Ends.
+	// Ends is an expiry time in Unix milliseconds, or 0 for never. Its use depends on the verb:
+	//
+	//   - [VerbSet] makes the written value expire at Ends.
+	//   - [VerbExpire] makes the whole key expire at Ends.
+	//   - [VerbSettle] clears the key's expiry, but only if that equals Ends or Ends is 0.
 	Ends int64
 }
 
@@ -76,11 +80,14 @@ type Author struct {
 	// result of an increment can be stored as an ordinary value.
 	Home bool
 
-	// Over is the time at which the key last expired (see [Record.Over]). Collection items written before
-	// this time have expired with the key.
+	// Over is the time at which an earlier incarnation of the key expired, or 0 (see [Record.Over]).
+	// Collection items written before this time have expired with it.
 	Over HLC
-	// WriteID is the id of the write, if it has one. First is the time of the write's first attempt, or zero
-	// if this is the first attempt. Write ids issued before the time Forget are dropped from the record.
+	// These fields make retries safe:
+	//
+	//   - WriteID identifies the write across retries. It is zero if the write has no id.
+	//   - First is the time of the write's first attempt. It is zero during the first attempt.
+	//   - Forget is a cutoff time. The record drops the write ids that were issued earlier.
 	WriteID       WriteID
 	First, Forget time.Time
 }
@@ -113,8 +120,8 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
-// Lives returns r, the record of the given item, without the siblings that have expired by the time of the
-// write.
+// Lives removes the expired siblings from r, and returns the rest. Expiry is judged as of by.Stamp. r is the
+// record of the collection item at, or of the key itself if at is zero.
 func (by Author) Lives(at Item, r Record) Record {
 	if at.Kind == 0 {
 		return r.Conclude(by.Stamp)
@@ -122,9 +129,9 @@ func (by Author) Lives(at Item, r Record) Record {
 	return r.Before(by.Over)
 }
 
-// Limit applies the bucket's default TTL to a key after ops have been applied. The argument own is the record
-// of the key itself, not of a collection item. The TTL starts at the key's first write, and does not apply if
-// the key has an explicit expiry.
+// Limit limits a key's lifetime to the bucket's default TTL. Call it after applying ops, and pass the key's
+// record, not a collection item's. If ops wrote data and the key has no expiry yet, Limit sets one. The TTL
+// therefore starts at the key's first write.
 func (by Author) Limit(own Record, ops []Op) Record {
 	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
@@ -138,14 +145,14 @@ func (by Author) Limit(own Record, ops []Op) Record {
 
 func (by Author) defaultExpiry() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
 
-// Late reports whether v was written after the first attempt of this write. In that case this attempt may be
-// a delayed retry, which must not replace v.
+// Late reports whether the current write comes too late to replace v. That is the case if the write is a
+// retry, and v was written after the write's first attempt.
 func (by Author) Late(v Version) bool {
 	return !by.First.IsZero() && v.Value.Stamp.Time().After(by.First)
 }
 
-// occupiedError returns the error for an exclusive (set-if-absent) write that finds a value. For a retry, the
-// error says that the write may have been applied, because its own first attempt may have written that value.
+// occupiedError returns the error for an exclusive (set-if-absent) write that finds a value. If the write is
+// a retry, that value may come from its first attempt. The error then reports the outcome as unknown.
 func (by Author) occupiedError(at Key) error {
 	e := &Error{
 		Code: CodePrecondition, Outcome: NotApplied,
@@ -180,7 +187,9 @@ func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err 
 	if err != nil {
 		return r, sum, err
 	}
-	if _, added := r.Added(0); added { // the record may still hold increments from before the bucket became linearizable
+	// The record may still hold increments from before the bucket became linearizable. Their total may be a
+	// whole number in floating-point form, so normalize it.
+	if _, added := r.Added(0); added {
 		now = now.foldFraction()
 	}
 	sum = now.Plus(op.Amount)

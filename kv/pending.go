@@ -2,10 +2,14 @@ package kv
 
 import "slices"
 
-// In a linearizable bucket, every change is first committed in a single log record, which acts as a
-// write-ahead log for a group of keys that can change together atomically. Only then is the change stored in
-// the records of the affected keys. Until a quorum has those records, the log record lists them as pending
-// writes in [Home.Due].
+// A linearizable bucket changes keys in two steps, as with a write-ahead log:
+//
+//   - The change is committed by writing one record, called the log record. Keys that can change together
+//     atomically share a log record.
+//   - The change is then applied to each affected key.
+//
+// Until a quorum has finished the second step, the log record keeps the writes in [Home.Due]. They are called
+// pending writes.
 
 // Log returns the key of the log record in which changes to k are committed before they are applied. Keys
 // that can change together atomically share one log record (see [Key.Group]). Any other key uses its own
@@ -17,8 +21,8 @@ func (k Key) Log() Key {
 	return k.Own()
 }
 
-// PendingWrite is a new version of a record, which is first committed in a log record and then stored under
-// Key.
+// PendingWrite is one write of a transaction in a linearizable bucket: it stores Record under Key. The write
+// is first committed to a write-ahead log (see [Key.Log]), and applied to Key afterward.
 type PendingWrite struct {
 	Key     Key
 	Record  Record
@@ -26,7 +30,8 @@ type PendingWrite struct {
 	Blobs   []Blob // large values, stored outside Record, that the replicas may not have yet
 }
 
-// Pending returns the writes that are committed in the log record r but may not be applied to their keys yet.
+// Pending returns the writes in r, a record that serves as a write-ahead log (see [Key.Log]). These writes
+// are committed, but some of them might not have reached their keys yet.
 func (r Record) Pending() []Due {
 	if r.Home == nil {
 		return nil
@@ -44,11 +49,11 @@ func (r Record) HasPendingFor(key Key) bool {
 	return slices.ContainsFunc(r.Pending(), func(d Due) bool { return d.Of(log).Name == key.Name })
 }
 
-// WithPending returns the log record r, stored under key, with its list of committed but unapplied writes set
-// to writes. r.Home must be set, as it is after [Record.By].
+// WithPending stores writes in r, which is the write-ahead log record under key (see [Key.Log]). They replace
+// the writes that r listed before. The caller must have called [Record.By] on r.
 //
-// Values that do not fit into the list are attached to the log record as siblings, so that repairs copy them
-// with it. Their contents are stored outside the record, and WithPending returns them as blobs.
+// A value that is too large for the list becomes a hidden sibling of r, so that repairs copy it together with
+// r. The bytes of such values are returned in attached, to be stored outside the record.
 func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Record, attached []Blob) {
 	home := *r.Home
 	home.Due = make([]Due, len(writes))
@@ -64,7 +69,9 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 				continue
 			}
 			attachment := ValueOf(b.Data)
-			attachment.Kind = KindTombstone // stored as a tombstone, so that even older releases hide it from clients
+			// Label the value as a tombstone. All releases hide tombstones from clients, including those that
+			// predate this feature.
+			attachment.Kind = KindTombstone
 			r, b.Dot = by.putSibling(r, attachment)
 			attached = append(attached, b)
 		}
@@ -73,12 +80,12 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 	return r, attached
 }
 
-// IsAttachment reports whether a sibling of a log record (see [Key.Log]) holds the large value of a committed
-// write that is not applied yet.
+// IsAttachment reports whether v is an attachment: a hidden sibling in which a write-ahead log record keeps a
+// large value. See [Record.WithPending].
 func IsAttachment(v Version) bool { return v.Value.Kind == KindTombstone && v.Value.External }
 
-// WithoutAttachments returns the log record r without the siblings that hold the large values of its
-// committed but unapplied writes.
+// WithoutAttachments returns r without the large values that [Record.WithPending] has attached to it as
+// hidden siblings.
 func (r Record) WithoutAttachments() Record {
 	if slices.ContainsFunc(r.Live, IsAttachment) {
 		r.Set = r.Without(IsAttachment)
@@ -86,23 +93,26 @@ func (r Record) WithoutAttachments() Record {
 	return r
 }
 
-// FitsLog reports whether the write is small enough to be listed in the log record that commits it (see
-// [Key.Log]).
+// FitsLog reports whether the write's encoded record is small enough to be embedded in a write-ahead log
+// record (see [Key.Log]).
 func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
 
 const (
-	// MaxPendingWrites is the maximum number of writes that one log record can commit. In practice, a
-	// transaction exceeds its size limit in bytes before it reaches this number.
+	// MaxPendingWrites is the maximum number of writes in one transaction of a linearizable bucket. In
+	// practice, a transaction exceeds its size limit in bytes before it reaches this number.
 	MaxPendingWrites = maxDue
 	// MaxPendingWritesOld is the maximum number of writes in one log record that a node of release 0.3 can
 	// decode.
 	MaxPendingWritesOld = 1 << 14
 )
 
-// LogSummary returns a stub of the key's log record (see [Key.Log]), from which a reader can tell whether a
-// replica's data for key may be incomplete. The arguments before and after are the log record as read before
-// and after that data. The stub has the version of after. It lists one empty pending write as a flag if the
-// two copies differ in version, or if after lists an unapplied write of the key.
+// LogSummary tells a reader whether a replica's data for key may be incomplete because a transaction was in
+// progress. The replica reads the key's write-ahead log record (see [Key.Log]) twice, before and after it
+// reads the data, and passes both copies.
+//
+// The result is a stub record with the version of the second copy. The data may be incomplete if the log
+// record changed between the two reads, or if it still holds an unapplied write of the key. The stub signals
+// this with one empty entry in [Record.Pending].
 func LogSummary(key Key, before, after Record) Record {
 	changed := before.Home.compare(after.Home) != 0
 	if after.Home == nil && !changed {
@@ -122,8 +132,8 @@ func LogSummary(key Key, before, after Record) Record {
 // without such a version comes first.
 func CompareVersions(a, b Record) int { return a.Home.compare(b.Home) }
 
-// Reissued returns r, a record of a linearizable bucket, with a new version: the epoch number and the write
-// counter step. It keeps the replies stored for retries, and drops the list of pending writes.
+// Reissued returns r, a record of a linearizable bucket, with its version ([Home.Number] and [Home.Step]) set
+// to the given values. It keeps the replies stored for retries, and drops the list of pending writes.
 func (r Record) Reissued(number, step uint64) Record {
 	next := Home{Number: number, Step: step}
 	if r.Home != nil {

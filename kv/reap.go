@@ -11,28 +11,31 @@ import (
 // Applying it is safe only if every copy of the record that can still be merged is equal to this one or
 // derived from it. An older copy would bring the removed data back.
 type Reaping struct {
-	// Drop lists the dots of the siblings to remove: either expired values, or all siblings including the
-	// tombstones.
+	// Drop lists the dots of the siblings to remove. Tombstones are listed only if all siblings are removed.
+	// Otherwise Drop lists only expired values.
 	Drop []vclock.Dot
-	// Forget removes the write ids issued before this time, which is in whole milliseconds. All nodes already
-	// reject such ids as too old. The zero time removes none.
+	// Forget is a cutoff time, in whole milliseconds. The record drops the write ids that were issued
+	// earlier, which all nodes already reject as too old. If Forget is zero, the record keeps all its ids.
 	Forget time.Time
-	// Totals lists the actors whose sums of counter increments are combined into one. No node may still be
-	// using these actors, and the record must have no receipts (which deduplicate retried increments) left.
+	// Totals compacts a counter, which has one sibling per actor with the sum of that actor's increments. The
+	// siblings of the listed actors are combined into a single sibling. No node may still be using these
+	// actors, and the counter must have no receipts left (see [Key.Receipt]).
 	Totals []vclock.Actor
-	// Cut, if not zero, is stored in the record as the time at which the key last expired. The record is then
-	// kept until a later round of garbage collection, even if it has no siblings. Otherwise a replica that
-	// missed this round could bring back an old expiry, or a value that expired with the key.
+	// Cut is the time of the key's most recent expiry, to be stored in the record, or zero. With a nonzero
+	// Cut, the record survives until a later garbage collection even if it has no siblings left. That
+	// protects against a replica that misses this garbage collection: its copy could bring back an old
+	// expiry, or a value that expired with the key.
 	Cut HLC
-	// Fold removes the version vector entries of actors that no live sibling and no remembered write id
-	// refers to.
+	// Fold prunes the version vector. It removes each actor that has no dot in the record's siblings or in
+	// [Record.IDs].
 	Fold bool
 }
 
-// Reaped returns r after the garbage collection described by p. The result depends only on the replicated
-// part of r, so equal records stay equal. If nothing needs to be kept, it returns the zero Record, as if the
-// key had never existed. If the replica's own actor is dropped from the version vector, Mine is cleared too,
-// because that actor's counter would otherwise restart at 1 and reuse dots.
+// Reaped returns r after the garbage collection described by p. Replicas with equal records get equal
+// results. If nothing needs to be kept, the result is the zero Record, as if the key had never existed.
+//
+// If p removes this replica's own actor from the version vector, Reaped also clears r.Mine. The replica's
+// next write then takes a new actor. With the old actor, it would count from 1 again and reuse dots.
 func (r Record) Reaped(p Reaping) Record {
 	out := r
 	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })
@@ -53,10 +56,11 @@ func (r Record) Reaped(p Reaping) Record {
 	return out
 }
 
-// foldClock returns only those entries of r's version vector that its siblings and write ids refer to. It
-// also keeps the actors in totals, whose counter sums were just combined, for one more round of garbage
-// collection. A replica that misses this round still has the separate sums, and without the entries they
-// would count twice.
+// foldClock returns r's version vector without the actors that no sibling and no write id refers to.
+//
+// The actors in totals are kept for one more round of garbage collection. This round has combined their sums
+// of increments into one, but a replica that misses the round still has the separate sums. Without those
+// actors in the version vector, a merge with that replica would count the increments twice.
 func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {

@@ -115,14 +115,15 @@ func TestReapedProperties(t *testing.T) {
 // writes but is never garbage-collected.
 type copies struct {
 	real, twin []Record
-	// reads holds the causal contexts that clients have read: one from the real copy, and one from its twin
-	// that is never garbage-collected.
+	// reads holds the causal contexts that clients have read. Each entry is a pair: the version vector of
+	// real[i], and that of twin[i].
 	reads    [][2]vclock.Clock
 	intended []retriableWrite // writes that may still be retried
 	writes   int
 }
 
-// retriableWrite is a write together with the contexts that all its attempts carry.
+// retriableWrite is a write that the test can repeat. Every attempt uses the same causal context: seen[0] for
+// the garbage-collected record, and seen[1] for its uncollected twin.
 type retriableWrite struct {
 	sibling Sibling
 	seen    [2]vclock.Clock
@@ -150,7 +151,8 @@ func (c *copies) write(t *rapid.T, i int) {
 	c.attempt(t, i, c.intended[len(c.intended)-1])
 }
 
-// retry repeats an earlier write at replica i, unless the replica already knows of an attempt.
+// retry repeats a random earlier write at replica i. It does nothing if the replica already knows that
+// write's id.
 func (c *copies) retry(t *rapid.T, i int) {
 	if len(c.intended) == 0 {
 		return
@@ -190,9 +192,9 @@ func visibleLater(r Record) []string {
 	return texts
 }
 
-// This is the property that makes garbage collection safe. If all copies were equal, it does not matter that
-// only some of them are collected: after any further writes and merges, the same values are visible as
-// without garbage collection.
+// Garbage collection is safe even if it reaches only some replicas, provided that all replicas hold equal
+// records when it starts. After any further writes and merges, the same values must be visible as without
+// garbage collection.
 func TestPartlyReapedCopiesConverge(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := &copies{real: make([]Record, 3), twin: make([]Record, 3), reads: make([][2]vclock.Clock, 1)}
@@ -216,7 +218,8 @@ func TestPartlyReapedCopiesConverge(t *testing.T) {
 			c.merge(1, 0)
 			c.merge(2, 0)
 		}
-		c.writes, c.intended = reapedAt, nil // earlier writes are now too old to be retried
+		// Garbage collection forgets the ids of the writes so far, so the test must not retry those writes.
+		c.writes, c.intended = reapedAt, nil
 		p := maxReaping(c.real[0], rapid.Bool().Draw(t, "fold"))
 		for i := range c.real {
 			if rapid.Bool().Draw(t, "hears") {

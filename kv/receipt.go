@@ -8,16 +8,17 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A receipt makes the retries of an increment count once. It is a separate record, stored atomically with the
-// increment. It has one sibling for each attempt under the write id, holding the attempt's dot and amount, so
-// receipts merge like any other records.
+// A client may retry an increment, and the increment must still count only once. A receipt ensures that. It
+// is a separate record for the increment's write id, stored atomically with the increment. Each attempt adds
+// one sibling to the receipt, with the attempt's dot and amount. Receipts merge like any other records, so a
+// receipt with two siblings reveals a duplicate.
 
 // maxReceiptBytes is the maximum length of the item name of a receipt, the record that deduplicates the
 // retries of an increment.
 const maxReceiptBytes = receiptPrefixBytes + LongNameBytes + len(WriteID{})
 
-// receiptPrefixBytes is the size of the header in the name of a receipt (the record that deduplicates an
-// increment). The header holds the kind of the incremented item and the length of that item's name.
+// receiptPrefixBytes is the size of the first two fields that [Key.Receipts] encodes: one byte for Key.Kind,
+// and two for the length of Key.Item.
 const receiptPrefixBytes = 1 + 2
 
 // Receipt returns the key of the record that deduplicates the retries of one increment of k, identified by
@@ -31,8 +32,8 @@ func (k Key) Receipts() string {
 	return string(append(binary.BigEndian.AppendUint16(name, uint16(len(k.Item))), k.Item...))
 }
 
-// Received is the inverse of [Key.Receipt]. It returns the key that was incremented and the write id. The
-// result ok is false if k is not the key of a receipt.
+// Received decodes a key that [Key.Receipt] has built. It returns the counter's key and the write id from
+// which k was built. ok is false if k is any other key.
 func (k Key) Received() (of Key, id WriteID, ok bool) {
 	end := len(k.Item) - len(id)
 	if k.Kind != ItemReceipt || end < receiptPrefixBytes {
@@ -43,19 +44,19 @@ func (k Key) Received() (of Key, id WriteID, ok bool) {
 	return of, id, of.Receipts() == k.Item[:end]
 }
 
-// Receive adds the attempt i to r, which is a receipt: a record that lists all attempts at one increment, so
-// that only one of them counts. A replica that already knows of an attempt with the same write id must not
-// make another.
+// Receive notes in r that the increment i was applied. r is a receipt: a record that collects an increment
+// and its retries, so that duplicates can be detected (see [Key.Receipt]). If a replica already holds a
+// receipt for a write id, it must not apply that increment again.
 func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
-	out.Mine = Mine{} // a replica writes each receipt only once, so it need not remember the actor that it used
+	out.Mine = Mine{} // Mine only lets a replica reuse its actor for later writes, and this replica never writes this record again.
 	return out
 }
 
-// Increments returns the attempts at one increment that are listed in r, sorted by dot. r must be a receipt:
-// see [Record.Receive].
+// Increments returns the increments that [Record.Receive] has noted in r, sorted by dot. They share one write
+// id, so more than one means that a retry was applied too.
 func (r Record) Increments() []Increment {
 	var all []Increment
 	for i := range r.Live {
@@ -71,12 +72,14 @@ func readIncrement(rd *wire.Reader) Increment {
 	return Increment{Dot: vclock.ReadDot(rd), Amount: ReadNumber(rd)}
 }
 
-// Honour deduplicates a retried increment of r, given the receipt that lists its attempts. Among the listed
-// attempts that r has seen, only the one with the smallest dot counts. A replica that merges a receipt must
-// call Honour in the same atomic step, even if the increments have not arrived yet.
+// Honour cancels the duplicates of a retried increment in the counter r. The receipt lists the increment and
+// its retries (see [Record.Receive]). Among those that r has seen, only the one with the smallest dot keeps
+// counting. A replica must merge a receipt and call Honour atomically, even if the increments have not
+// arrived yet.
 //
-// Honour does not change a record that a home (the replica that orders writes in a linearizable bucket) has
-// written. Clients may have been given its value, and a lower one would give the same number out twice.
+// Honour leaves a counter unchanged once it has been written in a linearizable bucket. Clients may already
+// have seen the counter's value. If that value went down, a later increment would return the same number
+// again.
 func (r Record) Honour(receipt Record) Record {
 	all := receipt.Increments()
 	if len(all) < 2 || r.Home != nil {

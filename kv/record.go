@@ -20,7 +20,7 @@ const (
 	KindTombstone Kind = 2 // a delete, kept until all replicas know of it
 	KindTotal     Kind = 3 // the sum of one actor's increments: see [Record.Add]
 	KindEnd       Kind = 4 // the expiry of the whole key, held in Sibling.Expires: see [Record.Expire]
-	KindReceipt   Kind = 5 // an attempt at an increment: see [Record.Receive]
+	KindReceipt   Kind = 5 // KindReceipt holds the dot and amount of an applied increment, to detect duplicates. See [Record.Receive].
 	KindNameTail  Kind = 6 // the part of a long item name that [StoredName] cut off
 )
 
@@ -74,7 +74,8 @@ type Blob struct {
 // Version is a sibling together with its dot.
 type Version = vclock.Versioned[Sibling]
 
-// IssuedID lists the dots that were assigned to the attempts of one write.
+// IssuedID maps a write id to the dots of that write. A write has several dots if its retries were applied at
+// different replicas.
 type IssuedID struct {
 	ID   WriteID
 	Dots []vclock.Dot // sorted, and never empty
@@ -83,12 +84,12 @@ type IssuedID struct {
 // MaxIDs is the maximum number of write ids that a record remembers. The oldest are dropped first.
 const MaxIDs = 128
 
-// Mine is the replica-local part of a record, and is never sent to other nodes. It holds the actor (the
-// version vector id) with which this replica assigns dots to the record's writes.
+// The Mine type holds the part of a record that is private to one replica, and is never sent to other nodes.
+// Actor is the id under which this replica's writes appear in the record's version vector.
 //
-// The actor is valid only during the session in which it was created. A new session begins when the store
-// opens, and whenever a dot was assigned but its write was not stored. So a replica that has lost writes
-// never reuses their dots.
+// The replica uses Actor only as long as Session matches the store's current session, and otherwise picks a
+// new actor. The session changes when the store opens, and when a write gets a dot but is not stored. So a
+// replica that has lost writes never reuses their dots.
 type Mine struct {
 	Actor   vclock.Actor
 	Session uint64
@@ -156,8 +157,11 @@ func (r Record) Covers(o Record) bool {
 	if r.IDFloor.Compare(o.IDFloor) < 0 {
 		return false
 	}
-	// r has seen every sibling of o. So a merge can change r's siblings in only two cases: o has replaced a
-	// sibling that r still holds, or o reveals that a sibling of r is a retry of a write that r has replaced.
+	// r has seen every sibling of o, so a merge can only remove siblings from r. That happens in two cases:
+	//
+	//   - o has overwritten a sibling of r.
+	//   - r holds a retry of a write whose original it has overwritten, and o shows that the two share a
+	//     write id.
 	if slices.ContainsFunc(r.Live, func(v Version) bool { return o.Replaced(v.Dot) }) {
 		return false
 	}
@@ -167,25 +171,26 @@ func (r Record) Covers(o Record) bool {
 	return r.coversIDs(o.IDs) && (isPlain(&o) || r.coversCounters(o))
 }
 
-// Reused reports whether o, a record from another node, contains writes by this replica's current actor that
-// this replica never made. That means the actor was used twice, through a cloned disk or through corruption.
+// Reused reports whether someone else has written with this replica's actor id, which indicates a cloned disk
+// or corruption. The evidence is that o, a record from another node, has a higher counter for that actor than
+// r has. Only an actor of the current session is checked.
 //
-// Records of linearizable buckets are exempt: after a failover, another replica may apply a write that this
-// replica had only committed to the log.
+// Reused returns false in linearizable buckets, where a higher counter is legitimate. After a failover,
+// another replica may apply a write that this replica had only committed to the write-ahead log.
 func (r Record) Reused(o Record, session uint64) bool {
 	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
 		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
 }
 
-// Put adds the sibling s to r and returns the new record and the dot of s. The write replaces the siblings
-// covered by seen, the writer's causal context. Write ids issued before forget are dropped.
+// Put adds the sibling s to r, and returns the new record and the dot of s. The other arguments are:
 //
-// Put uses the actor in r.Mine if it belongs to session. Otherwise it calls mint, which must not return zero,
-// and stores the new actor in Mine.
+//   - seen: the writer's causal context. Put removes the siblings that it covers.
+//   - session and mint: Put writes as the actor in r.Mine if that actor belongs to this session. Otherwise it
+//     calls mint for a new, nonzero actor, and stores it in Mine.
+//   - forget: a cutoff time. Put drops the write ids that were issued earlier.
 //
-// All attempts at one write must pass the same seen. An attempt that had seen an earlier attempt would
-// replace it, and that would remove both. So if [Record.Attempts] knows of an earlier attempt, do not call
-// Put.
+// A retry must pass the same causal context as the original write. If its context covered the original, both
+// would be removed. So do not call Put if [Record.Attempts] finds the write id.
 func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vclock.Actor, forget time.Time) (Record, vclock.Dot) {
 	out := r
 	if out.Mine.Actor == 0 || out.Mine.Session != session {
@@ -208,8 +213,8 @@ func (r Record) Last() vclock.Dot {
 	return vclock.Dot{Actor: r.Mine.Actor, Counter: r.Clock.Counter(r.Mine.Actor)}
 }
 
-// Replace returns r without the siblings for which gone returns true, and without all other attempts at the
-// same writes.
+// Replace returns r without the siblings that match the predicate gone. If retries have stored a removed
+// write more than once, Replace removes its duplicates too.
 func (r Record) Replace(gone func(Version) bool) Record {
 	out := r
 	out.Set = r.Without(gone)
@@ -219,8 +224,8 @@ func (r Record) Replace(gone func(Version) bool) Record {
 	return out.dropRetries(r.Live)
 }
 
-// Attempts returns the dots of the earlier attempts at the write id that r knows of. The record knows an
-// attempt as long as its sibling is live or the id is still remembered.
+// Attempts returns the dots under which the write with the given id has already been applied to r, including
+// retries. It looks in r.IDs, and then among the live siblings.
 func (r Record) Attempts(id WriteID) []vclock.Dot {
 	if i, ok := r.findID(id); ok {
 		return r.IDs[i].Dots
@@ -309,13 +314,13 @@ func (r Record) Bytes() uint64 {
 	return n
 }
 
-// dropRetries removes all attempts at a write once any of its attempts has been replaced. Otherwise a retry
-// would bring back a value that a later write has overwritten, since that writer may have seen only one
-// attempt.
+// dropRetries removes the duplicates of overwritten writes. Retries can store one write under several dots,
+// and a later writer may have seen and replaced only one of them. The others must go too, or the overwritten
+// value would come back.
 //
-// r.IDs tells which dots belong to the same write. If an id is no longer in r.IDs, it is known only from the
-// siblings, so the caller passes the siblings that were live before the change in previous. A removed dot
-// never returns, so replicas converge regardless of the order of merges.
+// r.IDs tells which dots belong to the same write. For ids that r.IDs has dropped, dropRetries compares the
+// write ids of the siblings instead. For that, previous must hold the siblings from before the current
+// change. A removed dot never returns, so replicas converge regardless of the order of merges.
 func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
@@ -330,8 +335,9 @@ func (r Record) dropRetries(previous ...[]Version) Record {
 	return r.trimIDs(MaxIDs)
 }
 
-// findPartlyReplaced looks for a retried write of which one attempt has been overwritten while another is
-// still live in r. The argument previous lists r's former siblings. It returns the id of that write.
+// findPartlyReplaced returns the id of a write that retries have stored twice, if one copy has been
+// overwritten and the other is still live in r. It looks for the overwritten copy in previous, a list of
+// earlier siblings.
 func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
 	for i := range previous { // this runs on every merge, so avoid copying the large siblings
 		v := &previous[i]
@@ -375,8 +381,8 @@ func (r Record) forgetIDsBefore(t time.Time) Record {
 	return r.trimIDs(keep)
 }
 
-// coversIDs reports whether merging ids would add nothing to r: for each write id, r either knows all its
-// dots, or has already forgotten it (it is at or below r.IDFloor).
+// coversIDs reports whether merging ids into r.IDs would add nothing. An entry adds nothing if r already has
+// all its dots. Nor does an entry at or below r.IDFloor, which is too old to be kept.
 func (r Record) coversIDs(ids []IssuedID) bool {
 	known := r.IDs
 	for _, i := range ids {
@@ -472,12 +478,12 @@ func (r Record) Shows(since HLC) bool {
 	return ok
 }
 
-// Number returns the latest value plus the increments (see [Record.Added]). The result ok is false if there
-// is neither. If the value is not a number, Number returns an error, and clients see the value without the
-// increments.
+// Number returns r's numeric value: the latest written value, plus any increments (see [Record.Added]). ok is
+// false if r has neither. If the written value is not a number, Number returns an error. Clients then see
+// that value without the increments.
 //
-// If the value is written as a float, such as 1e3, and only integers were added, the value stays in the
-// result's Fraction even if it is integral. That lets Redis's integer increment commands reject it.
+// A value in floating-point notation, such as 1e3, is returned in n.Fraction even if it is a whole number.
+// Redis's integer commands can thus reject it. This holds as long as only integers were added to the value.
 func (r Record) Number(since HLC) (n Number, ok bool, err error) {
 	if r.hasRoot() {
 		if n, _, ok = r.Counter(since); ok {
@@ -510,8 +516,8 @@ func (n Number) plusIncrements(added Number) Number {
 }
 
 // LastShown returns the timestamp of the latest visible value or increment in r, the record of a collection
-// item. If the whole key expires after that time, the item expires with it. The result ok is false if nothing
-// is visible.
+// item. ok is false if nothing is visible. Callers compare the timestamp with the key's expiry: an item that
+// was last written before the key expired is gone.
 func (r Record) LastShown() (last HLC, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]

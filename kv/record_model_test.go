@@ -13,11 +13,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file compares Record with a reference model that keeps complete histories. A write is a client's
-// intent, and each attempt at it is an event that carries the set of events the client had seen. A replica is
-// modeled as two sets: the events that it knows of, and the events that it has stored, for which it also
-// knows the write. A value is replaced if a later event had seen it. If one attempt at a write is replaced,
-// all its attempts are.
+// This file compares Record with a reference model that keeps complete histories.
+//
+// A client may send one write several times. Each attempt is an event, and carries the set of events that the
+// client had seen. An event overwrites the events in that set. If one attempt at a write is overwritten, all
+// its attempts are.
+//
+// The model of a replica consists of two sets: the events that its version vector covers, and the events that
+// it has actually stored. Only for a stored event does the replica know which write it belongs to.
 
 type event int
 
@@ -46,7 +49,7 @@ type attempt struct {
 type replicaState struct {
 	record Record
 	known  history // bit mask of the write attempts that the record's version vector covers
-	held   history // the attempts in known whose values this replica has stored at some time
+	held   history // the subset of known that this replica has actually stored at some time
 }
 
 // context is a client's causal context, both as a clock and in the reference model.
@@ -59,7 +62,9 @@ type world struct {
 	writes   []write
 	attempts []attempt // all write attempts, indexed by their bit in a history
 	replicas []replicaState
-	sessions []uint64 // current session of each replica; a new session requires a new actor
+	// sessions holds the session number that each replica passes to [Record.Put]. A new number makes the
+	// replica write under a new actor, as after a restart.
+	sessions []uint64
 	minted   uint64
 	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
 	// any order, repeatedly, or never.
@@ -141,8 +146,8 @@ func (k replicaState) merge(o replicaState) replicaState {
 	return replicaState{k.record.Merge(o.record), k.known.with(o.known), k.held.with(o.held)}
 }
 
-// replaced returns the write attempts that were overwritten, because an attempt that replica k has stored had
-// seen them.
+// replaced returns the events that are overwritten at replica k. Each event that k has stored overwrites the
+// events that its client had seen.
 func (w *world) replaced(k replicaState) history {
 	gone := history{}
 	for e := range k.held {

@@ -191,9 +191,9 @@ func TestReused(t *testing.T) {
 	}
 }
 
-// Two replicas have equal version vectors and have both received a retry of an overwritten write. One has
-// forgotten the write id, and so shows the retry as a live value. The other remembers the id and has dropped
-// the retry. Covers must return false in both directions.
+// Equal version vectors do not imply that one record covers the other. Here a write is overwritten, and its
+// retry then reaches two replicas. One replica recognizes the write id and drops the retry. The other has
+// forgotten the id, and shows the retry as a new value. Neither record may cover the other.
 func TestCoversForgotten(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)
@@ -221,7 +221,8 @@ func TestReplacedWithoutItsID(t *testing.T) {
 	if len(both.IDs) != 0 || len(both.Attempts(idOf(1))) != 2 || both.Attempts(WriteID{}) != nil {
 		t.Fatalf("%d ids, attempts %v", len(both.IDs), both.Attempts(idOf(1)))
 	}
-	elsewhere := put(empty, tombstone(), first.Clock, 3) // a delete at a replica that has stored neither attempt
+	// This delete replaces first, at a replica that has stored neither first nor its retry, second.
+	elsewhere := put(empty, tombstone(), first.Clock, 3)
 	for name, r := range map[string]Record{
 		"deleted":            put(both, tombstone(), first.Clock, 3),
 		"deleted elsewhere":  elsewhere.Merge(both),
@@ -232,7 +233,8 @@ func TestReplacedWithoutItsID(t *testing.T) {
 			t.Errorf("%s: shows %q", name, got)
 		}
 	}
-	// This replica cannot know yet that the deleted dot and the live dot belong to the same write.
+	// The delete replaced first, and second is a retry of the same write. This replica never saw the write id
+	// of first, so it cannot connect the two, and still shows the value.
 	partial := elsewhere.Merge(second.forgetIDsBefore(time.UnixMilli(2)))
 	if got := visibleValues(partial); !slices.Equal(got, []string{"v"}) || partial.Covers(both) || !partial.Covers(elsewhere) {
 		t.Errorf("shows %q, covers both attempts: %v, the delete: %v", got, partial.Covers(both), partial.Covers(elsewhere))
@@ -262,9 +264,9 @@ func TestForgetsInOrder(t *testing.T) {
 	}
 }
 
-// TestForgettingConverges writes one key under more ids than a record remembers, at replicas that forget ids
-// at different times. Their states then depend on the order of messages, but must be equal after a full
-// exchange.
+// TestForgettingConverges makes more than [MaxIDs] writes to one key, so that the replicas must drop old
+// write ids. They drop ids at different times, so their records depend on the order of messages. The records
+// must be equal after a full exchange.
 func TestForgettingConverges(t *testing.T) {
 	var full Record
 	issued := 0

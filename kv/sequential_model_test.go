@@ -87,15 +87,16 @@ func (s *sequentialModel) receive(l sequentialMessage) {
 
 func (s *sequentialModel) newMessage(from, to, rec int) sequentialMessage {
 	n := s.nodes[from]
-	// The sender catches up to the receiver's round number of tombstone garbage collection. In a real cluster
-	// the message would be rejected, and the sender would read the record again.
+	// If the receiver has seen a later round of garbage collection, the sender adopts that round number. This
+	// is a shortcut: a real receiver would refuse the record, and the sender would read it again.
 	n.reap = max(n.reap, s.nodes[to].reap)
 	return sequentialMessage{to, rec, n.reap, n.recs[rec], n.clock}
 }
 
 func (s *sequentialModel) otherNode(i int) int { return (i + 1 + s.rnd.IntN(2)) % 3 }
 
-// readQuorum merges the records of one other node into node i.
+// readQuorum simulates a read from two of the three nodes: node i merges the records of one other node into
+// its own.
 func (s *sequentialModel) readQuorum(i int) {
 	if s.flaw != flawNoQuorum {
 		j := s.otherNode(i)
@@ -159,8 +160,9 @@ func (s *sequentialModel) failf(format string, args ...any) {
 	}
 }
 
-// advance moves time forward. If that brings it close to the key's expiry, when nodes disagree on whether the
-// key has expired, it either makes one write in that interval or jumps past it.
+// advance moves time forward by ms. Around the key's expiry time, clock skew makes the nodes disagree on
+// whether the key has expired. On reaching that window, advance either makes one write with writeAtExpiry, or
+// skips to the end of the window.
 func (s *sequentialModel) advance(ms int64) {
 	s.now += ms
 	const partial = 2*maxSkew + 10

@@ -16,9 +16,9 @@ import (
 // ErrRecord is matched by the errors returned for JSON that does not describe a valid record.
 var ErrRecord = errors.New("invalid JSON record")
 
-// Complete prepares j, the JSON form of r, for a backup, and returns j. It clears the replica-local field
-// Mine. It also sets Encoded if r cannot be rebuilt from the other fields, which is the case for counters,
-// for expiries, and for text that is not valid UTF-8.
+// Complete turns j, the JSON form of r, into the form that a backup stores, and returns j. It removes the
+// state that is private to this replica. Some records cannot be rebuilt from their JSON fields: those with
+// counters, expiries, or text that is not valid UTF-8. For these, it adds the binary encoding in j.Encoded.
 func (j *Record) Complete(r kv.Record) *Record {
 	if !r.Plain() || slices.ContainsFunc(r.Live, func(v kv.Version) bool { return !isText(&v.Value) }) {
 		j.Encoded = kv.AppendRecord(nil, r)
@@ -56,8 +56,9 @@ func (j *Record) ParseKey() (kv.Key, error) {
 	return key, nil
 }
 
-// Bytes returns the number of data bytes that follow the JSON record in a backup. They are the contents of
-// its siblings, in order: values, and the cut-off parts of long item names.
+// Bytes returns the number of data bytes that follow the JSON record in a backup. The data is the contents of
+// the siblings, in order. It consists of values and, for a collection item with a long name, the rest of that
+// name (see [kv.StoredName]).
 func (j *Record) Bytes() (n uint64) {
 	for i := range j.Siblings {
 		if kind := j.Siblings[i].Kind; kind == kindNames[kv.KindValue] || kind == kindNames[kv.KindNameTail] {

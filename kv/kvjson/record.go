@@ -47,7 +47,7 @@ type IssuedID struct {
 	Dots []Dot  `json:"dots"`
 }
 
-// Mine is the actor under which one replica assigns dots to the record's writes.
+// Mine is the JSON form of [kv.Mine], the part of a record that is private to one replica.
 type Mine struct {
 	Actor   string `json:"actor"`
 	Session string `json:"boot"`
