@@ -143,8 +143,10 @@ func (id ID) Compare(o ID) int {
 }
 
 // Delta is a change to one leaf of one Merkle tree. Deltas commute: applying them in any order gives the same
-// trees. A Delta whose Sum and Count are zero leaves the tree unchanged, and only signals activity in that
-// leaf.
+// trees.
+//
+// A Delta whose Sum and Count are zero leaves the tree unchanged. The store logs such a delta to make crash
+// recovery reindex the leaf.
 type Delta struct {
 	Tree  ID
 	Leaf  uint8
@@ -167,7 +169,7 @@ func Replaced(id ID, leaf uint8, before, after uint64) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before ^ after}
 }
 
-// Between returns the delta that changes a leaf's contents from the argument before to the argument after.
+// Between returns the delta that turns one state of a leaf (before) into another (after).
 func Between(id ID, leaf uint8, before, after Leaf) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before.Sum ^ after.Sum, Count: int32(after.Count - before.Count)}
 }
