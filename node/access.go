@@ -76,9 +76,9 @@ type accessWait struct {
 	waited time.Duration
 }
 
-// mayUseStoredTable reports whether a starting node has waited long enough for the other members, and may use
-// the access tokens on its own disk. The wait lasts for timeout, or three times that if other nodes appear to
-// be alive but none has sent its tokens yet.
+// mayUseStoredTable reports whether a starting node may give up waiting for current access tokens from the
+// other members, and use the tokens on its own disk. Normally it may after timeout. If other nodes seem alive
+// but none has sent its tokens yet, it must wait three times as long.
 func (w accessWait) mayUseStoredTable(timeout time.Duration) bool {
 	const longest = 3
 	return w.Known && w.waited >= timeout && (w.Synced || !w.OthersAlive || w.waited >= longest*timeout)
@@ -95,8 +95,8 @@ func (n *Node) currentAccess() (access.Table, access.SyncState) {
 	case n.usesStoredAccess.Load():
 		state = access.Synced
 	}
-	// Read the table after the sync state, so that a table reported as synced really includes the synced
-	// updates.
+	// The table must be read after state is determined. In the other order, a sync could finish in between,
+	// and an outdated table would be reported as current.
 	return n.AccessTable(), state
 }
 
@@ -104,9 +104,9 @@ func (n *Node) currentAccess() (access.Table, access.SyncState) {
 // from the other members.
 const accessPollInterval = 50 * time.Millisecond
 
-// awaitAccessSync runs until the other members have admitted this node after its startup, at which point its
-// access tokens are up to date. If that takes too long, it lets the node use the tokens on its disk in the
-// meantime.
+// awaitAccessSync waits until the other members have acknowledged this node's start. The node fetches their
+// access tokens as part of that handshake. If the wait gets too long, awaitAccessSync allows the node to use
+// the tokens on its own disk, and keeps waiting.
 func (n *Node) awaitAccessSync() {
 	began := time.Now()
 	for !n.IsAdmitted() {

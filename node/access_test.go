@@ -126,8 +126,8 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
 	for last := false; !last; {
-		// Check this before sending the requests, so that the last round of requests is sent after the other
-		// members have admitted the restarted node.
+		// Read IsAdmitted before sending the requests. The loop's final iteration then runs entirely after
+		// the restarted node has been admitted.
 		last = back.IsAdmitted()
 		for _, token := range []string{"", text} {
 			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {

@@ -87,8 +87,8 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		// Reap is the backup's round number of tombstone garbage collection. 99 differs from the node's
-		// current round, as if tombstones had been collected after the backup.
+		// Reap tells how many rounds of tombstone garbage collection had run when the backup was made. Any
+		// number other than the node's own simulates a garbage collection since then.
 		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")

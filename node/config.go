@@ -54,8 +54,8 @@ type Config struct {
 	// from the secret.
 	TLSCert, TLSKey string
 
-	// Closed turns authentication on for the whole cluster, unless an operator has explicitly turned it on or
-	// off. If Closed is false, the default, the cluster keeps its current setting, which is initially off.
+	// Closed turns authentication on for the whole cluster. An operator's explicit choice, on or off, takes
+	// precedence. If Closed is false, the cluster keeps its current setting, which is initially off.
 	Closed bool
 
 	// DevSocket is the control socket of starling dev, through which operators can stop and start the

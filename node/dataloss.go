@@ -22,37 +22,40 @@ import (
 
 // This file detects that every replica of a partition has lost its disk.
 //
-// Catching up cannot reveal that, because empty replicas merge from one another and then count as in sync. So
-// each node also records in which partitions its copy is intact, which means that it descends from the
-// cluster's original data:
+// Catching up cannot reveal that, because the empty replicas copy from one another and then count as in sync.
+// So each node also keeps a list of the partitions of which it has an intact copy. A copy is intact if it has
+// not lost data, or if it has been refilled from another intact copy:
 //
-//   - A founding member starts with intact copies. So does a member that is in sync when it first runs a
-//     release that keeps this record.
+//   - A founding member starts with intact copies. So does a member that is in sync when it is upgraded to a
+//     release that keeps the list.
 //   - A new node has no intact copies, and neither does a node whose disk was emptied or rolled back.
-//   - A copy becomes intact when it has been merged from an intact copy.
+//   - A copy becomes intact when the node has merged an intact copy into it.
 //
-// A partition is lost when none of its replicas, by the default n, has an intact copy. Only an operator's
-// acknowledgement makes such a partition intact again, so the finding survives restarts and further
-// replacements. The record only informs operators, and requests never depend on it.
+// A partition is lost when none of its replicas has an intact copy. The replicas are those for the cluster's
+// default replication factor. The partition stays marked as lost, across restarts and further replacements,
+// until an operator acknowledges the loss. All this only informs operators: requests never depend on it.
 
 // copyRecordVersion is the format version of the copyRecord, which is stored as JSON under
 // [core.MetadataCopies].
 const copyRecordVersion = 1
 
-// copyRecord lists the partitions in which a node's copy descends from the cluster's original data, and those
-// that were lost on all replicas.
+// copyRecord is a node's durable state for detecting data loss. Intact lists the partitions whose data this
+// node has never lost, or has recovered from a node that had not lost it. Lost lists the partitions whose
+// data is gone from every replica.
 type copyRecord struct {
-	Version int `json:"version"` // format version; 0 until the node has learned the ring layout
-	// Falls is the node's count of detected data losses on its own disk, such as rollbacks, as of the last
-	// update of Intact.
+	// Version is the format version. It is 0 while the record is uninitialized: the node can fill it in only
+	// after learning which partitions it stores.
+	Version int `json:"version"`
+	// Falls counts the data losses, such as disk rollbacks, that Intact already takes into account. If the
+	// node's current count differs, a new loss has occurred.
 	Falls     uint64              `json:"falls"`
 	Intact    schema.PartitionSet `json:"intact"`
 	Lost      schema.PartitionSet `json:"lost"`
 	LostSince time.Time           `json:"lost_since,omitzero"`
 }
 
-// copyState says whether another node's copy of one partition is intact, that is, descends from the cluster's
-// original data and not from an empty disk.
+// copyState says whether another node still has a partition's data. The node's copy is intact if it has never
+// lost the data, or has recovered it from another intact copy.
 type copyState uint8
 
 const (
@@ -61,11 +64,12 @@ const (
 	copyNotIntact
 )
 
-// classifyCopy returns whether another node's copy of a partition descends from the cluster's original data
-// (is intact), given that node's report. The report is nil if the node did not respond.
+// classifyCopy determines from another node's report whether that node still has a partition's data. The
+// report is nil if the node did not respond. established is false if the node is only becoming a replica
+// through a rebalancing.
 //
-// Nodes of release 0.3 do not track this. Their copy counts as intact if the node was a replica before any
-// current rebalancing and is in sync. Otherwise it counts as unknown, so that it never causes a false alarm.
+// Nodes of release 0.3 do not report which of their copies are intact. Such a node's copy counts as intact if
+// the node is established and in sync. Otherwise it counts as unknown, so that it never causes a false alarm.
 func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
 	case report == nil || !report.Sync.Registered:
@@ -82,24 +86,23 @@ func classifyCopy(report *schema.RepairState, partition int, established bool) c
 }
 
 const (
-	// lossCheckInterval is how often a node that lacks the original data of a partition asks the other
+	// lossCheckInterval is how often a node that has lost a partition's data, or never had it, asks the other
 	// replicas whether they still have it.
 	lossCheckInterval = time.Second
-	// reportLifetime is how long this node caches another node's report of the partitions that it holds
-	// intact, so that consecutive merges from that node need only one request.
+	// reportLifetime is how long the result of fetchSourceReport is cached. A node that copies many
+	// partitions from one peer thus needs to ask only once which of them the peer has intact.
 	reportLifetime = time.Second
 )
 
-// lossDetector detects partitions whose data was lost on all replicas. For that it tracks, in a copyRecord,
-// which of this node's partitions still descend from the cluster's original data. It is safe for concurrent
-// use.
+// lossDetector detects partitions whose data was lost on all replicas. It maintains this node's copyRecord,
+// and compares it with those of the other replicas. It is safe for concurrent use.
 type lossDetector struct {
 	node *Node
 
 	mu     sync.Mutex
 	record copyRecord
-	// view is the digest that the ring layouts had when record.Intact was last pruned of partitions that this
-	// node no longer owns.
+	// view is the digest of the ring layouts that updateRecord saw last. When the digest changes,
+	// updateRecord removes the partitions that have moved away from record.Intact.
 	view    uint64
 	unsaved bool // whether d.record has changes that are not on disk
 	stored  bool // whether d.record has ever been saved to disk
@@ -109,15 +112,15 @@ type lossDetector struct {
 	reports   map[kv.NodeID]sourceReport
 }
 
-// sourceReport caches the list of intact partitions reported by a node that this node has merged data from.
-// Its state is nil if that node did not respond.
+// sourceReport is a peer's cached response, which tells which partitions the peer still has the data of. The
+// field state is nil if the peer did not respond.
 type sourceReport struct {
 	state *schema.RepairState
 	at    time.Time
 }
 
-// openLossDetector loads the list of this node's intact partitions from disk, and arranges for it to be
-// updated whenever partitions have been merged from another node.
+// openLossDetector loads the lossDetector's state from disk. It also subscribes the detector to completed
+// partition transfers, because a transfer can restore data that this node had lost.
 func (n *Node) openLossDetector() error {
 	d := &n.loss
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
@@ -163,8 +166,8 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 			r.Intact = nil
 		}
 	}
-	// The node deletes the data of partitions that have moved to other nodes, so remove those from its intact
-	// partitions.
+	// When a partition moves to other nodes, this node deletes its copy. So remove such partitions from
+	// r.Intact.
 	if d.view != ahead.Digest() {
 		d.view = ahead.Digest()
 		for _, p := range r.Intact.List() {
@@ -199,8 +202,8 @@ func (d *lossDetector) saveRecord() error {
 	if !unsaved {
 		return nil
 	}
-	// Encode the record inside the store's serialized update, so that an older version cannot overwrite a
-	// newer one.
+	// Metadata updates run one at a time. Encoding d.record inside the update ensures that concurrent saves
+	// reach the disk in the right order.
 	err := d.node.UpdateMetadata(core.MetadataCopies, func([]byte) ([]byte, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -213,8 +216,8 @@ func (d *lossDetector) saveRecord() error {
 	return err
 }
 
-// reportCopies returns the partitions in which this node still has the cluster's original data (intact), and
-// those that were lost on all replicas. Operators and other nodes read the result.
+// reportCopies returns this node's copyRecord in the form that operators and other nodes read. It lists the
+// partitions whose data this node still has, and those that were lost on all replicas.
 func (d *lossDetector) reportCopies() *schema.CopyState {
 	out := new(schema.CopyState)
 	d.updateRecord(func(r *copyRecord) bool {
@@ -224,9 +227,11 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged is called after partitions were merged from the node source. It marks them as intact (descended
-// from the cluster's original data) if they are intact on source. It runs before the merge is recorded as
-// progress of a catch-up or rebalancing, so source cannot have deleted its copies yet.
+// noteMerged is called after this node has copied partitions from a peer, source. If the peer's copy of a
+// partition is intact (has not lost data), noteMerged marks the local copy as intact too.
+//
+// The peer still has its copies at this point. It may delete them only after the transfer is recorded as
+// complete, which happens after noteMerged returns.
 func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
@@ -241,9 +246,8 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 		first = !d.stored
 		return false
 	})
-	// Save the list of intact partitions before this first merge is recorded as catch-up progress. Otherwise
-	// the node could finish catching up, restart without a saved list, and wrongly assume that all its
-	// partitions are intact.
+	// If d.record has never been saved, save it now, before the catch-up makes progress. A node that restarts
+	// in sync and finds no saved record assumes that it has never lost data.
 	if first {
 		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
@@ -276,8 +280,8 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	// Ignore the error, which must not block catching up. checkCopies will find out later whether the merged
-	// partitions are intact.
+	// A failed request must not block catching up, so ignore the error. checkCopies will ask the replicas
+	// again later.
 	state, _ := d.fetchReport(ctx, source)
 	d.reports[source] = sourceReport{state, time.Now()}
 	return state
@@ -308,9 +312,9 @@ func (d *lossDetector) trySave() {
 	}
 }
 
-// checkCopies examines the partitions in which this node lacks the cluster's original data and that are not
-// yet known to be lost. It asks the other replicas whether they have that data, and marks the partitions as
-// intact or lost accordingly.
+// checkCopies looks for partitions whose data was lost on all replicas. It examines each partition that this
+// node stores and has not yet marked as intact or lost. It asks the other replicas whether they still have
+// the data, and marks the partition accordingly.
 func (d *lossDetector) checkCopies(ctx context.Context) {
 	n := d.node
 	ahead := n.PendingLayouts().PendingView()
@@ -335,9 +339,9 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 	})
 }
 
-// classifyPartitions marks a partition as lost if no replica has an intact copy, one that descends from the
-// cluster's original data. It marks the partition as intact if some replica has such a copy and this node has
-// finished catching up. It reports whether it changed anything.
+// classifyPartitions updates r from the other replicas' reports, and reports whether it changed anything. If
+// no replica still has a partition's data, it marks the partition as lost. If some replica has the data and
+// this node has finished catching up, it marks the partition as intact.
 func (d *lossDetector) classifyPartitions(
 	r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState,
 ) (changed bool) {
@@ -350,7 +354,7 @@ func (d *lossDetector) classifyPartitions(
 			}
 		}
 		switch {
-		case r.Intact.Has(p): // a merge from another replica has restored the partition in the meantime
+		case r.Intact.Has(p): // this node recovered the partition while the reports were being fetched
 		case slices.Contains(states, copyIntact):
 			if d.isEstablished(n.ID(), p) && d.hasMergedAll(p) {
 				r.Intact = r.Intact.Add(p)
@@ -382,8 +386,8 @@ func (d *lossDetector) acknowledgeLoss() error {
 			r.Intact = r.Intact.Add(p)
 		}
 		r.Lost, r.LostSince = nil, time.Time{}
-		// Make the next updateRecord call drop the partitions that have moved to other nodes since they were
-		// lost.
+		// Some of the partitions just added to r.Intact may no longer belong to this node. Clearing d.view
+		// makes the next updateRecord call remove them.
 		d.view = 0
 		return len(lost) > 0
 	})

@@ -34,8 +34,8 @@ func listOwned(n *Node) (partitions []int) {
 	return partitions
 }
 
-// awaitSettled waits until the node has classified each of its partitions as either intact or lost on all
-// replicas, and returns the lost ones.
+// awaitSettled waits until the node knows, for each of its partitions, whether the data has survived. It
+// returns the partitions whose data was lost on all replicas.
 func awaitSettled(t *testing.T, n *Node) []int {
 	t.Helper()
 	waitFor(t, n.cfg.Name+" knows the state of its copies", func() bool {
@@ -81,7 +81,7 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
-	acknowledge(nodes[2]) // after this, n2 can know of the data loss only from its own disk
+	acknowledge(nodes[2]) // Once n3 reports its copies as intact, n2 cannot detect the loss anew. It must remember it on disk.
 	restart()
 	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
 	acknowledge(nodes[1])
@@ -91,8 +91,8 @@ func TestLostPartitionsAreReported(t *testing.T) {
 	}
 }
 
-// The nodes lose their disks one after another, so quickly that all are catching up at the same time. No loss
-// may be reported if one of them copied the data from the last original disk before that was lost too.
+// All three nodes lose their disks, and all are catching up at the same time. But n3 copies the data from n1
+// before n1 loses its disk. The data has thus survived, and no node may report a loss.
 func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	t.Parallel()
 	const keys = 20

@@ -22,8 +22,8 @@ func (i inspector) Checks() []schema.Check {
 	unreached := i.inbound.currentProblem()
 	stats := i.Store().Stats()
 	members := i.countMembers()
-	// Call IsAdmitted before reading the recovery state. A rolled-back disk is detected before the node is
-	// admitted, so the check can never report an admitted node and miss the rollback.
+	// The order of these two calls matters. A starting node detects a rolled-back disk before the members
+	// admit it. So if IsAdmitted returns true, the statistics read afterward include any rollback.
 	admitted, ledger := i.IsAdmitted(), i.Tracker().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
@@ -39,8 +39,8 @@ func (i inspector) Checks() []schema.Check {
 		},
 		members.toCheck(i.cfg.Defaults),
 		{Name: "reached", OK: unreached == "", Detail: unreached},
-		// The remaining checks only warn. The node still serves requests, so a load balancer should keep
-		// sending them.
+		// The remaining checks only warn. The node can still serve clients, so it should stay in the load
+		// balancer.
 		{Name: "secret", OK: true, Detail: secrets.Problem, Warning: secrets.Problem != ""},
 		{Name: "certificate", OK: true, Detail: certificate, Warning: !good},
 		{Name: "access", OK: true, Detail: access, Warning: stale},
@@ -73,9 +73,13 @@ func (n *Node) countMembers() (c memberCount) {
 	return c
 }
 
-// toCheck returns the health check "members", which passes if a majority of the members is alive. A majority
-// of the node's own zone also passes if requests use local_quorum by default, or if exactly half of the
-// cluster is alive. In an even split neither side has a majority, so a load balancer has no better choice.
+// toCheck returns the health check "members", which passes if a majority of the members is alive. Without
+// that majority, it passes with a warning if a majority of the node's own zone is alive and one of these
+// holds:
+//
+//   - Requests use local_quorum by default.
+//   - Exactly half of the cluster is alive. Neither side of such a split has a majority, so a load balancer
+//     has no better choice.
 func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 	check := schema.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
 	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
@@ -87,11 +91,12 @@ func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 }
 
 // explainUnsynced returns why this node lacks data that the cluster expects it to hold, or "" if it has that
-// data. A node that kept its disk still gets "" when other nodes go down, so an outage does not take the
-// survivors out of a load balancer.
+// data. The failure of other nodes does not count as a reason. Otherwise an outage would take the surviving
+// nodes out of the load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
-	// A replacement node first waits, then copies its data, then catches up. The states are checked in that
-	// order, so that a concurrent change from one to the next is not missed.
+	// A node that replaces a lost member goes through three states: waiting for the replacement to begin,
+	// copying data, and catching up. Check them in that order. A node that advances during this call is then
+	// still found in a later state.
 	if m, shared := n.findNamesake(); shared && !n.isMemberOrJoining() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}

@@ -161,7 +161,7 @@ func TestAgeMetrics(t *testing.T) {
 		{"antientropy_oldest_clean_seconds", core.RepairStats{AntiEntropy: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
 		{"reap_waiting_seconds", core.RepairStats{}, 0},
 		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
-		// a time in the future, from another clock
+		// Clock skew can put Oldest in the future. The metric must then be 0, not negative.
 		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0},
 	} {
 		got := unknown

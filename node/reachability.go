@@ -39,8 +39,9 @@ const (
 	// callInterval otherwise.
 	callRetryDelay = 2 * time.Second
 	callInterval   = 30 * time.Second
-	// callTimeout limits one attempt of another node to connect back to this one. This node waits callGrace
-	// longer for the result, so that it does not consider itself unreachable merely because it is busy.
+	// callTimeout limits one attempt of another node to connect back to this one. callGrace is the extra time
+	// that this node waits for the result. Without it, high load on this node could be mistaken for a network
+	// problem.
 	callTimeout = 3 * time.Second
 	callGrace   = 5 * time.Second
 	// maxFailedRounds is the number of consecutive failed reachability checks after which the node considers
@@ -131,8 +132,9 @@ func (c *inboundProber) recordRound(why string, failed int) {
 	}
 }
 
-// runRound asks a few random live nodes to connect back to this node. The result why says why this node is
-// unreachable, or is "". It picks only nodes of the same cluster, because others would reject the connection.
+// runRound asks a few random live nodes to connect back to this node. It returns how many it asked, how many
+// replied, and the reason if this node is unreachable. It picks only nodes of the same cluster, because
+// others would reject the connection.
 func (c *inboundProber) runRound() (requested, replied int, why string) {
 	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer

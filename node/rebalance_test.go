@@ -242,8 +242,8 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
 }
 
-// A new node may reuse the name of a removed node. The removed node's data directory remains usable, because
-// it can be started under any other name.
+// A new node may reuse the name of a removed node. The removed node can then no longer start under that name,
+// but it can start from its old data directory under a different one.
 func TestRemovedNodeLosesItsName(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -272,8 +272,9 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
 			t.Fatalf("the old node exited with %v", why)
 		}
-		// The removed node may learn of its removal while it is exiting because of the name conflict. It then
-		// gets a new id at its next start, so also accept an error that names another id.
+		// The removed node exits because the new node has its name. While exiting, it may also learn that it
+		// was removed, and it then picks a new id at its next start. An error with an id other than the
+		// original one therefore also shows that it knows of its removal.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {
@@ -283,9 +284,8 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	n := startNode(t, former)
 	waitFor(t, "the node is ready under another name", func() bool {
 		got := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
-		// A node that exits because of a name conflict does not announce its exit. The other nodes may
-		// therefore still list it under the old name, which causes another conflict. Restart it if that
-		// happens.
+		// The process that failed above exited without telling the cluster. The other nodes may therefore
+		// still know this node's id as n3, and reject it as n9. Restart the node if that happens.
 		if strings.Contains(got.body, "belongs to node n3") {
 			if err := n.Close(); err != nil {
 				t.Error(err)

@@ -215,7 +215,8 @@ func TestNoSpuriousDeleteEvents(t *testing.T) {
 		run(fmt.Sprintf("RPUSH list%d a", i), fmt.Sprintf("HSET hash%d a 1 b 2", i), fmt.Sprintf("MSET a%d 1 b%d 2", i, i))
 		want = append(want, fmt.Sprintf("rpush list%d", i), fmt.Sprintf("hset hash%d", i), fmt.Sprintf("set b%d", i))
 	}
-	// The key "~" also holds the bucket's internal transaction log, but clients may still use it.
+	// "~" is a special case: the bucket stores its transaction log under that name. A client's write to it
+	// must still cause a notification.
 	run("DEL list0 hash0", "SET ~ v")
 	events.awaitEvents(append(want[3:], "del list0", "del hash0", "set ~")...)
 	if got := slices.Compact(events.sortedRemovals()); !slices.Equal(got, []string{"del hash0", "del list0"}) {

@@ -63,9 +63,9 @@ func TestScriptsAreSerialized(t *testing.T) {
 	}
 }
 
-// A new cluster serves its first Redis commands even while a member is down, by creating a linearizable
-// bucket that supports multi-key transactions. The exception is a node that does not know which software
-// release the missing member runs: it creates no bucket.
+// The first Redis command in a new cluster creates the linearizable bucket that holds the Redis data. That
+// must work even while a member is down. But a node may create the bucket only if it knows which release the
+// missing member runs.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -145,8 +145,8 @@ type lostBatches struct{ resp.Messages }
 
 func (lostBatches) PublishBatches(context.Context, []resp.Batch) {}
 
-// The pub/sub messages of a retried script arrive exactly once, whether or not the node that ran the first
-// attempt has sent them.
+// A script publishes a pub/sub message, and is then retried. The subscriber must get the message exactly
+// once. The test covers two cases: the first attempt has delivered the message, or has failed to.
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

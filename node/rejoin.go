@@ -21,8 +21,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// ErrHolderAlive means that this node's name is in use by another node that is not a member and still appears
-// to be alive. That node may have been stopped only a moment ago.
+// ErrHolderAlive means that another running node has this node's name. That node is known through gossip, but
+// has not joined the ring. Gossip takes a while to notice a stopped node, so a later retry may succeed.
 var ErrHolderAlive = errors.New("another node with this name still appears to be alive: the name becomes free once that node is down")
 
 // quitWithRemedy makes [Node.Wait] return the given error, which says why the other nodes reject this
@@ -39,8 +39,9 @@ func (n *Node) quitWithRemedy(why error) {
 	n.gossip.Yield(fmt.Errorf("node %s is exiting: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
 }
 
-// takeOverError is the error with which an empty node stops if it cannot replace the lost member of the same
-// name under its own id. [Node.Rejoin] then gives the node that member's id, to use after a restart.
+// takeOverError tells the caller to restart this node under the id of a lost member. An empty node normally
+// replaces the member of the same name by joining with a new id. If that is impossible, the node stops with
+// this error, and [Node.Rejoin] stores the member's id in the data directory.
 type takeOverError struct {
 	id  kv.NodeID
 	why string
@@ -53,10 +54,13 @@ func (e *takeOverError) Error() string {
 // Rejoin prepares a restart after the node has stopped because another node has its name. failed is the error
 // from [Node.Wait], and n must have been closed.
 //
-// Rejoin returns nil if the node can be started again with the same configuration. That requires an empty
-// data directory and RejoinEmpty. The node then replaces the member of the same name: under its own new id if
-// the members can change the layout, and otherwise under the member's id. In that case the cluster knows that
-// the member's data is lost, and reads do not count the node until it has caught up from the other replicas.
+// If RejoinEmpty is set and the data directory was empty, Rejoin returns nil. The caller should then start
+// the node again with the same configuration. The node replaces the member of the same name in one of two
+// ways:
+//
+//   - If the members can change the ring layout, the node joins with a new id.
+//   - Otherwise the node takes over the member's id. The cluster then knows that the member's data is lost,
+//     and reads do not count the node until it has caught up from the other replicas.
 //
 // If the name belongs to a live node that is not a member, the error matches [ErrHolderAlive]. Any other
 // error is returned unchanged.
@@ -85,8 +89,9 @@ func (n *Node) Rejoin(failed error) error {
 	return errors.Join(dir.TakeOver(takeOver.id), dir.Close())
 }
 
-// mayShareName reports whether the configuration allows the node to use a member's name until it has replaced
-// that member.
+// mayShareName reports whether the node may start although a member already has its name. Names are normally
+// unique. With RejoinEmpty, a node and the lost member that it replaces share one name until the replacement
+// is complete.
 func (c Config) mayShareName() bool {
 	return c.RejoinEmpty && len(c.Name) <= membership.MaxSharedNameLen
 }
@@ -108,8 +113,9 @@ func (n *Node) isMemberOrJoining() bool {
 	return is
 }
 
-// shouldShareName reports whether this node starts under a name that a member also has. It does so if it is
-// already replacing that member, or if RejoinEmpty is set and the store is empty.
+// shouldShareName reports whether this node should start as the replacement for a member that has the same
+// name. That is the case if the replacement has already begun, or if RejoinEmpty is set and the store is
+// empty.
 func (n *Node) shouldShareName() (bool, error) {
 	_, taken := n.findNamesake()
 	switch {
@@ -140,19 +146,19 @@ const (
 
 const (
 	replacePollInterval = time.Second
-	// replaceTimeout is how long an empty node tries to replace a lost member by joining with its own id.
-	// During that time it waits for other members to start, or to accept the replacement. Afterwards it takes
-	// over the lost member's id instead.
+	// replaceTimeout limits how long a node with an empty data directory tries to join as a new member in
+	// place of a lost one. Joining needs the other members to be up and to agree. After the timeout, the node
+	// takes over the lost member's id instead, which needs no change to the ring.
 	replaceTimeout = 10 * time.Second
 )
 
-// chooseReplaceMode decides how this node, whose id is self, replaces a member that has been down for the
-// given time. It can join with its own id, which changes the ring layout, or take over the member's id. In
-// the second case the function also returns why the layout cannot change.
+// chooseReplaceMode decides how this node should replace a lost member. self is this node's id, and down is
+// how long the member has been down. The node can wait, join under its own id, or take over the member's id.
+// For a takeover, chooseReplaceMode also returns the reason.
 //
-// A layout change needs a majority of the members, and completes only when all other members are up. So if
-// another member is down, or a rebalancing is waiting for the lost member, taking over the id serves clients
-// sooner.
+// Joining changes the ring layout. That needs a majority of the members, and completes only when all other
+// members are up. So a takeover is chosen if joining would stall: if another member is down, or if a
+// rebalancing is waiting for the lost member.
 func chooseReplaceMode(k rebalance.ClusterState, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
 	if n := surveyedNode(k, lost.ID); n.Status != nil {
 		return replaceLater, "" // the member has replied, so it is not down despite what gossip says
@@ -230,8 +236,7 @@ func (s *replacer) tryReplace(ctx context.Context) error {
 	if _, down := s.findLostMember(); !down {
 		return nil
 	}
-	// Querying the other nodes also updates this node's ring layouts, so look up the lost member again
-	// afterward.
+	// Survey may bring newer ring layouts, so repeat the findLostMember call from above afterward.
 	known := s.Survey(ctx)
 	lost, down := s.findLostMember()
 	if !down {

@@ -134,8 +134,11 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 	return errors.Join(err, n.Close())
 }
 
-// A process exits with an explanation if its data directory is a copy of a running node's, or has been
-// replaced by a newer directory. The second check works even while the newer node is down.
+// A process exits with an explanation in two cases:
+//
+//   - Its data directory is a copy of a running node's directory.
+//   - Its data directory is outdated, because the same node has since run from a newer one. This is detected
+//     even while that newer process is down.
 func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -229,8 +232,8 @@ func surveyWithLosses(t *testing.T, members int, lost, replacements string) reba
 	return k
 }
 
-// A new node must wait, join with its own id, or take over the lost member's id, depending on the state of
-// the other members. In each case the new node has the id 13, and replaces the lost member n3.
+// In every case, a new node with the id 13 is to replace the lost member n3. Depending on the state of the
+// other members, the node must wait, join as 13, or give up that id and take over n3's.
 func TestChooseReplaceMode(t *testing.T) {
 	for _, c := range []struct {
 		name               string

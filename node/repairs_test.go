@@ -250,8 +250,8 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	put("tombstone", "?w=3", "old", nil)
 	put("replaced", "?w=3", "old", nil)
 	expires := doRequest(t, http.MethodGet, url("only", ""), nil, nil).header.Get("X-Starling-Expires")
-	// Garbage collection pauses while a member is down, so the copy of the directory will contain this
-	// tombstone.
+	// Stop one member, which pauses garbage collection. The delete below then leaves a tombstone that is
+	// still there when copyDataDir runs.
 	if err := nodes[stopped].Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -328,8 +328,8 @@ func TestRestoreFromQuarantine(t *testing.T) {
 // configurations restart the nodes on the same addresses.
 func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
 	t.Helper()
-	// IDMemory, the time for which write ids are remembered, must be short too. A forwarded delete has a
-	// write id, and its tombstone is kept for as long as the write can be retried.
+	// Shorten IDMemory as well as After. A forwarded delete carries a write id, and its tombstone cannot be
+	// garbage-collected until that id is older than IDMemory.
 	return startReapingWith(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
 }
 
@@ -419,7 +419,8 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	refused("a record that awaits review", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
 }
 
-// failingRequests makes the cluster reads that check quarantined records fail while its field failing is set.
+// failingRequests wraps the reads with which a node compares quarantined records to the cluster's data. While
+// failing is true, every read returns an error.
 type failingRequests struct {
 	quarantine.Requests
 
@@ -447,8 +448,9 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
-	// Nodes review quarantined records automatically by reading them from the cluster. Make those reads fail
-	// until both nodes have quarantined the record, or the first node would still find it on the second.
+	// A node automatically discards a quarantined record if a read shows that the cluster still has the data.
+	// Make those reads fail until both nodes have quarantined the record. Otherwise n1 would find the data on
+	// n2, and discard its copy.
 	var failing atomic.Bool
 	failing.Store(true)
 	for _, n := range []*Node{n1, n2} {

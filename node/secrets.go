@@ -142,9 +142,11 @@ func (n *Node) rotateSecrets(listed secret.Set) error {
 	return n.applySecrets(listed, true)
 }
 
-// applySecrets installs the listed secrets in all components. allKnowFirst says whether every node accepts
-// the first secret, so that this node may start to sign and encrypt with it. The new state is published last,
-// so that the node tells others that it accepts a secret only when it really does.
+// applySecrets installs the listed secrets in all components. If allKnowFirst is true, every node accepts the
+// first secret in the list, and this node may start to sign and encrypt with it.
+//
+// Other nodes learn of the change only after all components are updated. So this node never advertises a
+// secret that it would still reject.
 func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	n.secrets.mu.Lock()
 	use := n.secrets.use

@@ -17,8 +17,9 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// A MinFree below the disk space that the storage engine needs is raised, with a warning. The free-space
-// threshold for metadata writes stays low, so that the node can still start.
+// If MinFree is less than the disk space that the storage engine needs, the node raises it and logs a
+// warning. Metadata writes are exempt from the raised limit, so that the node can still start. Their limit is
+// half the configured MinFree.
 func TestSmallMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
 	least := watermark.MinLow(reserve)

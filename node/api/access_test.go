@@ -273,8 +273,8 @@ func TestRevokedWhileConnected(t *testing.T) {
 	}
 }
 
-// A node that has not yet received the cluster's access tokens must not authorize a request by the token of
-// the previous request on the same connection.
+// Two requests share a connection to a node that has not yet synced its access tokens. The first carries the
+// admin token and succeeds. The second carries no token, and must not inherit the first one's authorization.
 func TestAccessTableUnknownWhileConnected(t *testing.T) {
 	w := startServer(t, new(fakeKV), withAccess(&fakeAccess{unsynced: true})).dial()
 	for _, c := range []struct {

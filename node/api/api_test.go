@@ -436,8 +436,8 @@ func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quara
 	return r.resolveRecord("discard", key, hash, quarantine.Discarded, quarantine.Discarded, quarantine.Discarded)
 }
 
-// resolveRecord logs a call of Restore or Discard. It returns an outcome in which the record's siblings have
-// the results given in became.
+// resolveRecord logs a call of Restore or Discard, and returns a fake outcome. The outcome reports became[i]
+// as the result for the record's i-th sibling.
 func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.SiblingResult) (quarantine.Outcome, error) {
 	r.resolved = append(r.resolved, fmt.Sprintf("%s %q %s", what, key.Name, hash))
 	out := quarantine.Outcome{Removed: true}

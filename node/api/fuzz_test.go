@@ -162,7 +162,7 @@ func FuzzRoutes(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, route uint8, query, body string) {
 		if strings.ContainsAny(query, " \r\n") {
-			return // FuzzConnection covers bytes that change the framing of the request
+			return // Skip the input, because these bytes would break the request line. FuzzConnection tests malformed requests.
 		}
 		store.t, store.items, store.requests = t, nil, nil
 		e := all[int(route)%len(all)]

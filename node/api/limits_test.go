@@ -299,8 +299,8 @@ func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 	}
 }
 
-// Refusals take CPU time from the admitted requests. A client that retries immediately must therefore wait
-// longer for each refusal than a client that obeys Retry-After.
+// An overloaded server spends CPU time on every 503 response. To slow down a client that ignores Retry-After,
+// the server must delay that client's 503 responses longer than usual.
 func TestImpatientClientIsRefusedLessOften(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, w := connectToFullServer(t)
@@ -326,7 +326,9 @@ func TestImpatientClientIsRefusedLessOften(t *testing.T) {
 		if spread := slices.Max(waits) - slices.Min(waits); spread < time.Second {
 			t.Errorf("the waits differ by only %v, so refused clients would return together", spread)
 		}
-		expectPrompt(0, "?timeout=2s") // the client needs the other half of its timeout to try another node
+		// The server delays the 503 by at most half of the client's timeout, so that the client has time to
+		// try another node.
+		expectPrompt(0, "?timeout=2s")
 		expectPrompt(time.Minute, "")
 	})
 }

@@ -247,8 +247,8 @@ func TestWritesRefused(t *testing.T) {
 			if a.status != c.status || string(e.Code) != c.code || !strings.Contains(e.Message, c.message) {
 				t.Errorf("%d %s: %s", a.status, e.Code, e.Message)
 			}
-			// A request with invalid headers is not recognized as a write, so its error has no field
-			// "outcome".
+			// Errors for writes carry an outcome, except in the case "type twice". That request has invalid
+			// headers, so the server rejects it before recognizing it as a write.
 			framed := c.name != "type twice"
 			if framed && e.Outcome != kv.NotApplied {
 				t.Errorf("outcome %q", e.Outcome)

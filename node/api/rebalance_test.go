@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// fakeRebalancer records the last change request, and returns the error in refused.
+// fakeRebalancer records the last change request. Set its refused field to make requests fail.
 type fakeRebalancer struct {
 	request      rebalance.ChangeRequest
 	appliedBasis string // the plan fingerprint that was passed to Apply

@@ -232,7 +232,8 @@ func TestTimeoutWithoutUnit(t *testing.T) {
 	}
 }
 
-// The hint about the timeout's unit also appears when too few replicas replied in time for a quorum.
+// A timeout without a unit, such as timeout=3, means milliseconds. If it makes a request miss its quorum, the
+// error message must suggest timeout=3s.
 func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	unreached := &kv.Error{Code: kv.CodeQuorumUnreached, Message: "1 of 2", Outcome: kv.NotApplied}
 	n := startServer(t, &fakeKV{

@@ -197,7 +197,8 @@ func TestSmuggling(t *testing.T) {
 			n := startServer(t, store)
 			for _, pieces := range [][]string{{c.sent}, strings.SplitAfter(c.sent, "\n")} {
 				if len(pieces) > 1 && len(c.statuses) > 1 {
-					// Whether the connection stays open may depend on how much of the request has arrived.
+					// Do not send cases with several requests line by line. Whether the server keeps the
+					// connection open for the next request would depend on timing.
 					continue
 				}
 				*store = fakeKV{}

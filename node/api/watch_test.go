@@ -164,8 +164,8 @@ func TestProxiesDoNotBufferTheStream(t *testing.T) {
 	}
 }
 
-// resetBucket is a [data.Watcher] that sends a reset event to every client with a cursor, and its one key to
-// a client that starts from the beginning.
+// resetBucket is a fake [data.Watcher] for a bucket that contains one key. A client that passes a cursor gets
+// a reset event. A client that starts from the beginning gets the key.
 type resetBucket struct{ idleBucket }
 
 func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {

@@ -18,11 +18,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// admission decides when a node may start to accept records. Two conditions must hold: enough members have
-// stored the node's current restart counter, and the node has learned their reap numbers.
+// admission keeps a starting node from accepting records until that is safe. Two conditions must hold:
 //
-// A reap number counts the rounds of tombstone garbage collection in a partition. A node with an emptied disk
-// has forgotten its reap numbers, and would accept delayed messages that bring deleted data back.
+//   - Enough members have recorded this start of the node.
+//   - The node has learned from them how many rounds of tombstone garbage collection each partition has had
+//     (its reap number). Without that, an emptied node would accept delayed messages that revive deleted
+//     data.
 //
 // admission implements [replica.SyncTracker].
 type admission struct {
@@ -34,8 +35,8 @@ type admission struct {
 	tablesSynced atomic.Bool // whether the bucket and access tables were synced with a member since startup
 
 	isMember atomic.Bool // whether an active ring layout lists this node
-	// syncedProposal is the last proposed ring layout for which all members have reported their progress in
-	// tombstone garbage collection.
+	// syncedProposal is the proposed ring layout for which syncReapNumbers last succeeded. A joining node
+	// must repeat that call for each new proposal.
 	syncedProposal atomic.Pointer[ring.Layout]
 
 	mu          sync.Mutex
@@ -51,8 +52,8 @@ func newAdmission(c *Core) *admission {
 // Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
-// Registered is like Ready, but for a joining node it also requires that the node has learned every member's
-// progress in tombstone garbage collection.
+// Registered reports whether the node has completed its startup handshake. The node must accept requests (see
+// Ready). A joining node must also have learned from every member how far garbage collection has got.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
@@ -69,10 +70,10 @@ func (a *admission) close() {
 
 func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announceStart tells a member that this node has started. Before the member's acknowledgment counts, this
-// node fetches the cluster state that a rolled-back disk may lack: the member's ring layouts, bucket and
-// access tables, clock readings, and progress in tombstone garbage collection. The layouts also determine how
-// many acknowledgments are needed.
+// announceStart tells a member that this node has started. Before it returns the acknowledgment, it fetches
+// the member's cluster state, which a rolled-back disk may lack: ring layouts, buckets, access tokens, clock
+// readings and garbage collection progress. The caller needs current layouts to know how many acknowledgments
+// it must collect.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)
@@ -118,9 +119,9 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 	return nil
 }
 
-// needsReapNumbers reports whether this node is joining the cluster and must still ask some member for its
-// reap numbers (the latest tombstone garbage collection round of each partition). Only replies received after
-// the join was proposed count, because until then rounds could run without this node.
+// needsReapNumbers reports whether this node is joining the cluster and must still ask the members how many
+// rounds of garbage collection each partition has had. It must ask after its join was proposed. Before that,
+// the members can run further rounds without telling this node.
 func (a *admission) needsReapNumbers() bool {
 	if a.isMember.Load() {
 		return false
@@ -138,9 +139,9 @@ func (a *admission) needsReapNumbers() bool {
 	return is
 }
 
-// syncReapNumbers sends every member the proposed ring layout, and then fetches and stores the member's
-// latest tombstone garbage collection rounds. A member that knows the proposal includes this node in all
-// later rounds, so none is missed.
+// syncReapNumbers lets a joining node learn how many rounds of garbage collection each partition has had.
+// It sends each member the proposed ring layout before it asks for the member's numbers. From then on, the
+// member involves this node in every new round, so the node misses none.
 func (a *admission) syncReapNumbers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
 	defer cancel()

@@ -146,8 +146,8 @@ func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
 // recordVisitor receives a record, its digest, and the bytes of each of its values.
 type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
 
-// scanCurrent reads Merkle tree leaves from the live store. The backup command of release 0.3 needs it,
-// because it does not take snapshots.
+// scanCurrent reads the records of some Merkle tree leaves from the live store instead of a snapshot. It
+// exists for the backup command of release 0.3, which requests no snapshots.
 func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
 		values, err := b.readValues(ctx, key, r)
@@ -251,20 +251,20 @@ func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
 	return made, nil
 }
 
-// Client requests take priority over backups. While the node has clients, a backup pauses after each bit of
-// work, and the pauses grow with the scheduler lag (the delay of timers).
+// A backup must not slow down clients. So while the node has clients, a backup alternates between working and
+// pausing. The node measures its load by how late its timers fire, and pauses longer under more load.
 const (
 	workQuantum = time.Millisecond // how long a backup works between two pauses
-	// maxPauseFactor limits a backup's pause to this multiple of the time that it has just worked. It is also
-	// the initial multiple when client requests begin to arrive. It is high because the receiver of a record
-	// spends several times as long on it as this node spends reading it.
+	// maxPauseFactor is the highest ratio of a backup's pause time to its working time. Throttling starts at
+	// this ratio when clients appear. The ratio is high because the working time understates the load:
+	// receiving a record takes several times as long as reading it here.
 	maxPauseFactor = 32
 	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
 	// dead if it is silent for minutes.
 	maxPause       = 10 * time.Second
 	adjustInterval = 250 * time.Millisecond // minimum time between two adjustments of how much backups are throttled
-	// A backup's pauses shrink while timers fire less than lowLag late, a delay that clients do not notice.
-	// They grow while the delay exceeds highLag.
+	// lowLag and highLag are thresholds for how late timers fire. Below lowLag, which clients do not notice,
+	// a backup speeds up. Above highLag, it slows down.
 	lowLag, highLag = 800 * time.Microsecond, 1200 * time.Microsecond
 )
 
@@ -272,9 +272,9 @@ const (
 // for concurrent use.
 type pacer struct {
 	mu         sync.Mutex
-	factor     int       // a backup pauses this many times as long as it has worked; 0 while there are no clients
-	adjustedAt time.Time // when factor last changed
-	resumeAt   time.Time // time at which the combined pauses of all backup streams end
+	factor     int       // ratio of pause time to working time; 0 while there are no clients
+	adjustedAt time.Time // time of the last change to the factor field
+	resumeAt   time.Time // when the last pause ends; each stream's new pause is added to this time
 }
 
 // nextPause returns how long a backup stream must pause after it has worked for the given time. lag is how

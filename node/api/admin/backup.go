@@ -58,8 +58,9 @@ type BackupRecord struct {
 	Reap uint64
 	// Deletes is how many times the record's bucket had been deleted at the time of the backup.
 	Deletes uint64
-	// Batch describes the record's key as a whole, such as its expiry and data types. Consecutive records of
-	// the same key point to the same Batch. It is nil if the restore request does not describe its keys.
+	// Batch is the group of records that this record is restored with. They all belong to one key, and the
+	// batch gives that key's expiry and data types. Batch is nil if the restore request does not group its
+	// records.
 	Batch *backup.KeyBatch
 }
 

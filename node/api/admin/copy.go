@@ -100,7 +100,7 @@ type keyToCopy struct {
 	coordinator.ListedKey
 
 	onlyInTarget bool // the key is not in the source bucket
-	inTarget     bool // the key is in the source bucket, and the target bucket has a finished copy
+	inTarget     bool // the key has already been copied to the target bucket
 }
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
@@ -136,8 +136,8 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 	}
 	for _, k := range from.Keys {
 		other, ok := inTarget[k.Name]
-		// A target key that has both a value and collection items may be left from an unfinished copy, so it
-		// does not count as already copied.
+		// While a large collection is being copied, the target key also holds a placeholder value that marks
+		// it as incomplete. So a key with both a value and items does not count as already copied.
 		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
 		delete(inTarget, k.Name)
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 )
 
-// keyList returns a page with the space-separated key names and the cursor next.
+// keyList builds one page of a key listing. names holds the key names, separated by spaces, and next is the
+// page's cursor.
 func keyList(names, next string) coordinator.ListResult {
 	l := coordinator.ListResult{Next: next}
 	for name := range strings.FieldsSeq(names) {

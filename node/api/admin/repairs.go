@@ -24,8 +24,9 @@ type Repairs interface {
 	Repair(s RepairScope) error
 	// AcknowledgeLoss durably clears this node's alarm about partitions whose data was lost on all replicas.
 	AcknowledgeLoss() error
-	// ConfirmStart lets the node serve requests although too few members are up to confirm that its disk was
-	// not rolled back. This override of the startup check lasts until the node stops.
+	// ConfirmStart overrides the startup check until the node stops. Normally, a starting node serves no
+	// requests until enough members have confirmed that its disk was not rolled back. An operator calls
+	// ConfirmStart when too many members are down for that.
 	ConfirmStart() error
 	// Quarantine lists a page of quarantined records. Restore and Discard resolve the record with the given
 	// key and hash. Package quarantine has the details.
@@ -92,8 +93,8 @@ func (s *Service) confirmStart(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.ConfirmStart)
 }
 
-// applyDecision handles a request without parameters: it calls apply, and responds with the node's repair
-// state.
+// applyDecision carries out an operator's decision, such as acknowledging a data loss, by calling apply. It
+// rejects any query parameters, and responds with the node's repair state.
 func (s *Service) applyDecision(x *httpd.Exchange, apply func() error) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err

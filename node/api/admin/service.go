@@ -28,7 +28,8 @@ type Service struct {
 	Buckets    Buckets
 	Access     Access
 	Overview   Overview
-	// List returns a page of the keys of a bucket, and Copy copies one key. Only /copy/ uses them.
+	// List returns a page of the keys of a bucket, and Copy copies one key. Both serve the HTTP route /copy/,
+	// which copies one bucket into another.
 	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
 	Copy Copier
 	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
@@ -94,7 +95,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.planChange).
 			Post(access.Admin, s.applyChange),
-		// The node that receives the forwarded request checks the role.
+		// Any client may have a request forwarded. The target node checks the client's permissions.
 		httpd.NewRoute(httpd.ForwardPath, httpd.AdminPort, httpd.ScopeDeferred).
 			Get(access.Any, s.forwardRequest).
 			Post(access.Any, s.forwardRequest).

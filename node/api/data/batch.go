@@ -52,7 +52,8 @@ type batchResult struct {
 	Context string    `json:"context,omitempty"`
 	Error   *kv.Error `json:"error,omitempty"`
 
-	// the values that a read returned; sent as the JSON field "value" if there is one, else as "siblings"
+	// values holds the result of a read. A single value is sent in the JSON field "value", and several values
+	// in "siblings".
 	values    []coordinator.Value
 	err       error
 	read      bool
@@ -258,8 +259,8 @@ func (s *batchShare) releaseBytes() {
 // instead of built in memory.
 const batchStreamThreshold = 1 << 20
 
-// respondWith sends the results of a batch. It does not reserve memory for the response: if that failed, the
-// client would get an error and never learn which writes succeeded.
+// respondWith sends the results of a batch. It deliberately bypasses the server's memory limit. An error at
+// this point would keep the client from learning which writes succeeded.
 func (r *batchBudget) respondWith(results []batchResult) error {
 	if r.held < batchStreamThreshold {
 		const usualFields = 128 // typical size in bytes of a result without its values

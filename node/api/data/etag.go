@@ -14,7 +14,7 @@ type etags struct {
 	given     bool
 	any       bool
 	list      []uint64 // entity tags of ordinary (not multipart) responses; non-nil whenever the request has the header
-	multipart []uint64 // entity tags of multipart responses, which end in multipartSuffix
+	multipart []uint64 // entity tags that had multipartSuffix, and so refer to multipart responses
 }
 
 const (

@@ -40,8 +40,8 @@ func (c *call) newMutation(ops []coordinator.Op) coordinator.Mutation {
 	return coordinator.Mutation{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
 }
 
-// applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. If ops
-// is empty, it fails with a message that shows the argument example as a sample of a valid request body.
+// applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. An
+// empty ops is an error. example is a valid request body, which that error's message quotes.
 func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.MutationResult, error) {
 	if len(ops) == 0 {
 		return coordinator.MutationResult{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)

@@ -92,9 +92,9 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	// Ignore from=now (skip existing keys) if there is a cursor, because clients repeat that parameter with
-	// every request. Otherwise a client that was told to start over by a reset event would skip the existing
-	// keys, which it needs again.
+	// from=now skips the existing keys, and applies only to a client's first request, which has no cursor.
+	// Clients repeat the parameter in later requests. Honoring it there would be wrong after a reset event,
+	// when the client needs all keys again.
 	v.Now = v.Now && cursor == ""
 	ctx, cancel := x.WithTimeout(canWatchTimeout)
 	defer cancel()
@@ -223,11 +223,12 @@ func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
 var errPollComplete = errors.New("the long poll is complete")
 
-// longPoll waits for events and responds with them. It delays the response until the cursor has moved past
-// those events, so that the next request does not get them again.
+// longPoll waits for events and responds with them. The response must end with a cursor that lies after those
+// events, or the next request would get them again. So longPoll keeps collecting events until it has such a
+// cursor.
 //
-// A request with from=now gets a cursor without waiting for events. Otherwise, if this node failed during the
-// wait, the client would repeat from=now at another node and miss the changes in between.
+// A request with from=now returns a cursor immediately. The client needs that starting point in case this
+// node fails. Without it, the client would repeat from=now at another node and miss the changes in between.
 func (v *watchSession) longPoll(from watch.Cursor, expired bool) error {
 	ctx, cancel := v.exchange.WithTimeout(v.wait)
 	defer cancel()

@@ -121,8 +121,8 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 	return b, nil
 }
 
-// newBodyBuffer returns an empty buffer for the first n bytes of a body of at most maxBytes bytes. A buffer
-// that the body may outgrow comes from the pool.
+// newBodyBuffer returns an empty buffer with capacity n, for a request body of at most maxBytes bytes. If n
+// is less than maxBytes, the buffer may soon be replaced by a larger one, so it is borrowed from the pool.
 func newBodyBuffer(n, maxBytes int) []byte {
 	if n == maxBytes {
 		return make([]byte, 0, n)
@@ -150,9 +150,9 @@ func valueTooLarge(limit int) error {
 	return TooLarge(fmt.Sprintf("the value is larger than %d bytes: split it over several keys, or raise --max-value on the nodes", limit))
 }
 
-// RequireLength refuses a write that probably has a body, but neither Content-Length nor Transfer-Encoding. A
-// body is probable if the request uses HTTP/1.0, or if describesBody is true, meaning that it has a
-// Content-Type or Content-Encoding.
+// RequireLength returns an error if the request seems to have a body of unknown length. The length is unknown
+// if both Content-Length and Transfer-Encoding are missing. A body is assumed for every HTTP/1.0 request, and
+// if describesBody is true. Callers set describesBody if the request has a Content-Type or Content-Encoding.
 func (x *Exchange) RequireLength(describesBody bool) error {
 	if !x.requestHead.hasFraming && (x.requestHead.http10 || describesBody) {
 		x.bodyConsumed = false // any bytes that follow may be the body, so they must not be parsed as the next request

@@ -83,10 +83,13 @@ func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	return false
 }
 
-// isFromBrowser guesses whether a browser sent the request, to defend against DNS rebinding. That attack uses
-// plain HTTP, over which browsers send Accept-Language but no Sec-Fetch headers. Node.js also sends
-// Accept-Language, and is recognized because it sends Sec-Fetch-Mode without Sec-Fetch-Site, which browsers
-// never do.
+// isFromBrowser guesses whether a browser sent the request, to defend against DNS rebinding. It uses two
+// signs:
+//
+//   - Only browsers send Sec-Fetch-Site. But they omit all Sec-Fetch headers over plain HTTP, which the
+//     attack uses.
+//   - Browsers always send Accept-Language. Node.js does too, but it adds Sec-Fetch-Mode without
+//     Sec-Fetch-Site, which a browser never does.
 func isFromBrowser(h *fasthttp.RequestHeader) bool {
 	return len(h.Peek(headerFetchSite)) > 0 ||
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0

@@ -77,9 +77,9 @@ var errTooSlow = &Error{
 	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request arrived too slowly: send it again without pauses",
 }
 
-// errNoLength refuses a write that seems to have a body but gives no length for it, because the body would be
-// ignored and an empty value stored. A deliberately empty write such as "curl -X PUT" is still accepted,
-// because only a content type or HTTP/1.0 suggests a body.
+// errNoLength refuses a write that seems to have a body but gives no length for it. The server would
+// otherwise ignore the body and store an empty value. A deliberately empty write, such as a bare "curl -X
+// PUT", is still accepted. [Exchange.RequireLength] distinguishes the two cases.
 var errNoLength = &Error{
 	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
 	Message: "the length of the value is missing: send Content-Length (0 for an empty value), or use chunked encoding",

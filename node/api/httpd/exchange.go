@@ -54,8 +54,12 @@ type Exchange struct {
 	contentType string // content type of the response; empty if it has no body
 	headers     []byte // other response headers, in wire format
 
-	// value is the response body. If the function body is set, it streams the response body instead, and the
-	// connection is closed if it fails. bodyLength is the length in bytes, or ChunkedLength if unknown.
+	// The response body has one of two forms:
+	//
+	//   - value holds the complete body.
+	//   - body, if not nil, is a function that streams it. An error from that function closes the connection.
+	//
+	// bodyLength is the length in bytes, or ChunkedLength if unknown.
 	value      []byte
 	body       func(w io.Writer) error
 	bodyLength int

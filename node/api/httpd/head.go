@@ -40,7 +40,9 @@ type requestHead struct {
 // headScanner finds the empty line that ends a request's headers, while they arrive in pieces. It examines
 // each byte only once, so headers that arrive byte by byte cost no more than if they arrive together.
 type headScanner struct {
-	seen, line, lines int // bytes examined, offset of the current line, number of complete lines
+	// seen is the offset in the input at which scanning continues. line is the offset at which the current
+	// line starts. lines counts the complete lines so far.
+	seen, line, lines int
 }
 
 // findEnd returns the length of the request line and headers at the start of b, or 0 if they are incomplete.

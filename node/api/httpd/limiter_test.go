@@ -119,8 +119,8 @@ func (c *waitQueue) checkOrder(t *testing.T, refused int64, order ...int) {
 	}
 }
 
-// Requests are admitted in order of arrival. After a lasting backlog the newest goes first, and the overtaken
-// requests are refused.
+// The queue starts as FIFO. If requests keep waiting too long for more than backlogGrace, it switches to
+// LIFO. The old requests that are left behind then time out and are refused.
 func TestLimiterSwitchesToLIFO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(1)
@@ -150,7 +150,7 @@ func TestLimiterAdmitsLateWaitersWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(2)
 		c.enqueue(0, 1, 2)
-		c.releaseAfter(2 * targetWait) // here the limiter first notices that requests have waited longer than targetWait
+		c.releaseAfter(2 * targetWait) // Requests have now waited longer than targetWait, so the backlogGrace period begins.
 		c.releaseAfter(2 * backlogGrace)
 		c.releaseAfter(0)
 		c.checkOrder(t, 0, 0, 2, 1)

@@ -118,9 +118,9 @@ func (s *sharedValues) release(v *sharedValue) {
 // The other request may have a longer timeout, and be waiting for a replica that hangs.
 const shareTimeout = 250 * time.Millisecond
 
-// Share returns the bytes of one version of a key's value, sharing them among concurrent requests. It calls
-// fetch unless another request already has the bytes or gets them soon. It implements
-// [coordinator.SharingBudget].
+// Share returns the bytes of one version of a key's value, so that concurrent requests need only one copy.
+// The first request calls fetch. Later requests wait up to shareTimeout for its result, and call fetch
+// themselves if they get none. Share implements [coordinator.SharingBudget].
 func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
 	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
 	x.shared = append(x.shared, v)

@@ -47,8 +47,8 @@ type Scope uint8
 const (
 	// ScopeCluster requires the role for the whole cluster.
 	ScopeCluster Scope = iota
-	// ScopeBucket requires the role for the bucket that the request path names, directly after the route's
-	// path.
+	// ScopeBucket requires the role for one bucket. The bucket is the path segment that follows the route's
+	// path, such as "carts" in /kv/carts/ann.
 	ScopeBucket
 	// ScopeDeferred leaves the access check to the handler, and requires only a valid token. The handler
 	// checks the role and the rate limit once it knows which buckets the request uses.
@@ -67,11 +67,11 @@ type Method struct {
 
 // The paths of two routes that the server itself must recognize.
 const (
-	// WatchPath is the route for server-sent events. It reports temporary failures with status 200, so that
-	// browsers reconnect.
+	// WatchPath is the route for server-sent events. On this route, the server reports temporary failures
+	// with status 200, because a browser's EventSource never reconnects after an error status.
 	WatchPath = "/watch/"
-	// ForwardPath is the route that forwards requests to another node. That node cannot see the client's
-	// connection, so this node must require HTTPS where needed.
+	// ForwardPath is the route that forwards a request to another node. The target node cannot tell whether
+	// the client used HTTPS. So if the target route requires HTTPS, the forwarding node must enforce that.
 	ForwardPath = "/node/"
 )
 
@@ -205,9 +205,9 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 }
 
-// forwardsAuthenticatedRoute reports whether the path in target asks this node to forward the request to a
-// route with [ScopeAuthenticated] on another node. That node treats forwarded requests as secure, so this
-// node must require a secure connection itself.
+// forwardsAuthenticatedRoute reports whether target has the form /node/{name}/{route}, where the route has
+// [ScopeAuthenticated]. Such a route requires a secure connection. The forwarding node must check that,
+// because the named node treats all forwarded requests as secure.
 func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
 	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))

@@ -136,7 +136,7 @@ func (s *Server) BaseContext() context.Context { return s.base }
 // Usage is the amount of limited resources that a server has in use.
 type Usage struct {
 	Connections int   // open connections on all ports
-	Requests    int   // requests on keys that are running, not counting queued ones
+	Requests    int   // data requests in progress, not counting queued ones
 	HeldBytes   int64 // memory that counts against [Limits.HeldBytes]
 }
 

@@ -41,8 +41,9 @@ type PartitionTree struct {
 type RestoreHeader struct {
 	Reap    map[int]uint64    `json:"reap"`    // number of the last tombstone garbage collection round, by partition
 	Deletes map[string]uint64 `json:"deletes"` // number of times that each bucket had been deleted before the backup, by bucket name
-	// Undelete asks the node to also restore data that was deleted since the backup. It divides the records
-	// that follow into batches, each of which belongs to one key. Nodes of release 0.3 ignore it.
+	// Undelete, if set, makes the node also restore data that was deleted since the backup. Each entry
+	// describes one batch of the records that follow, all of which belong to one key. Nodes of release 0.3
+	// ignore this field.
 	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
 	// Deleted is the older form of Undelete, which release 0.3 sends. It also asks the node to restore
 	// deleted data, but cannot restore deleted lists and streams.
@@ -60,8 +61,8 @@ type RestoreResult struct {
 	Failed   []RestoreKey `json:"failed"`
 	Expired  uint64       `json:"expired"`
 	// Changed lists the records that were not restored because newer data has replaced them. It is never
-	// null. Nodes of release 0.3 omit the field, and include changed, expired and deleted records in the
-	// count Present.
+	// null, but is absent in a response from release 0.3. In such a response, Present also counts the
+	// changed, expired and deleted records.
 	Changed []RestoreKey `json:"changed"`
 }
 

@@ -73,7 +73,7 @@ type KeyWithSiblings struct {
 	Bucket string    `json:"bucket"`
 	Key    string    `json:"key"` // percent-encoded, as in a request path
 	Values int       `json:"values"`
-	Since  time.Time `json:"since"` // when the node last stored the key with siblings
+	Since  time.Time `json:"since"` // time of the node's most recent write that left the key with siblings
 }
 
 // QuarantinePage is one page of the records that a node has set aside after a disk rollback. If more follow,

@@ -67,8 +67,9 @@ type ReapState struct {
 	Reaped  uint64   `json:"reaped"`
 	Waiting float64  `json:"waiting_seconds"` // age of the oldest tombstone that is due for garbage collection
 	Missing []string `json:"missing,omitempty"`
-	// Blocked is the number of seconds for which tombstone garbage collection has been unable to proceed.
-	// Unlike the tombstone age in Waiting, it excludes the normal retention period (the setting reap-after).
+	// Blocked is the number of seconds for which tombstone garbage collection has been unable to proceed. The
+	// Waiting field is not a measure of that, because it includes the time for which every tombstone is kept
+	// anyway (the setting reap-after).
 	Blocked float64 `json:"blocked_seconds,omitempty"`
 }
 
