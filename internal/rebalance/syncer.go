@@ -30,8 +30,8 @@ const (
 	layoutRequestTimeout = 500 * time.Millisecond
 	// maxSyncRounds limits the number of messages that one call of Sync sends.
 	maxSyncRounds = 16
-	// initialBackoff is the first wait for a ring layout that another peer is already sending. Each later
-	// wait is twice as long.
+	// initialBackoff is how long Sync pauses before it retries, when a missing ring layout is already on its
+	// way from another peer. The pause doubles with each retry.
 	initialBackoff = 5 * time.Millisecond
 )
 

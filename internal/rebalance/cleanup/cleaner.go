@@ -18,8 +18,8 @@ import (
 
 // Local gives access to this node's records. Implementations must be safe for concurrent use.
 type Local interface {
-	// Count returns the number of records in a partition whose NMax (highest replication factor) is less than
-	// below. It does not read the disk.
+	// Count returns how many of a partition's records have NMax < below. NMax is the highest replication
+	// factor that a record was written with. Count does not read the disk.
 	Count(partition uint16, below uint8) uint64
 	// Scan calls fn for each record of a partition and its digest, excluding hints and quarantined records.
 	// The order is stable. It starts after the given key, or at the beginning if the key is zero. It skips
@@ -165,9 +165,9 @@ func (h *Cleaner) runPass(ctx context.Context, v ring.View) {
 
 var errFull = errors.New("the batch is full")
 
-// fillBatch appends to the batch the partition's next records that this node does not own. least is the
-// smallest replication factor at which the node is a replica, so these are the records with a lower factor.
-// If the batch fills up, more is true and the scan can resume after the returned key.
+// fillBatch scans partition p, and appends to the batch the records that this node does not own. The node
+// owns a record only if the record's replication factor (NMax) is >= least. If the batch fills up, more is
+// true, and the scan can resume after the returned key.
 func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -220,7 +220,7 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 // timers are firing (lag). Cleanup is not urgent, and must not slow down clients.
 func backoffAfter(took, lag time.Duration) time.Duration {
 	switch {
-	case lag == 0: // SchedulerLag reports 0 while the node has no clients
+	case lag == 0: // no sleep is needed: a lag of 0 means that the node has no clients to slow down
 		return 0
 	case lag < highLag:
 		return min(3*took, maxBackoff)
@@ -248,9 +248,9 @@ var (
 	errReplyLength  = errors.New("reply has the wrong number of results")
 )
 
-// confirmRecords makes a replica fetch the records that it lacks, and returns which records it then has on
-// disk. It always makes the replica fetch at least one, because the resulting disk sync also covers the
-// records that the replica already had.
+// confirmRecords makes a replica fetch the records that it lacks, and reports which records the replica then
+// has on disk. If the replica lacks none, it is asked to fetch one anyway. The fetch forces a disk sync,
+// which also makes the replica's other records durable.
 func (h *Cleaner) confirmRecords(ctx context.Context, v ring.View, a replicaQuery, batch []Record) ([]bool, error) {
 	if !h.Peers.Connected(a.to) {
 		return nil, errNotConnected
@@ -345,7 +345,8 @@ func minOwnedN(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
 	return least
 }
 
-// replicaQuery lists the records that one replica must confirm, as indexes into a batch.
+// replicaQuery asks one replica whether it stores certain records. The records are given as indexes into a
+// batch.
 type replicaQuery struct {
 	to      kv.NodeID
 	records []int
@@ -379,7 +380,7 @@ func newBallot(all []replicaQuery, records int) ballot {
 	}
 	for i, owners := range b {
 		if owners == 0 {
-			b[i] = 1 // no replica can confirm this record, so it is never removed
+			b[i] = 1 // the record has no replicas, so wait for a reply that never comes; this keeps the record
 		}
 	}
 	return b

@@ -185,7 +185,8 @@ func TestViewChanges(t *testing.T) {
 	})
 }
 
-// A record that changes after the replicas have confirmed stays until they have the new version.
+// TestRecordChanges modifies records just before the Cleaner removes them. The Cleaner must keep each
+// modified record until the replicas have the new version.
 func TestRecordChanges(t *testing.T) {
 	withCleaner(t, 300, func(w *fakeCluster, _ *Cleaner) {
 		changes := 3
