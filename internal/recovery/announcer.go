@@ -48,37 +48,42 @@ type AnnouncerConfig struct {
 	// called concurrently, but never twice at once for the same member. It must return soon after ctx is
 	// canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
-	// Connected reports whether there is an open connection to a member. It must not block. A disconnected
-	// member gets a new announcement, because it may have accepted another process with this node's ID.
+	// Connected reports whether there is an open connection to a member. It must not block. After a
+	// disconnect, the Announcer introduces this process to the member again, because a second process may
+	// have connected to the member under the same node ID in the meantime.
 	Connected func(kv.NodeID) bool
 	// Quit is called if this process must exit, because its data directory was replaced or another process
 	// has its node ID. It may be called repeatedly, and must not block.
 	Quit func(why error)
-	// OnRollback is called when a disk rollback is detected, while the node takes no part in the cluster. It
-	// must move all records to quarantine, durably raise the node's start counter above the argument beyond,
-	// and return the new count. If it fails or the process exits, it is called again, even after a restart.
+	// OnRollback is called when this node's disk turns out to have been rolled back to an older state. The
+	// node serves no requests during the call. OnRollback must move all records to quarantine. It must then
+	// durably set the node's restart counter to a value > beyond, and return that value. If OnRollback fails
+	// or the process exits, it is called again, even after a restart.
 	OnRollback func(ctx context.Context, beyond uint64) (starts uint64, err error)
-	// CheckpointInterval is the minimum time between two checkpoints. A rollback by less than about this long
-	// may go undetected. So may a longer one, if all members that stored the lost checkpoints are down when
-	// the node restarts. A checkpoint takes effect once it is on the local disk, and is announced to each
-	// member when that member is reachable.
-	//
-	// Acknowledged returns a counter of the node's acknowledgements. No checkpoint is taken while the counter
-	// is unchanged.
+	// CheckpointInterval is the minimum time between two checkpoints. A checkpoint increments a progress
+	// counter on the local disk, and then sends the counter to each member when that member is reachable. If
+	// the counter ever goes backward, the members know that the disk was rolled back. A rollback by less than
+	// about one interval may go undetected. So may a longer one, if all members that know the newer counter
+	// are down when the node restarts.
 	CheckpointInterval time.Duration
-	Acknowledged       func() uint64
-	// RegisterTimeout is how long a starting node waits for [HasStartQuorum], which rules out a rollback.
-	// After that, the weaker [HasMajority] suffices. Zero means no timeout.
+	// Acknowledged counts the writes that this node has acknowledged. No checkpoint is taken while the count
+	// is unchanged.
+	Acknowledged func() uint64
+	// RegisterTimeout is how long a starting node waits for enough members to verify that its disk was not
+	// rolled back (see [HasStartQuorum]). After the timeout, the node settles for the weaker [HasMajority].
+	// Zero means no timeout.
 	RegisterTimeout time.Duration
 	// Random returns 64 random bits. [NewAnnouncer] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
 }
 
-// Announcer tells the other members of each start of this node's process, and of checkpoints in between, so
-// that they can detect a rollback of its disk. It lets the node take part in the cluster (registers it) once
-// enough members have stored its start, and handles any rollback that they detect. Only the goroutine in Run
-// uses its state.
+// Announcer reports this node's progress to the other members, so that they notice if its disk is rolled back
+// to an older state. It sends a report whenever the process starts, and periodically after that. The node may
+// serve requests only after enough members have recorded the first report; it is then called registered. The
+// Announcer also handles any rollback that the members detect.
+//
+// Only the goroutine in Run uses the Announcer's state.
 type Announcer struct {
 	AnnouncerConfig
 
@@ -90,24 +95,25 @@ type Announcer struct {
 	results  chan announceResult // has room for the results of all announcements in flight
 	calls    sync.WaitGroup
 
-	lost               Position // the latest start or checkpoint that the disk is known to have lost
+	lost               Position // after a disk rollback, the furthest progress that members remember of this node
 	quarantineFailures int      // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
 	began        time.Time // when the Announcer first tried to announce this run of the process
 	checkpointAt time.Time // time of the latest checkpoint
-	acknowledged uint64    // value of Acknowledged at the latest checkpoint
-	failing      bool      // the last attempt to store the start history on disk failed
+	acknowledged uint64    // the node's count of acknowledged writes at checkpointAt
+	failing      bool      // the last attempt to save the node's History to disk failed
 	rivalErr     error     // set once a member has reported another process with this node's ID for rivalTimeout
 }
 
 // member is the Announcer's state for one other node.
 type member struct {
-	stored Position // this node's latest start or checkpoint that the member has confirmed storing
-	by     Start    // identifies the run of the member's process that sent that confirmation
-	// remembers is set if the member already knew an earlier start of this node, either a registered one or
-	// one lost in a rollback. Otherwise the member cannot detect a rollback: it has never seen this node, or
-	// its own disk was wiped.
+	stored Position // the latest progress report from this node that the other node has saved
+	by     Start    // the other node's process at the time when it saved the report
+	// remembers is true if the other node still had a record of an earlier run of this node, and so can
+	// detect a rollback of this node's disk. It is false if the other node has never seen this node, or had
+	// its own disk wiped. The earlier run counts only if a quorum had recorded it, or if a rollback erased
+	// it.
 	remembers bool
 	// rivalSince is the time since which the member has continuously reported another process with this
 	// node's ID. It is zero if the member reports none.
@@ -149,7 +155,9 @@ func (an *Announcer) Run(ctx context.Context) {
 			an.updateRegistration(now)
 			an.announceToMembers(ctx, now)
 		}
-		if len(an.results) > 0 { // handled before the select, whose random choice would make simulations nondeterministic
+		// Handle finished announcements before the select. A select chooses randomly among ready cases, and
+		// the simulation tests need this code to be deterministic.
+		if len(an.results) > 0 {
 			an.handleResult(<-an.results)
 			continue
 		}
@@ -169,8 +177,9 @@ func (an *Announcer) Run(ctx context.Context) {
 // its writes to the store first.
 const wakeDelay = 500 * time.Microsecond
 
-// ensureQuarantined reports whether the node may continue with its disk. After a rollback it first tries to
-// move all records to quarantine, and returns false until that succeeds.
+// ensureQuarantined moves all records to quarantine if the disk was found to be rolled back to an older
+// state. It returns true if there is nothing left to move. After a failure it returns false, and a later call
+// retries.
 func (an *Announcer) ensureQuarantined(ctx context.Context, now time.Time) bool {
 	if !an.Tracker.isQuarantinePending() {
 		return true
@@ -198,14 +207,15 @@ func (an *Announcer) quarantineDisk(ctx context.Context) error {
 	return an.Tracker.resumeAfterRollback(an.lost, starts)
 }
 
-// updateRegistration refreshes the member list, and decides whether enough members have stored this node's
-// start for it to take part in the cluster. It also takes a checkpoint if one is due.
+// updateRegistration decides whether this node may serve requests, which requires that enough members know
+// that its process has started. It also refreshes the member list, and records the node's progress if that is
+// due.
 func (an *Announcer) updateRegistration(now time.Time) {
 	view, pendingView := an.Tracker.config.View(), an.Tracker.config.PendingView()
 	if pendingView.Digest() != an.digest {
 		an.digest = pendingView.Digest()
-		// Joining nodes are included: they must know that this process has started before they count toward
-		// quorums.
+		// Announce to joining nodes too. By the time they count toward quorums, they must already know about
+		// this process.
 		an.setMembers(otherMembers(pendingView, an.Tracker.config.Self))
 	}
 	start, wasRegistered := an.Tracker.Start(), an.Tracker.Registered()
@@ -223,9 +233,10 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress stores a change in whether the node is registered (allowed to take part in the cluster), or
-// else takes a checkpoint if one is due. wasRegistered and registered are the old and the new state. byQuorum
-// is false if the node is registered only because an operator vouched for its disk.
+// recordProgress applies a change in the node's registration, which is its permission to serve requests. If
+// the registration is unchanged, recordProgress advances the node's progress counter (checkpoint) when that
+// is due. byQuorum is false if the permission comes from an operator's override instead of from a quorum of
+// members.
 func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
@@ -245,8 +256,8 @@ func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, r
 	}
 }
 
-// storedBy returns a predicate that reports whether a member has confirmed storing the given start of this
-// node's process.
+// storedBy returns a predicate that reports whether a member has acknowledged the announcement of this
+// process. start identifies the process.
 func (an *Announcer) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
 		m := an.members[id]
@@ -254,8 +265,8 @@ func (an *Announcer) storedBy(start Start) func(kv.NodeID) bool {
 	}
 }
 
-// hasQuorum reports whether enough members have stored the given start of this node's process for the node to
-// take part in the cluster.
+// hasQuorum reports whether enough members have acknowledged the announcement of this process, so that the
+// node may serve requests. start identifies the process.
 func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool {
 	self, wasRegistered, stored := an.Tracker.config.Self, an.Tracker.Registered(), an.storedBy(start)
 	vouched := func(id kv.NodeID) bool { return stored(id) && an.members[id].remembers }
@@ -275,9 +286,9 @@ func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool 
 	return true
 }
 
-// isConfirmed reports whether the node may take part without a quorum, because an operator has confirmed that
-// its disk was not rolled back. The confirmation stands in only for unreachable members. All others must have
-// stored the given start.
+// isConfirmed reports whether an operator's override lets the node serve requests without a quorum. With the
+// override, the operator states that the node's disk was not rolled back. Every reachable member must still
+// acknowledge the announcement of this process.
 func (an *Announcer) isConfirmed(start Start) bool {
 	if an.Tracker.confirmed.Load() != start.Number || an.hasRival() {
 		return false
@@ -318,7 +329,8 @@ func (an *Announcer) logStoreError(err error) {
 	an.failing = err != nil
 }
 
-// announceToMembers starts an announcement to each member that needs one and is not backing off.
+// announceToMembers sends this node's [History], in the background, to each member that may not have it yet.
+// After a failed send, a member is skipped until its retry delay has passed.
 func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	for _, id := range an.ids {
 		if m := an.members[id]; an.inFlight < maxAnnouncing && !m.inFlight && an.needsAnnouncement(id) && !now.Before(m.next) {
@@ -329,9 +341,9 @@ func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	}
 }
 
-// needsAnnouncement reports whether a member must be sent this node's history of starts. It must if it has
-// not stored the latest start or checkpoint, if it is disconnected, or if it has restarted and so may have an
-// empty disk.
+// needsAnnouncement reports whether this node's [History] must be sent to a member. That is the case if the
+// member has not acknowledged the latest entry, or is disconnected. It is also the case if the member has
+// restarted, because its disk may now be empty.
 func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 	m := an.members[id]
 	return m.stored != an.Tracker.currentHistory().Tip() || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
@@ -372,10 +384,12 @@ func (an *Announcer) handleResult(a announceResult) {
 	m.failures++
 }
 
-// trackRival records whether a member reports another process with this node's ID. At most one of the two can
-// take part in the cluster: each needs a quorum, any two quorums share a member, and a member accepts only
-// one process at a time. A rejected process exits only after rivalTimeout, because the report may stem from a
-// dead process's stale connection.
+// trackRival handles a member's report that a second process is using this node's ID. If the reports continue
+// for rivalTimeout, trackRival sets the error with which this process exits unless it has a quorum. The delay
+// is needed because the member may only have a stale connection to a dead process.
+//
+// Both processes cannot have a quorum, because any two quorums share a member, and a member accepts only one
+// process per node ID.
 func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
@@ -389,8 +403,8 @@ func (an *Announcer) trackRival(m *member, a announceResult) {
 	}
 }
 
-// handleRollback records that this node's disk was rolled back, after a member reported a start or checkpoint
-// that the disk does not remember.
+// handleRollback records that this node's disk was rolled back. It is called when a member's reply shows that
+// this node once got further than its disk says.
 func (an *Announcer) handleRollback(a announceResult) {
 	if a.reply.Remembered.compare(an.lost) > 0 {
 		an.lost = a.reply.Remembered

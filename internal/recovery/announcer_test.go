@@ -39,7 +39,7 @@ type cluster struct {
 	trace       []string
 	busy        map[kv.NodeID]int // announcements in flight, per sender
 	maxInFlight int
-	accepts     map[kv.NodeID]*machine // for each member, the one process with node ID 1 that it accepts; nil accepts any
+	accepts     map[kv.NodeID]*machine // if two processes claim node ID 1, the one that each member talks to; nil allows both
 }
 
 // machine is one fake node. It persists across the node's restarts.
@@ -130,8 +130,8 @@ func (c *cluster) startOne(m *machine) {
 	}
 }
 
-// raiseStarts is the OnRollback handler of a node without records. It only raises the node's count of process
-// starts.
+// raiseStarts is a minimal OnRollback handler. The fake node has no records to quarantine, so the handler
+// only advances the node's restart counter.
 func (m *machine) raiseStarts(beyond uint64) (uint64, error) {
 	m.disk.raiseStarts(beyond + 1)
 	return beyond + 1, nil
@@ -294,7 +294,7 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 				keep(c, true)
 				c.kill(1)
 				c.start(1)
-				time.Sleep(time.Minute) // no quorum: node 3 is reachable, but the tie-breaker, node 2, is not
+				time.Sleep(time.Minute) // node 1 reaches only node 3, but needs a reply from node 2 before it may serve requests
 				if c.nodes[1].up.Load().Registered() {
 					t.Fatal("registered with one of two")
 				}
@@ -307,8 +307,9 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 	}
 }
 
-// TestTheWitnessIsEnough checks that one of three nodes can rejoin after a restart if it reaches only its
-// witness, the member that breaks ties in its quorum.
+// TestTheWitnessIsEnough checks that node 1 of three can resume service after a restart while node 3 is down.
+// Node 2 is only half of the other members, but half is enough if it includes the node with the next higher
+// ID (the witness).
 func TestTheWitnessIsEnough(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 3)
@@ -318,8 +319,9 @@ func TestTheWitnessIsEnough(t *testing.T) {
 	})
 }
 
-// TestLayouts checks that a node registers with the other members once it learns its first ring layout. If it
-// then learns an unrelated layout, it must announce itself to the new members and reach a quorum again.
+// TestLayouts checks that a node announces itself to the other members as soon as it receives its first ring
+// layout. If the node later receives a layout with different members, it must announce itself to those too,
+// and wait for a quorum of them.
 func TestLayouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -343,9 +345,9 @@ func TestLayouts(t *testing.T) {
 	})
 }
 
-// TestDeadNewcomers checks that a healthy node stays registered when new members are down, whether their ring
-// layout is proposed or active. Until they have stored the node's start, [Tracker.Settled] must be false,
-// which keeps older layouts from retiring.
+// TestDeadNewcomers checks that a healthy node stays in service while newly added members are down, whether
+// their ring layout is proposed or active. [Tracker.Settled] must be false until the new members have
+// received the node's announcement. That keeps the cluster from dropping the old layout too early.
 func TestDeadNewcomers(t *testing.T) {
 	withCluster(t, 1, func(c *cluster) {
 		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
@@ -375,7 +377,9 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		c.expectRegistered(1) // only node 1 has a quorum: node 2 is its tie-breaker, but it is not node 2's
+		// With node 3 down, each node needs the node with the next higher ID. Node 1 has node 2, but node 2
+		// lacks node 3.
+		c.expectRegistered(1)
 		c.kill(2)
 		time.Sleep(time.Minute)
 		c.expectRegistered(1)
@@ -387,7 +391,7 @@ func TestMembersThatLeft(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(3)
 		c.nodes[1].acked.Add(1)
-		time.Sleep(2 * checkpointInterval) // announcements to node 3 keep failing
+		time.Sleep(2 * checkpointInterval) // let node 1 try, and fail, to announce its progress to node 3
 		two, err := c.view.Load().With(viewOf(t, upTo(3), upTo(2)).Active()[0])
 		noError(t, err)
 		two, err = two.Retire(c.view.Load().Active()[0].Hash())
@@ -541,7 +545,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 			if early := c.traced(" 1->")[before:]; len(early) > 0 {
 				t.Errorf("announced before the quarantine was complete: %q", early)
 			}
-			m.onRollback = m.raiseStarts // called when the members report the rollback a second time
+			m.onRollback = m.raiseStarts // check only the first call; later calls use the plain handler
 			return m.raiseStarts(beyond)
 		}
 		c.start(1)
@@ -553,8 +557,8 @@ func TestQuarantineIsRetried(t *testing.T) {
 	})
 }
 
-// TestAMemberThatForgot checks that registered nodes announce themselves again to a member whose disk was
-// wiped.
+// TestAMemberThatForgot wipes one member's disk. The running nodes must send that member their histories
+// again.
 func TestAMemberThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(2)
@@ -566,15 +570,15 @@ func TestAMemberThatForgot(t *testing.T) {
 	})
 }
 
-// TestAWitnessThatForgot checks that a member whose own disk was wiped cannot vouch for a restarting node,
-// even as the tie-breaker (witness). The node must wait for the other member, which then detects its
-// rollback.
+// TestAWitnessThatForgot wipes the disks of nodes 1 and 2. A reply from node 2 would normally let node 1
+// resume service, but node 2 no longer remembers node 1. Node 1 must therefore wait for node 3, which detects
+// that node 1 has lost data.
 func TestAWitnessThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 2)
 		c.nodes[1].disk, c.nodes[2].disk = newDisk(), newDisk()
 		c.start(2)
-		time.Sleep(soon) // node 2 records its data loss and registers with node 3
+		time.Sleep(soon) // give node 2 time to learn of its data loss from node 3, and to resume service
 		c.setBlocked(true, [2]kv.NodeID{1, 3})
 		c.start(1)
 		time.Sleep(time.Minute)
@@ -622,7 +626,7 @@ func TestADiskThatFails(t *testing.T) {
 		c.nodes[1].disk.failUpdates("history")
 		c.nodes[3].disk.failUpdates("lives")
 		time.Sleep(time.Minute)
-		c.expectRegistered(3) // node 2 cannot register: it needs node 3, its tie-breaker, whose disk fails
+		c.expectRegistered(3) // only node 3 is in service; node 2 needs a reply from node 3, whose disk writes fail
 		c.nodes[1].disk.failUpdates("")
 		c.nodes[3].disk.failUpdates("")
 		time.Sleep(soon)
@@ -683,9 +687,9 @@ func TestOperatorConfirmsAStart(t *testing.T) {
 	})
 }
 
-// TestConfirmationHidesNoRollback lets an operator wrongly confirm that a node's disk was not rolled back. A
-// member that remembers a start which the disk has lost must still detect the rollback, immediately or when
-// it returns.
+// TestConfirmationHidesNoRollback rolls back a node's disk, and lets an operator wrongly state that the disk
+// is intact. A member that knows the node's later progress must still detect the rollback. If that member is
+// down, the detection must happen once the member is back.
 func TestConfirmationHidesNoRollback(t *testing.T) {
 	for name, knownNearby := range map[string]bool{"a reachable member knows": true, "only the other zone knows": false} {
 		t.Run(name, func(t *testing.T) {

@@ -20,15 +20,14 @@ type catchup struct {
 // source is a replica from which the partition has been merged.
 type source struct {
 	id     kv.NodeID
-	starts uint64 // number of times that the replica had been started when it was merged
-	// final is set once this merge, together with merges from other replicas, has brought the partition in
-	// sync for some replication factor. A restart of the source replica invalidates a merge only if it is not
-	// final.
+	starts uint64 // the replica's restart counter at the time when its data was copied
+	// final is true if this replica's data never has to be fetched again. Until then, a restart of the
+	// replica forces a new fetch, because the replica may have lost data too. See markFinal.
 	final bool
 }
 
-// withSource returns a copy of c that records a merge from node id. starts is the number of times that node
-// had been started at the time of the merge.
+// withSource returns a copy of c which records that the partition's data has been fetched from replica id.
+// starts is the replica's restart counter at the time of the fetch.
 func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	c.merged = slices.Clone(c.merged)
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
@@ -41,9 +40,9 @@ func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	return c
 }
 
-// pendingSources returns the replicas in owners, other than self, from which the partition must still be
-// merged. These were never merged, or have restarted since the merge and so may have a different disk. The
-// callback starts returns the number of times that a node is known to have started.
+// pendingSources returns the replicas from which this node must still fetch the partition. It considers all
+// of owners except self. A replica that has restarted since the last fetch is pending again, because it may
+// have a different disk now. starts(id) must return a node's latest known restart counter.
 func (c catchup) pendingSources(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
 	var out []kv.NodeID
 	for _, id := range owners {
@@ -62,9 +61,10 @@ func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
 	return found && (c.merged[i].final || c.merged[i].starts >= starts(id))
 }
 
-// markFinal returns a copy of c in which completed merges are marked final, so that a later restart of their
-// source cannot invalidate them. If, for some n, the first n replicas in every active ring layout have been
-// merged, those merges become final. owners holds the partition's replica list for each active layout.
+// markFinal returns a copy of c that marks which replicas never have to be fetched from again, even if they
+// restart. For example, once this node has fetched from the first three replicas, it has caught up on all
+// keys with n=3, so those three are marked. owners holds one replica list for each active ring layout, and
+// the condition must hold in all of them.
 func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.NodeID) uint64) catchup {
 	most := 0
 	for _, list := range owners {

@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestCatchup merges a partition with owners 1 to 5 into node 1, one source at a time. After each step it
-// checks for which replication factors the partition is in sync.
+// TestCatchup lets node 1 catch up on a partition by fetching it from replicas 2 to 5, one at a time. After
+// each fetch, the test checks the replication factors at which node 1 counts as in sync.
 func TestCatchup(t *testing.T) {
 	owners := upTo(5)
 	heard := map[kv.NodeID]uint64{}
@@ -30,14 +30,14 @@ func TestCatchup(t *testing.T) {
 	}
 	merge := func(id kv.NodeID, at uint64) { c = c.withSource(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
 
-	counts(1) // in sync for n=1 from the start, because there is no other replica to merge
+	counts(1) // with n=1, node 1 is the only replica, so it is in sync without fetching anything
 	merge(3, 1)
 	counts(1)
-	heard[3] = 2 // node 3 restarts before the partition is in sync, which invalidates its merge
+	heard[3] = 2 // node 3 restarts before node 1 has caught up, so node 1 must fetch from it again
 	merge(2, 1)
 	counts(1, 2)
 	merge(3, 1)
-	counts(1, 2) // a merge from before node 3 restarted must not count
+	counts(1, 2) // node 1 is not in sync for n=3, because that fetch began before node 3 restarted
 	merge(3, 2)
 	counts(1, 2, 3)
 	heard[2], heard[3] = 5, 5 // these restarts do not matter, because the partition is already in sync
@@ -51,8 +51,8 @@ func TestCatchup(t *testing.T) {
 	}
 }
 
-// TestCatchupNeedsAllLayouts checks that merges become final (immune to restarts of their source) only when
-// the first n replicas in every active ring layout have been merged.
+// TestCatchupNeedsAllLayouts checks catch-up while two ring layouts are active. The node has caught up for
+// good only when it has fetched the partition from the first n replicas of both layouts.
 func TestCatchupNeedsAllLayouts(t *testing.T) {
 	none := func(kv.NodeID) uint64 { return 0 }
 	layouts := [][]kv.NodeID{{1, 2, 3}, {4, 1, 2}}
@@ -69,9 +69,9 @@ func TestCatchupNeedsAllLayouts(t *testing.T) {
 	}
 }
 
-// TestCatchupIsLatched compares catchup with a simple model. In the model, a merge from a replica is valid if
-// it happened after that replica's latest restart. Once the merges from the first n replicas are all valid at
-// the same time, they stay valid forever.
+// TestCatchupIsLatched checks that a node that has caught up stays caught up. It compares catchup with a
+// simple model. In the model, a restart of a replica cancels an earlier fetch from that replica. Once the
+// node has uncanceled fetches from all of the first n replicas, their restarts have no effect.
 func TestCatchupIsLatched(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		owners := rapid.Permutation(upTo(rapid.IntRange(1, 5).Draw(t, "owners"))).Draw(t, "order")

@@ -63,7 +63,7 @@ func (tr *Tracker) storeDataLoss(next dataLoss) error {
 	err := tr.config.Metadata.Update(keyDataLoss, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
-			return old, err // keep the stored entry, which is for a later data loss
+			return old, err // the disk already records a more recent data loss than next, so keep that entry
 		}
 		return encodeDataLoss(next), err
 	})
@@ -73,9 +73,12 @@ func (tr *Tracker) storeDataLoss(next dataLoss) error {
 	return nil
 }
 
-// InSync reports whether this node's copy of a partition is in sync, and so counts toward a read quorum.
-// owners are the replicas that the read uses: the first n owners of each active layout. Permanently removed
-// nodes are ignored. A read must also check [Tracker.Registered].
+// InSync reports whether this node's copy of a partition may count toward a read quorum. After a data loss,
+// it returns false until the node has fetched the partition from every other node in owners. Permanently
+// removed nodes are ignored.
+//
+// The caller passes the n replicas that the read uses, from all active ring layouts. It must also check
+// [Tracker.Registered].
 func (tr *Tracker) InSync(partition uint16, owners []kv.NodeID) bool {
 	if !tr.hasLostData.Load() {
 		return true
@@ -91,8 +94,8 @@ func (tr *Tracker) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
 	return len(tr.pendingSourcesLocked(partition, owners)) == 0
 }
 
-// pendingSourcesLocked returns the owners that must still be merged, ignoring permanently removed nodes. The
-// caller must hold mu.
+// pendingSourcesLocked returns the replicas from which this node must still fetch the partition. It ignores
+// permanently removed nodes. The caller must hold mu.
 func (tr *Tracker) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
 	view := tr.config.View()
 	return slices.DeleteFunc(tr.catchup[partition].pendingSources(tr.config.Self, owners, tr.startsOfLocked), func(id kv.NodeID) bool {
@@ -101,9 +104,9 @@ func (tr *Tracker) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []
 	})
 }
 
-// PendingSources returns the elements of owners from which the partition must still be merged to be in sync,
-// in their original order. epoch is the number of the latest data loss, and must be passed to
-// [Tracker.RecordMerge].
+// PendingSources returns the replicas from which this node must still fetch a partition to recover from a
+// data loss. The result is a subset of owners, in the same order. epoch identifies the latest data loss. Pass
+// it to [Tracker.RecordMerge] after each fetch.
 func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	if !tr.hasLostData.Load() {
 		return nil, 0
@@ -113,10 +116,13 @@ func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing
 	return tr.pendingSourcesLocked(partition, owners), tr.lastLoss.epoch
 }
 
-// RecordMerge durably records that a partition was merged completely from another node. starts is that node's
-// restart count, and epoch the result of PendingSources, both as of the beginning of the merge. Once the
-// merges suffice for some replication factor, the partition stays in sync for it even if the other nodes
-// restart. If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
+// RecordMerge durably records that this node has fetched and merged another replica's whole copy of a
+// partition. The caller must obtain two arguments before the fetch begins: starts is the other replica's
+// restart counter, and epoch comes from [Tracker.PendingSources]. If this node has lost data again since
+// then, the error wraps [ErrStaleMerge].
+//
+// Once the node has fetched from the first n replicas, it stays in sync for keys with that n, even if those
+// replicas restart.
 func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // nothing to record: there was no data loss to repair
@@ -161,8 +167,8 @@ func (tr *Tracker) ownersByLayout(partition uint16) [][]kv.NodeID {
 	return v.OwnersByLayout(ring.Partition(partition), kv.MaxN)
 }
 
-// recordRollback records a data loss caused by a disk rollback, and unregisters the node. Quarantine stays
-// pending until resumeAfterRollback is called.
+// recordRollback records that the disk was rolled back, and takes the node out of service. The caller must
+// then move all records to quarantine, and call resumeAfterRollback.
 func (tr *Tracker) recordRollback() error {
 	tr.registered.Store(false)
 	return tr.recordDataLoss(CauseRollback, true)
@@ -175,10 +181,12 @@ func (tr *Tracker) isQuarantinePending() bool {
 	return tr.lastLoss.pending
 }
 
-// resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
-// quarantine. It appends two entries to the node's history: the start or checkpoint that the disk lost, and
-// then a new process start. The argument starts is the number of the new start, and must exceed all earlier
-// numbers, including lost ones.
+// resumeAfterRollback lets the node continue as if it had restarted with an empty disk. All of its records
+// must already be in quarantine.
+//
+// It appends two entries to the node's [History]. The first is lost, the entry that the rollback erased. The
+// second is a new run of the process, with the restart counter set to starts. That counter must be higher
+// than in any earlier run, including erased runs.
 func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {
@@ -209,8 +217,8 @@ func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 // MarkSuspect marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the
 // leaf do not count toward a quorum until [Tracker.ClearSuspect] is called.
 //
-// The mark is kept only in memory, because the damage is detected again after a restart. Code that makes the
-// damage undetectable must first store a mark of its own on disk.
+// The mark is kept only in memory, because a restarted node finds the damaged record again. Code that
+// overwrites or deletes the damaged record must therefore first note the damage on disk.
 func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()

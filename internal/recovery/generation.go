@@ -8,10 +8,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Generation orders the successive data directories of one node. The first directory has generation 0. A
-// replacement directory uses the number of times that the node has started as its generation. That number is
-// higher than any that other members saw from the previous directory. A member that has seen a generation
-// rejects all lower ones.
+// Generation numbers the successive data directories of one node, so that members can reject a directory that
+// has been replaced. A member that has seen a generation rejects all lower ones.
+//
+// The first directory has generation 0. A replacement directory learns the node's last restart counter from
+// the members, and continues with a higher value. That value becomes its generation.
 type Generation uint64
 
 // PendingGeneration is the generation of a replacement data directory until enough members have recorded the
@@ -27,8 +28,9 @@ func (tr *Tracker) ReplaceDirectory() error {
 	return tr.RecordDataLoss(CauseRollback)
 }
 
-// AdoptDirectory records that this data directory belonged to another node, which was permanently removed.
-// All of its records are moved to quarantine before this node takes part in the cluster.
+// AdoptDirectory records that this node is reusing the data directory of a permanently removed node. The
+// directory is treated like a rolled-back disk: the records in it are moved to quarantine before this node
+// serves requests.
 func (tr *Tracker) AdoptDirectory() error { return tr.recordRollback() }
 
 // storeGeneration durably sets the directory's generation. It may be called only before the Tracker is
@@ -42,9 +44,10 @@ func (tr *Tracker) storeGeneration(gen Generation) error {
 	return nil
 }
 
-// loadGeneration loads the data directory's generation. If that is still [PendingGeneration] although an
-// earlier run of the process has registered with the cluster, it is replaced by the latest start number in
-// the stored history. Other members cannot know a higher one.
+// loadGeneration loads the data directory's [Generation]. A replacement directory has the placeholder
+// [PendingGeneration] at first. If a quorum of members has accepted the directory in an earlier run,
+// loadGeneration replaces the placeholder with that directory's latest restart counter. No member can know a
+// higher value.
 func (tr *Tracker) loadGeneration() (err error) {
 	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err

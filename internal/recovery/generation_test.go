@@ -15,8 +15,8 @@ func announceTo(t *testing.T, to, from *Tracker) (AnnounceReply, error) {
 	return to.HandleAnnouncement(Announcement{From: from.config.Self, History: from.currentHistory(), Generation: from.Generation()})
 }
 
-// replaceDirectory starts node 1 on the empty replacement disk d, and announces it to the Trackers in others.
-// The node's start count continues above that of its previous data directory.
+// replaceDirectory starts node 1 on the empty disk d, and announces the node to the Trackers in others. The
+// node learns its old restart counter from their replies, and continues with a higher value.
 func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Tracker) *Tracker {
 	t.Helper()
 	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
@@ -53,7 +53,7 @@ func TestReplacedForEver(t *testing.T) {
 	if _, err := announceTo(t, others[0], first); err != nil || first.Generation() != 0 {
 		t.Fatalf("the first directory: generation %d, %v", first.Generation(), err)
 	}
-	second := replaceDirectory(t, disks[1], 12, others[0]) // node 3 is down
+	second := replaceDirectory(t, disks[1], 12, others[0]) // only node 2 learns of this replacement
 	backup := disks[1].clone()
 	third := replaceDirectory(t, disks[2], 13, others...)
 	if second.Generation() <= 0 || third.Generation() <= second.Generation() || third.Generation() >= PendingGeneration {
@@ -83,8 +83,8 @@ func TestReplacedForEver(t *testing.T) {
 	}
 }
 
-// TestGenerationIsDurableFirst checks that an announcement fails if the member cannot store the sender's
-// generation.
+// TestGenerationIsDurableFirst lets node 1 announce a new data directory to node 2. Node 2 must not
+// acknowledge the announcement until it has saved the directory's [Generation] to disk.
 func TestGenerationIsDurableFirst(t *testing.T) {
 	view := viewOf(t, upTo(2))
 	l, d := openTracker(t, newDisk(), 1, view, 1, ""), newDisk()
@@ -100,8 +100,8 @@ func TestGenerationIsDurableFirst(t *testing.T) {
 	}
 }
 
-// startRival starts a second process for node 1 on a copy of its disk. The members listed in first accept
-// only the original process, and all others only the new one.
+// startRival starts a second process for node 1, on a copy of its disk. The variadic argument lists the
+// members that keep talking to the original process. All other members talk only to the new process.
 func startRival(t *testing.T, c *cluster, first ...kv.NodeID) (one, two *machine) {
 	t.Helper()
 	one = c.nodes[1]
@@ -145,8 +145,8 @@ func TestTheLaterProcessExits(t *testing.T) {
 	})
 }
 
-// TestOneOfTwoStays splits the members between two processes of one node, as after a network partition. The
-// process with a quorum must keep running, and the other must exit.
+// TestOneOfTwoStays runs two processes with the same node ID, each connected to different members, as after a
+// network partition. The process with a quorum must keep running, and the other must exit.
 func TestOneOfTwoStays(t *testing.T) {
 	for _, witness := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestOneOfTwoStays(t *testing.T) {
 			defer c.stop()
 			c.start(1, 2, 3)
 			time.Sleep(soon)
-			first := kv.NodeID(2) // node 2 breaks ties in the quorum of node 1
+			first := kv.NodeID(2) // whichever process talks to node 2, the next higher ID, has the quorum
 			if !witness {
 				first = 3
 			}

@@ -20,9 +20,11 @@ func (s Start) compare(t Start) int {
 	return cmp.Or(cmp.Compare(s.Number, t.Number), cmp.Compare(s.Nonce, t.Nonce))
 }
 
-// Position is a point in a node's history: one run of its process, and a checkpoint within that run, counted
-// from 0. Checkpoints make it possible to detect that the disk was rolled back to an earlier time of the same
-// run. The zero Position means that the node has never announced itself.
+// Position says how far a node has progressed. Start identifies one run of the node's process. Checkpoint is
+// a counter that begins at 0 in each run, and advances periodically while the node acknowledges writes. The
+// counter reveals a disk rollback to an earlier time of the same run.
+//
+// The zero Position means that the node has never announced itself.
 type Position struct {
 	Start      Start
 	Checkpoint uint64
@@ -33,9 +35,9 @@ func (p Position) compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxRecent limits the length of [History.Recent]. Beyond it, the oldest entry is dropped. If another node
-// still remembers that entry, it wrongly reports a disk rollback, and this node must then resynchronize its
-// data.
+// maxRecent limits the length of [History.Recent]. When the list is full, its oldest entry is dropped. A
+// member that still remembers the dropped entry then mistakes its absence for a disk rollback. The false
+// alarm makes this node fetch its data again.
 const maxRecent = 64
 
 // History is the sequence of starts and checkpoints that a disk remembers. Every position is durable on the
@@ -44,17 +46,17 @@ const maxRecent = 64
 //
 // History is a value type: its operations return modified copies.
 type History struct {
-	// Base is the latest run of the process that a quorum of members has stored, with the last checkpoint of
-	// that run. All earlier positions count as part of the history without being listed: if the disk had lost
-	// one that a quorum knew, the quorum that stored Base would have detected the loss.
+	// Base is the latest run of the process that a quorum of members has acknowledged, with that run's latest
+	// progress counter. Earlier runs need not be listed. The quorum has already checked that the disk lost
+	// none of them.
 	Base Position
-	// Recent holds the process starts after Base, which a quorum may not have stored yet. It also holds the
-	// positions that were lost in a rollback that has already been handled. It is sorted, and its last
-	// element is the current start.
+	// Recent lists the runs of the process after Base. A quorum may not know these runs yet. After a disk
+	// rollback, the node also adds the erased entry here, so that members stop reporting the rollback. The
+	// list is sorted, and its last element is the current run.
 	Recent []Position
 }
 
-// Tip returns the latest position in the history: the current run of the process and its latest checkpoint.
+// Tip returns the newest entry of the history, which says how far the node has progressed.
 func (h History) Tip() Position {
 	if n := len(h.Recent); n > 0 {
 		return h.Recent[n-1]
@@ -68,17 +70,18 @@ func (h History) Contains(p Position) bool {
 		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
-// InBase reports whether p is a non-zero position at or before h.Base.
+// InBase reports whether p is at or before h.Base, the last run of the process that a quorum has
+// acknowledged. It returns false for the zero Position.
 func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Base) <= 0 }
 
 // withStart returns a copy of h with s appended as a new run of the process.
 func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
 
-// withRegistration returns the history after a quorum has stored its latest process start. That start becomes
-// Base, and Recent is emptied.
+// withRegistration returns a history that holds only the newest entry of h. Call it once a quorum of members
+// has acknowledged that entry, which makes the older entries unnecessary.
 func (h History) withRegistration() History { return History{Base: h.Tip()} }
 
-// withCheckpoint returns a copy of h in which the current run of the process has one more checkpoint.
+// withCheckpoint returns a copy of h in which the progress counter of the newest entry is incremented.
 func (h History) withCheckpoint() History {
 	if n := len(h.Recent); n > 0 {
 		h.Recent = slices.Clone(h.Recent)
@@ -89,9 +92,11 @@ func (h History) withCheckpoint() History {
 	return h
 }
 
-// withRollback returns the history after a disk rollback has been handled. It adds the position that the disk
-// lost, and the new process start s, whose number must be higher. Only that exact position is added. Lower
-// positions may come from another copy of the disk, and their loss must still be detected.
+// withRollback returns the history with which a node continues after a disk rollback. It adds the entry that
+// the rollback erased (lost), and then the new run s, whose number must be higher.
+//
+// Entries older than the erased one are not added. They may come from yet another copy of the disk, so their
+// absence must still be reported as data loss.
 func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)
@@ -110,13 +115,15 @@ func (h History) withPosition(p Position) History {
 	return History{Base: h.Base, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
-// CheckHistory compares the position that this node remembers for another node with the history that the
-// other node announced. If the history contains the position, CheckHistory returns the history's tip and
-// true.
+// CheckHistory detects whether another node has lost data. remembered is the last progress report that this
+// node saved for the other node, and announced is the history that the other node has just sent. The first
+// result is the report to save from now on.
 //
-// Otherwise the other node's disk was wiped, rolled back or copied, and CheckHistory returns the old position
-// and false. The old position must be kept until the other node has added it to its history. If it were
-// overwritten and the reply got lost, the evidence would be gone.
+// If the history contains remembered, CheckHistory returns the history's newest entry and true.
+//
+// Otherwise the other node's disk was wiped, rolled back or copied, and CheckHistory returns remembered and
+// false. Keeping the old report ensures that the loss is detected again if the reply never arrives. The other
+// node ends this by adding the report to its history once it has handled the loss.
 func CheckHistory(remembered Position, announced History) (Position, bool) {
 	if !announced.Contains(remembered) {
 		return remembered, false

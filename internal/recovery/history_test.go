@@ -9,8 +9,8 @@ func at(starts, nonce, chapter uint64) Position {
 	return Position{Start: Start{Number: starts, Nonce: nonce}, Checkpoint: chapter}
 }
 
-// TestCheckHistory checks that CheckHistory reports data loss exactly when a node's announced history lacks
-// the start or checkpoint that a member remembers.
+// TestCheckHistory checks that CheckHistory reports data loss exactly when a member remembers an entry that
+// is missing from a node's History.
 func TestCheckHistory(t *testing.T) {
 	fresh := History{Recent: []Position{at(1, 10, 0)}}
 	announced := History{Base: at(4, 40, 2), Recent: []Position{at(5, 50, 0), at(6, 60, 0)}}

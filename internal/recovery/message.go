@@ -9,11 +9,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Announcement is the message that a node sends to every other member when it starts, and again after each
-// checkpoint.
+// Announcement tells a member how far the sender has progressed, so that the member can later detect a
+// rollback of the sender's disk. A node sends one to every other member at startup, and periodically while it
+// acknowledges writes.
 type Announcement struct {
 	From    kv.NodeID
-	History History // the sender's process starts and checkpoints; never empty
+	History History // how far the sender has progressed, according to its disk; never empty
 	// Generation identifies the sender's data directory. It is not encoded in the message: the receiver takes
 	// it from the connection.
 	Generation Generation
@@ -21,11 +22,10 @@ type Announcement struct {
 
 // AnnounceReply is a member's reply to an [Announcement].
 type AnnounceReply struct {
-	// Stored is true if the member has durably stored the sender's latest start and checkpoint. It is false
-	// if the member remembers one that the announced history lacks, which means that the sender has lost
-	// data.
+	// Stored is true if the member has durably saved the announcement. It is false if the member has detected
+	// that the sender's disk lost data.
 	Stored bool
-	// Remembered is the sender's start and checkpoint that the member had stored before this announcement.
+	// Remembered is the sender's progress as the member knew it before this announcement.
 	Remembered Position
 	// By identifies the current run of the replying member's process. The sender announces again when the
 	// member restarts, because the member's disk may then be empty.
@@ -57,12 +57,8 @@ func DecodeAnnouncement(b []byte) (Announcement, error) {
 	return a, nil
 }
 
-// Append appends the encoding of the reply to dst:
-//
-//	byte      version of the encoding, 1
-//	bool      Stored
-//	position  Remembered
-//	start     By
+// Append appends the encoded reply to dst. The encoding is a version byte (1), followed by the fields Stored,
+// Remembered and By.
 func (r AnnounceReply) Append(dst []byte) []byte {
 	dst = wire.AppendBool(append(dst, encodingVersion), r.Stored)
 	return appendStart(appendPosition(dst, r.Remembered), r.By)

@@ -34,9 +34,9 @@ const (
 	keyBoot       = "boot"     // the OS boot in which the node last started
 	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory
 
-	prefixMerged      = "merged/"  // followed by a partition number: its catch-up progress since the last data loss
-	prefixOthers      = "lives/"   // followed by a node ID: that node's last announced start and checkpoint
-	prefixGenerations = "tenures/" // followed by a node ID: that node's latest known directory generation
+	prefixMerged      = "merged/"  // "merged/<partition>" lists the replicas that the node has fetched from since it lost data
+	prefixOthers      = "lives/"   // "lives/<node ID>" holds the latest Position that the node has announced
+	prefixGenerations = "tenures/" // "tenures/<node ID>" holds the Generation of the node's newest data directory
 )
 
 func partitionKey(prefix string, partition uint16) string {
@@ -67,8 +67,12 @@ func decodeDataLoss(b []byte) (dataLoss, error) {
 	return f, r.Close()
 }
 
-// encodeCatchup encodes c as version (byte), epoch (varint), complete (bool) and the number of sources
-// (varint). Each source follows as ID (8 bytes), start number (varint) and final (bool).
+// encodeCatchup encodes a partition's catch-up progress for storage on disk:
+//
+//   - the encoding version (byte)
+//   - c.epoch (varint) and c.complete (bool)
+//   - the length of c.merged (varint)
+//   - for each element of c.merged, the fields id (8 bytes), starts (varint) and final (bool)
 func encodeCatchup(c catchup) []byte {
 	dst := binary.AppendUvarint([]byte{encodingVersion}, c.epoch)
 	dst = binary.AppendUvarint(wire.AppendBool(dst, c.complete), uint64(len(c.merged)))

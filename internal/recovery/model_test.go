@@ -11,30 +11,30 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// model is a randomized model of one node whose disk may be replaced by any of its snapshots, among members
-// with reliable disks. It uses real Trackers and performs the Announcer's steps one at a time. The order of
-// the steps and the loss of messages are random.
+// model is a randomized model of a cluster in which one node's disk may be rolled back to any earlier
+// snapshot. The other members have reliable disks. The model uses real Trackers, and performs the Announcer's
+// steps one at a time. The order of the steps and the loss of messages are random.
 type model struct {
 	*rapid.T
 
 	view   ring.View               // the ring layouts that the current members know
 	known  ring.View               // the ring layouts that the node under test knows
 	former map[kv.NodeID]ring.View // the ring layouts that each former member knew when it left
-	alone  bool                    // the node's current registration dates from when it believed it was the only member
+	alone  bool                    // the node entered service while it believed that it was the only member
 	clock  int
 	nonces uint64
 
 	ledger *Tracker
 	disk   *disk
-	lost   bool                   // the disk lost a start or checkpoint that a quorum had stored; the node is unaware
-	stored map[kv.NodeID]Position // the latest start and checkpoint that each member has confirmed to this process
+	lost   bool                   // a rollback erased progress that a quorum knew of, and the node has not noticed yet
+	stored map[kv.NodeID]Position // the latest announcement from this process that each member has acknowledged
 
 	others    map[kv.NodeID]*Tracker
 	disks     map[kv.NodeID]*disk
 	sent      []Announcement
 	snapshots []snapshot
 
-	enough   Position // the node's latest start and checkpoint that a quorum has stored
+	enough   Position // the furthest progress of the node that a quorum of members knows of
 	enoughAt int      // value of m.clock when m.enough was last set
 }
 
@@ -44,9 +44,9 @@ type snapshot struct {
 	lost bool
 }
 
-// TestNoRollbackGoesUnnoticed checks two properties. If a disk loses a start or checkpoint that a quorum had
-// stored, the node must record a data loss before it takes part again. And the node must never record a data
-// loss for a start or checkpoint that its disk did not lose.
+// TestNoRollbackGoesUnnoticed checks two properties. If a disk rollback erases progress that a quorum knew
+// of, the node must record a data loss before it serves requests again. If nothing was erased, the node must
+// not record a data loss.
 func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, rapid.IntRange(1, 6).Draw(t, "members"))
@@ -72,13 +72,13 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	})
 }
 
-// TestLastMemberIsAlone checks that the last remaining member can restart without waiting for former members
-// to rule out a rollback of its disk. This must hold even if it announced an earlier start to a member that
-// had already left.
+// TestLastMemberIsAlone checks that a node never waits for former members when it restarts. It shrinks a
+// cluster to one node, which then sends one more announcement to the member that has left. After a later disk
+// rollback, the node must still be able to resume service.
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
-		m.clock++ // so that the following steps happen after the first snapshot
+		m.clock++ // advance the clock past the disk snapshot that newModel took
 		m.addLayout([]kv.NodeID{1})
 		m.announceTo(2, true)
 		m.retire()
@@ -140,13 +140,13 @@ func (m *model) start() {
 	m.register()
 }
 
-// recordPosition appends the node's latest start and checkpoint to a test-only list on the disk.
+// recordPosition appends the newest entry of the node's History to a test-only list on the disk.
 func (m *model) recordPosition() {
 	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
 
-// pastPositions returns every start and checkpoint that the disk has recorded, including those that a History
-// has dropped.
+// pastPositions returns every entry that this disk's History has ever held, including entries that were
+// dropped since.
 func (m *model) pastPositions() (all []Position) {
 	b, err := m.disk.Get("been")
 	m.check(err)
@@ -195,8 +195,9 @@ func (m *model) addLayout(members []kv.NodeID) {
 	m.view = withLayout(m, m.view, nextLayout(m, m.view, members))
 }
 
-// retire retires all ring layouts except the newest, provided that a quorum in each has stored the node's
-// latest start. Members that leave keep the layouts that they knew.
+// retire finishes a topology change by dropping all ring layouts except the newest. It skips the step unless
+// a quorum in each layout knows the current process of node 1. Members that leave with the old layouts are
+// added to m.former.
 func (m *model) retire() {
 	start := m.ledger.Start()
 	if m.known.Digest() != m.view.Digest() || !m.ledger.Registered() || !HasStartQuorum(m.view, 1, m.hasStored(start)) {
@@ -215,9 +216,9 @@ func (m *model) retire() {
 	}
 	switch {
 	case len(m.view.Members()) == 1:
-		m.enough, m.enoughAt = Position{}, 0 // no member is left that could detect a rollback
+		m.enough, m.enoughAt = Position{}, 0 // the last member cannot detect its own rollback, so stop expecting that
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
-		m.enough.Checkpoint = 0 // the remaining layout's members may not have stored the checkpoint yet
+		m.enough.Checkpoint = 0 // the new members may know only that the process started, not how far it got
 	}
 }
 
@@ -227,8 +228,7 @@ func (m *model) hasStored(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.stored[id].Start == start }
 }
 
-// remembers returns a predicate that reports whether a member has stored p as the latest start and checkpoint
-// of node 1.
+// remembers returns a predicate that reports whether p is the latest progress that a member knows of node 1.
 func (m *model) remembers(p Position) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.others[id].others[1] == p }
 }
@@ -263,9 +263,9 @@ func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	}
 }
 
-// noteEnough updates m.enough if a quorum has stored the node's latest start and checkpoint, even if the
-// replies were lost. It uses the ring layouts that the node would know after receiving those replies. Former
-// members do not count, because the node does not contact them after a restart.
+// noteEnough updates m.enough if a quorum knows the node's latest progress. It inspects the members directly,
+// so a member counts even if its reply was lost. The quorum is computed over the ring layouts of the node and
+// of those members. Former members do not count, because the node does not contact them after a restart.
 func (m *model) noteEnough() {
 	tip := m.ledger.currentHistory().Tip()
 	view := m.known
@@ -305,8 +305,8 @@ func (m *model) register() {
 	}
 }
 
-// handleRollback does what the Announcer does when a member reports a start or checkpoint that the disk has
-// lost. The node may crash before it has added that entry to its history.
+// handleRollback imitates the Announcer's reaction when a member reports that the node's disk was rolled
+// back. It sometimes crashes the node halfway through.
 func (m *model) handleRollback(lost Position) {
 	if m.ledger.currentHistory().Contains(lost) {
 		return
@@ -330,9 +330,9 @@ func (m *model) resume(lost Position) {
 	m.recordPosition()
 }
 
-// checkpointConfirmed takes a checkpoint although no quorum has stored the node's start. A real node does so
-// after an operator has vouched for its disk, rightly or wrongly. That must neither hide a rollback nor cause
-// a false report of one.
+// checkpointConfirmed advances the node's progress counter although no quorum knows that the process has
+// started. A real node does so after an operator has stated, rightly or wrongly, that its disk is intact.
+// This must neither hide a rollback nor cause a false report of one.
 func (m *model) checkpointConfirmed() {
 	m.check(m.ledger.addCheckpoint())
 	m.recordPosition()

@@ -7,28 +7,30 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// HasStartQuorum reports whether enough members have stored the current start of self, in every active layout
-// of v. It returns false if v has no layout. stored should be true only for members that also remembered an
-// earlier start, because a new or wiped member cannot tell a rolled-back node from a new one.
+// HasStartQuorum reports whether enough members have checked the disk of a restarted node (self) for a
+// rollback. It requires a quorum in every active ring layout of v, and returns false if v has no layout.
 //
-// A quorum is more than half of the members other than self. Any two quorums then share a member, so every
-// start is checked by a member that stored the previous registered start. Self does not count, because its
-// own disk is in question. Exactly half of the other members also suffice if they include the witness (see
-// [witnessOf]), since only one of two disjoint halves can contain it.
+// stored(id) reports whether a member has acknowledged the restart. It should be false for a member that
+// remembered no earlier run of the node, because such a member cannot tell a rolled-back node from a new one.
+//
+// A quorum is more than half of the other members. The node itself does not count, because its disk is in
+// question. Exactly half is also a quorum if it includes one fixed tie-breaker (see [witnessOf]). Any two
+// quorums thus share a member, so at least one member of this quorum also acknowledged the previous restart.
 func HasStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Active(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// KeepsStartQuorum reports whether a node that has already registered since its restart may stay registered.
-// It requires a quorum only in the oldest active ring layouts (the roots), from which the others descend. A
-// newer layout may name members that are down, and that must not take a healthy node out of service.
+// KeepsStartQuorum reports whether a node that has passed [HasStartQuorum] may stay in service when the ring
+// layout changes. It applies the same rule, but only to the oldest active layouts. A newer layout may add
+// members that are down, and that must not take a healthy node out of service.
 func KeepsStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// HasMajority reports whether self and the members that have stored its latest restart form a majority in
-// each of the oldest active ring layouts (the roots of v). A node falls back on this rule if [HasStartQuorum]
-// times out. The rule is weaker, because all members that could detect a disk rollback may be unreachable.
+// HasMajority is the fallback rule for a restarted node that has waited too long for [HasStartQuorum]. It
+// reports whether a majority of the members, counting the node itself, know of the restart. Only the oldest
+// active ring layouts are considered. This rule can miss a disk rollback, because all members that could
+// detect it may be unreachable.
 func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool {
 		know := 0
@@ -73,9 +75,9 @@ func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) boo
 	return 2*yes > others || 2*yes == others && (others == 0 || stored(witnessOf(members, self)))
 }
 
-// witnessOf returns the member that breaks the tie when exactly half of the other members have stored the
-// restart of self. It is the member with the next higher ID, wrapping around to the lowest. IDs are random,
-// so no node is the witness of many others.
+// witnessOf returns the tie-breaker for the node self. If exactly half of the other members acknowledge the
+// node's restart, they form a quorum only if they include the tie-breaker. It is the member with the next
+// higher ID, wrapping around to the lowest. IDs are random, so no member is the tie-breaker of many nodes.
 func witnessOf(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	i, found := slices.BinarySearch(members, self)
 	if found {

@@ -38,8 +38,8 @@ func TestHasMajority(t *testing.T) {
 }
 
 func TestHasStartQuorum(t *testing.T) {
-	// A node's witness, which breaks ties in its quorum, is the node with the next higher ID: node 2 for node
-	// 1, node 3 for node 2, and node 1 for the highest ID.
+	// Exactly half of the other members are a quorum only if they include the node's witness. The witness is
+	// the node with the next higher ID: node 2 for node 1, node 3 for node 2, and node 1 for the highest ID.
 	for _, c := range []struct {
 		name    string
 		layouts [][]kv.NodeID
@@ -79,8 +79,9 @@ func TestHasStartQuorum(t *testing.T) {
 	}
 }
 
-// TestKeepsStartQuorum checks that a node that has already registered needs a quorum only in the oldest
-// active ring layouts, and that permanently removed nodes do not count.
+// TestKeepsStartQuorum checks that a running node stays in service when a topology change adds members that
+// have not heard from it. The node needs a quorum only among the members from before the change. Permanently
+// removed nodes do not count.
 func TestKeepsStartQuorum(t *testing.T) {
 	alone := viewOf(t, []kv.NodeID{1})
 	joined := withLayout(t, alone, nextLayout(t, alone, upTo(3)))

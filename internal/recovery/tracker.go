@@ -33,18 +33,19 @@ type TrackerConfig struct {
 	Now func() time.Time
 }
 
-// Tracker holds a node's durable recovery state: its own history, the positions that other nodes have
-// announced, and its catch-up progress after data loss. It is safe for concurrent use.
+// Tracker holds a node's durable state for detecting and repairing data loss. That state is the node's own
+// [History], the progress that other nodes have announced, and the partitions that the node has fetched again
+// after a loss. A Tracker is safe for concurrent use.
 //
-// Every read calls [Tracker.Registered], [Tracker.InSync] and [Tracker.IsSuspect], so these methods never
-// wait for the disk. A change becomes visible only after it is durable. The exception is a data loss, which
-// is visible immediately because that is the safe side.
+// [Tracker.Registered], [Tracker.InSync] and [Tracker.IsSuspect] are called for every client read, so they
+// never wait for the disk. A change becomes visible only after it is durable. The exception is a data loss,
+// which is visible immediately because that is the safe side.
 type Tracker struct {
 	config TrackerConfig
 
 	registered   atomic.Bool
-	confirmed    atomic.Uint64 // Start.Number of the run for which an operator has ruled out a disk rollback
-	settled      atomic.Uint64 // digest of the ring layouts in which a quorum has stored this start; 0 if none
+	confirmed    atomic.Uint64 // the node's restart counter when an operator last called ConfirmStart
+	settled      atomic.Uint64 // digest of the ring layouts for which Settled is true; 0 if none
 	hasLostData  atomic.Bool   // true if the node has ever lost data
 	suspectCount atomic.Int64  // len(suspects), readable without the lock
 	unsynced     atomic.Bool   // the disk has a marker saying that unsynced writes may have been acknowledged
@@ -54,7 +55,7 @@ type Tracker struct {
 	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
 	lastLoss    dataLoss
-	catchup     map[uint16]catchup       // per partition, the replicas merged since the latest data loss
+	catchup     map[uint16]catchup       // per partition, the replicas that this node has fetched from since it last lost data
 	others      map[kv.NodeID]Position   // the latest start and checkpoint that each other node has announced
 	generations map[kv.NodeID]Generation // the latest known data directory generation of each other node
 	suspects    map[leaf]struct{}
@@ -155,9 +156,11 @@ func (tr *Tracker) Start() Start { return tr.currentHistory().Tip().Start }
 // [HasStartQuorum]. Until then, the node must not accept records or confirm anything.
 func (tr *Tracker) Registered() bool { return tr.registered.Load() }
 
-// Settled reports whether a quorum in every active and proposed ring layout has recorded this node's latest
-// start. digest identifies that set of layouts. Only then may an older layout retire, because the members of
-// the newer one can now detect a rollback of this node's disk.
+// Settled reports whether a quorum in every active and proposed ring layout knows that this node's current
+// process has started. An old layout must not be dropped until this is true, because the members of the new
+// layout could not yet detect a rollback of this node's disk.
+//
+// digest identifies the set of layouts that the caller is asking about.
 func (tr *Tracker) Settled(digest uint64) bool {
 	return digest != 0 && tr.Registered() && tr.settled.Load() == digest
 }
@@ -169,9 +172,9 @@ func (tr *Tracker) currentHistory() History {
 	return tr.history
 }
 
-// setRegistered sets whether enough members have stored this process's start for the node to take part. The
-// first registration after each start is written to disk before it takes effect. That write drops all older
-// entries from the history, which keeps it from growing.
+// setRegistered allows or forbids the node to serve requests. The argument says whether enough members know
+// that this process has started. Before it first allows requests, setRegistered durably drops the entries of
+// earlier runs from the node's [History], which keeps the history from growing.
 func (tr *Tracker) setRegistered(enough bool) error {
 	if enough && len(tr.currentHistory().Recent) > 0 {
 		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
@@ -182,22 +185,25 @@ func (tr *Tracker) setRegistered(enough bool) error {
 	return nil
 }
 
-// addCheckpoint durably advances the checkpoint number of the current run of the process.
+// addCheckpoint durably increments the progress counter by which other members detect a rollback of this
+// node's disk.
 func (tr *Tracker) addCheckpoint() error {
 	return tr.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
 
-// ConfirmStart records an operator's statement that the disk was not rolled back. The node then takes part
-// once every reachable member has stored this start. The confirmation is not durable, and does not advance
-// [History.Base]. So if the operator was wrong, a member that remembers a lost position still detects the
-// rollback when it returns.
+// ConfirmStart records an operator's statement that the disk was not rolled back. The node then needs no
+// quorum: it serves requests once every reachable member has acknowledged its restart.
+//
+// The statement is kept only in memory, and does not shorten the node's [History]. So if the operator was
+// wrong, the unreachable members still detect the rollback when they come back.
 func (tr *Tracker) ConfirmStart() {
 	tr.confirmed.Store(tr.Start().Number)
 	tr.WakeAnnouncer()
 }
 
-// StartsDigest returns a digest of the latest known start numbers of the nodes in ids, which may include this
-// node. Two nodes that know the same starts get the same digest.
+// StartsDigest returns a hash of the restart counters of the nodes in ids, as far as this node knows them.
+// ids may include this node. By comparing their hashes, two nodes can tell whether they know of the same
+// restarts.
 func (tr *Tracker) StartsDigest(ids []kv.NodeID) uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
@@ -219,10 +225,11 @@ func (tr *Tracker) startsOf(id kv.NodeID) uint64 {
 	return tr.startsOfLocked(id)
 }
 
-// HandleAnnouncement checks another node's history of starts for signs of data loss, and durably stores that
-// node's latest start and checkpoint. The reply contains the start and checkpoint that were stored
-// previously. It works even while this node is unregistered or out of sync, so that a whole cluster can
-// start.
+// HandleAnnouncement processes another node's progress report. It checks whether the sender's disk has lost
+// data, and durably saves the report if not. The reply also contains the previously saved report.
+//
+// HandleAnnouncement works even before this node may serve requests. Otherwise the nodes of a cluster that
+// starts all at once would wait for each other forever.
 func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	if a.From == tr.config.Self {
 		return AnnounceReply{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
@@ -249,11 +256,13 @@ func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 			return AnnounceReply{}, err
 		}
 	}
-	tr.cachePosition(a.From, after) // must come last: it wakes the Announcer, which may write to the store too
+	// This call wakes the Announcer, which may write to the store. It comes last, so that those writes cannot
+	// race with the writes above.
+	tr.cachePosition(a.From, after)
 	return AnnounceReply{Stored: stored, Remembered: before, By: tr.Start()}, nil
 }
 
-// cachePosition updates the in-memory copy of another node's latest start and checkpoint. It wakes the
+// cachePosition updates the in-memory copy of the progress that another node has announced. It wakes the
 // Announcer if that node has restarted.
 func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 	tr.mu.Lock()
@@ -292,9 +301,9 @@ func (tr *Tracker) BeforeUnsynced() error {
 	return nil
 }
 
-// CleanClose records that all acknowledged writes are synced. The node must not acknowledge anything during
-// or after the call. Its metadata write also syncs all earlier commits, so the caller only has to close the
-// store afterwards.
+// CleanClose records on disk that no acknowledged write is left unsynced. Writing that record also syncs all
+// earlier commits, so the caller only has to close the store afterwards. The node must not acknowledge
+// anything during or after the call.
 func (tr *Tracker) CleanClose() error {
 	tr.registered.Store(false)
 	tr.unsynced.Store(false)
@@ -308,8 +317,8 @@ func (tr *Tracker) forgetUnsynced() error {
 	return tr.config.Metadata.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
 }
 
-// checkUnsynced records a data loss if an earlier start acknowledged unsynced writes and the operating system
-// has rebooted since. The records that survived are valid, so they are not quarantined.
+// checkUnsynced records a data loss if an earlier process acknowledged writes without syncing them, and the
+// operating system has rebooted since. The records that survived are valid, so they are not quarantined.
 func (tr *Tracker) checkUnsynced() error {
 	b, err := tr.config.Metadata.Get(keyUnsynced)
 	switch {

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestAnnouncedIsRemembered checks that a member still remembers the other nodes' starts and checkpoints
-// after it restarts.
+// TestAnnouncedIsRemembered checks that the announcements that a member has received survive a restart of
+// that member.
 func TestAnnouncedIsRemembered(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -102,7 +102,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 		counts(false)
 		noError(t, l.RecordMerge(5, id, 1, epoch))
 		if i == 0 {
-			l = openTracker(t, d, 1, v, 12, "") // the data loss and the first merge must survive this restart
+			l = openTracker(t, d, 1, v, 12, "") // restart halfway through the catch-up; the node must remember how far it got
 		}
 	}
 	counts(true)
@@ -124,8 +124,9 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	}
 }
 
-// TestMergesFromBeforeDataLossDoNotCount checks that a merge which began before a rollback is rejected,
-// because its records were moved to quarantine.
+// TestMergesFromBeforeDataLossDoNotCount lets a node detect a disk rollback while it is fetching a partition
+// from another replica. The fetch must not count as catching up, because the fetched records went to
+// quarantine with all others.
 func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -159,7 +160,9 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
-	var p uint16 // find a partition where node 3 precedes node 2, so that merging from node 2 alone is not enough
+	// Find a partition that lists node 3 before node 2 among its replicas. A fetch from node 2 is then
+	// repeated after a restart of node 2, unless the fetch from node 3 has finished too.
+	var p uint16
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++
 	}
@@ -218,7 +221,7 @@ func TestUnsyncedWrites(t *testing.T) {
 			if c.clean {
 				noError(t, l.CleanClose())
 			}
-			for range 2 { // the second start must not record another data loss
+			for range 2 { // restart twice, to check that the data loss is recorded only once
 				l = openTracker(t, d, 1, v, 12, c.then)
 			}
 			if got := l.Stats(); (got.DataLosses == 1) != c.falls || c.falls && (got.Cause != CauseUnsynced || got.QuarantinePending) {
@@ -268,8 +271,8 @@ func TestSuspectLeaves(t *testing.T) {
 	}
 }
 
-// TestOpenRefuses checks that Open rejects damaged metadata with an error that names the entry, and rejects a
-// start number that does not fit the history.
+// TestOpenRefuses checks that Open rejects damaged metadata with an error that names the entry. Open must
+// also reject a restart counter that contradicts the History on disk.
 func TestOpenRefuses(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")

@@ -67,8 +67,8 @@ func listPartitions(f MetadataStore) ([]uint16, error) {
 	return out, err
 }
 
-// encodingVersion is the first byte of an encoded partitionInfo. Its reapNumber follows as a varint, and then
-// its time as 8 bytes of Unix milliseconds. An unknown time is omitted.
+// encodingVersion is the first byte of an encoded partitionInfo. The byte is followed by the field reapNumber
+// as a varint, and the field since as 8 bytes of Unix milliseconds. A zero time is omitted.
 const encodingVersion = 1
 
 func encodePartitionInfo(n partitionInfo) []byte {

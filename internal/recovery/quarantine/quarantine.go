@@ -127,8 +127,11 @@ func (q *Quarantine) Len() uint64 { return q.held.Load() }
 const batchLen = 256
 
 // QuarantineAll moves all records on the disk to quarantine, including hints for other replicas, and returns
-// how many it moved. Before it moves a partition's first record, it stores the number of the partition's
-// latest garbage collection round. If it fails or is interrupted, it must be called again.
+// the number of moved records. After a failure or an interruption, the caller must call it again.
+//
+// For each partition, QuarantineAll first saves the number of the latest round of tombstone garbage
+// collection. If no further round has run, the records can later be merged back without reviving deleted
+// data.
 func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	noted := make(map[uint16]bool)
 	batch := make([]kv.Slot, 0, batchLen)
@@ -166,9 +169,9 @@ func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	return moved, nil
 }
 
-// recordPartitionInfo stores the time and the number of the partition's latest garbage collection round. If
-// the partition already has an entry, the earlier time and the lower number are kept. That is safe: a lower
-// number can only keep more records in quarantine.
+// recordPartitionInfo saves two facts about a partition that enters quarantine: the current time, and the
+// number of its latest garbage collection round. If the partition already has an entry, the earlier time and
+// the lower number are kept. That is safe: a lower number can only keep more records in quarantine.
 func (q *Quarantine) recordPartitionInfo(partition uint16) error {
 	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.ReapNumber(partition), since: q.Now()}
 	return q.Metadata.Update(name, func(old []byte) ([]byte, error) {
@@ -211,8 +214,8 @@ type Entry struct {
 // errPageFull stops the scan in List when the page is full.
 var errPageFull = errors.New("the page is full")
 
-// List returns up to limit quarantined records beyond the storage address given as after, and reports whether
-// there are more. A zero address starts at the first record.
+// List returns one page of up to limit quarantined records, and reports whether there are more. To get the
+// first page, pass a zero [kv.Slot]. To get the next page, pass the slot of the last record returned.
 func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page []Entry, more bool, err error) {
 	err = q.Records.ScanAfter(after, func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {

@@ -221,7 +221,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	s.put(0, last, "new", 2, 3)
 	s.put(2, last, "new", 3, 3)
 	s.put(0, last, "replaced here", 1, 3)
-	s.put(2, last, "held for another", 1, 1) // with n=1, this node is not a replica
+	s.put(2, last, "held for another", 1, 1) // a key with n=1 whose only replica is another node
 
 	moved, err := q.QuarantineAll(t.Context())
 	if err != nil || moved != 3*batchLen+5 || slices.Max(s.batches) > batchLen {
@@ -248,7 +248,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 		t.Errorf("restored %+v, want record and hint merged", r)
 	}
 
-	s.numbers[other]++ // tombstones were garbage-collected in the meantime
+	s.numbers[other]++ // simulate a round of tombstone garbage collection in the other partition
 	got, err = q.releasePartition(t.Context(), other)
 	if want := (releaseCount{kept: 3 * batchLen}); err != nil || got != want {
 		t.Errorf("released %+v, %v; want %+v", got, err, want)
@@ -404,7 +404,7 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 		{nil, nil, true, []SiblingResult{Replaced, Restored}},
 		{[]kv.HLC{6}, nil, true, []SiblingResult{Replaced, Restored}},
 		{[]kv.HLC{9}, nil, true, []SiblingResult{Replaced, Replaced}},
-		{nil, met, true, []SiblingResult{Replaced, Replaced}}, // another write arrives between the read and the restore
+		{nil, met, true, []SiblingResult{Replaced, Replaced}}, // a concurrent write makes the restore's conditional write fail
 		{[]kv.HLC{9}, nil, false, []SiblingResult{Restored, Restored}},
 	} {
 		asked := &fakeRequests{errs: []error{tt.err, tt.err}}
@@ -420,13 +420,14 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 	}
 }
 
-// TestCheckWithOwners checks that a quarantined record is dropped once a quorum of its replicas has seen it,
-// and is kept if they cannot be read. A failure in one partition must not block the others.
+// TestCheckWithOwners checks that a quarantined record is dropped once a quorum of the key's replicas has
+// seen the record's writes. The record must be kept if the quorum read fails. A failure in one partition must
+// not block the others.
 func TestCheckWithOwners(t *testing.T) {
 	s := newFakeRecords()
 	q, _ := newTestQuarantine(s)
 	q.IsMember = func() bool { return true }
-	s.put(0, 4, "seen", 1, 2) // with n=2, this node is not a replica
+	s.put(0, 4, "seen", 1, 2) // the last argument is n; this node stores only keys with n=3
 	s.put(0, 4, "unseen", 3, 2)
 	s.put(0, 4, "own", 1, 3)
 	s.put(0, 5, "away", 1, 3)
@@ -485,7 +486,7 @@ func TestKeyOwnedAfterReview(t *testing.T) {
 	s.put(0, 4, "known", 2, 2)
 	look()
 	s.expectSlots(t, "known", 0)
-	s.expectSlots(t, "lost", 0) // merged back, because no tombstones were garbage-collected
+	s.expectSlots(t, "lost", 0) // the record has left quarantine, which is safe because no tombstone was garbage-collected
 	if left, err := listPartitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
 		t.Errorf("partitions %v still have metadata, %v; %d records", left, err, q.Len())
 	}

@@ -30,14 +30,14 @@ type selection struct {
 }
 
 // Restore writes the values of a quarantined record back to the cluster. key and hash, a [kv.Record.Hash],
-// identify the record. Each value becomes a new quorum write without causal context, unless it is already
-// present or was replaced. If any value is live afterwards, the record is removed from quarantine. It stays
-// if a value could not be written, and a retry skips the values already restored. Failures are returned as a
-// [kv.Error].
+// identify the record. Failures are returned as a [kv.Error].
 //
-// A write without context replaces nothing, whatever has happened to its key. Merging the old record instead
-// would repeat its overwrites and deletes. It would also revive versions (dots) that tombstone garbage
-// collection assumes are gone.
+// Each value becomes a new quorum write without causal context, so it cannot replace newer data. Restore does
+// not simply merge the old record, because a merge could delete current values, or revive versions that
+// garbage collection assumes are gone. Values that are already present or were replaced are skipped.
+//
+// The record leaves quarantine if at least one of its values is live afterwards. If a write fails, the record
+// stays, and a retry skips the values that were already restored.
 func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
 	err := q.withRecord(key, hash, func(c selection) (err error) {
@@ -132,8 +132,9 @@ func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, e
 	return out, q.removeIfRestored(ctx, c, &out)
 }
 
-// writeIDFor returns the write ID for restoring c. It reuses the ID of an earlier attempt with an unknown
-// outcome, if that ID stays valid for long enough.
+// writeIDFor returns the write ID for restoring a quarantined record. If an earlier attempt had an unknown
+// outcome, its ID is reused, so that the write is not applied twice. An ID is reused only during the first
+// half of its lifetime, so that it cannot expire in the middle of the restore.
 func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	now := q.Now()
 	maps.DeleteFunc(q.retryIDs, func(_ uint64, id kv.WriteID) bool { return now.Sub(id.Issued()) > coordinator.WriteIDWindow/2 })
@@ -143,8 +144,8 @@ func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	return kv.NewWriteID(now, q.Random)
 }
 
-// removeIfRestored removes c from quarantine if the cluster now holds at least one of its values, and none is
-// damaged or conflicts with a current value.
+// removeIfRestored removes a record from quarantine after a restore, if the cluster now holds at least one of
+// the record's values. The record stays if any of its values is damaged or conflicts with a current value.
 func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Outcome) error {
 	lives := slices.ContainsFunc(out.Results, func(f SiblingResult) bool { return f == Restored || f == AlreadyPresent })
 	if !lives || slices.Contains(out.Results, Damaged) || slices.Contains(out.Results, Conflicting) {

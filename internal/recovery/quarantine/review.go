@@ -32,8 +32,8 @@ func (q *Quarantine) markForRecount(partition uint16) {
 // progress tracks the review of one partition's quarantined records.
 type progress struct {
 	records       uint64
-	moves         uint64      // value of Quarantine.moves when the records were counted
-	reviewedEpoch uint64      // sequence number of the node's latest data loss at the last review; 0 if not yet reviewed
+	moves         uint64      // Quarantine.moves when the field above was set; if it has changed, recount
+	reviewedEpoch uint64      // which of the node's data losses the last review handled; 0 before the first review
 	owners        []kv.NodeID // the partition's replicas at the last review; if they change, this node may own more keys
 	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
 }
@@ -69,8 +69,9 @@ func (q *Quarantine) Run(ctx context.Context) {
 	}
 }
 
-// releaseAll decides, in every partition that is ready, which quarantined records to drop, merge back or
-// keep. It records its progress in the map known.
+// releaseAll decides for each quarantined record whether to drop it, merge it back or keep it. It skips the
+// partitions that this node is still fetching from other replicas. The map argument holds each partition's
+// progress between calls.
 func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) error {
 	noted, err := listPartitions(q.Metadata)
 	if err != nil {
@@ -122,13 +123,14 @@ func (q *Quarantine) countRecords(ctx context.Context, partition uint16, state p
 		return state, err
 	}
 	if state.moves = moves; state.records == 0 {
-		state.reviewedEpoch = 0 // forces a review, which deletes the partition's metadata
+		state.reviewedEpoch = 0 // make releaseDue process the empty partition, which deletes its metadata
 	}
 	return state, nil
 }
 
-// releaseDue reviews the quarantined records of a partition, if the partition is in sync and was not yet
-// reviewed with its current owners.
+// releaseDue drops, merges back or keeps each quarantined record of a partition. It does nothing until this
+// node has fetched the partition from all other replicas. It repeats the work only after another data loss,
+// or when the partition's replicas change.
 func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state progress) (progress, error) {
 	missing, epoch := q.pendingSources(partition)
 	owners := q.Owners(partition, kv.MaxN)
@@ -145,15 +147,15 @@ func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state pro
 	return state, nil
 }
 
-// ownsPartition reports whether this node is a replica of a partition. If not, it never receives the
-// partition's current records, and must ask the replicas whether they already have the records that it holds
-// in quarantine.
+// ownsPartition reports whether this node is a replica of a partition. Only a replica can compare quarantined
+// records with current ones locally. Any other node must read the current records from the replicas.
 func (q *Quarantine) ownsPartition(partition uint16) bool {
 	return slices.Contains(q.Owners(partition, kv.MaxN), q.Self)
 }
 
-// pendingSources returns the replicas from which the node must merge a partition before it can review its
-// quarantined records. It also returns the number of the node's latest data loss.
+// pendingSources returns the replicas from which this node must still fetch a partition. Until it has done
+// so, the node cannot tell which quarantined records are obsolete. epoch identifies the node's latest data
+// loss.
 func (q *Quarantine) pendingSources(partition uint16) (from []kv.NodeID, epoch uint64) {
 	if !q.ownsPartition(partition) {
 		return nil, 0
@@ -164,8 +166,9 @@ func (q *Quarantine) pendingSources(partition uint16) (from []kv.NodeID, epoch u
 // releaseCount counts the verdicts on the quarantined records of a partition.
 type releaseCount struct{ dropped, restored, kept int }
 
-// releasePartition reviews all quarantined records of a partition. The node must have merged the partition
-// from every other replica since they were quarantined.
+// releasePartition drops, merges back or keeps each quarantined record of a partition, by comparing it with
+// the key's current record. The current records must be complete, so the node must first fetch the partition
+// from every other replica.
 func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (releaseCount, error) {
 	var out releaseCount
 	info, ok, err := loadPartitionInfo(q.Metadata, partition)
@@ -256,31 +259,34 @@ func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, pr
 // writeIDMaxAge is the age at which every coordinator rejects a write ID, even allowing for clock skew.
 const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 
-// decideByOwners decides whether to keep or drop a quarantined record that this node cannot merge. present
-// holds the vector clock of the key's replicas. The record is dropped if they have seen its writes. A
-// receipt, which deduplicates retries of an increment, is also dropped once its write ID is too old to be
-// retried. Until then it is kept, because this node may become a replica and merge the increment.
+// decideByOwners decides whether to keep or drop a quarantined record, using the vector clock that was read
+// from the key's replicas (present.Clock). The record is dropped if the replicas have seen all of its writes.
+//
+// Some records are receipts, which only keep a retried increment from counting twice. A receipt is also
+// dropped once its write ID is too old to be retried. A younger receipt is kept, because this node may yet
+// become a replica and need it.
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	// the unequal round numbers 0 and 1 keep ClassifyOld from returning Restore
+	// The arguments 0 and 1 claim that garbage collection has run since the record was quarantined.
+	// ClassifyOld then returns only Drop or Keep, never Restore.
 	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop {
 		return Drop
 	}
 	return Keep
 }
 
-// A node does not merge keys that it does not own, and after a layout change it may not have merged its new
-// keys yet. Its own records then cannot show whether a quarantined record is still needed, so it reads the
-// key from its replicas instead. That is safe because no tombstone of a key is garbage-collected while a
+// The code below handles quarantined records for which this node has no current record to compare with. That
+// happens if the node is not a replica of the key, or has only just become one. The node then reads the key
+// from the replicas instead. This is safe, because a key's tombstones are not garbage-collected while any
 // member has the key in quarantine.
 
 const (
 	readTimeout     = 10 * time.Second
 	readConcurrency = 8
-	// minRecheckDelay is the delay before the replicas are read again, after a read failed or left records in
-	// quarantine. Those records may have been in transit between replicas. While records remain, the delay
-	// doubles up to maxRecheckDelay.
+	// minRecheckDelay is how long the node waits before it compares quarantined records with the replicas
+	// again. A later comparison may succeed where a read failed, or where a write had not yet reached the
+	// replicas. While records remain, the delay doubles up to maxRecheckDelay.
 	minRecheckDelay, maxRecheckDelay = time.Minute, 24 * time.Hour
 )
 
@@ -344,8 +350,9 @@ func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (d
 	return dropped, err
 }
 
-// readOwnerClocks returns, for each key, a record that holds only the vector clock seen by a quorum of its
-// replicas. It uses a monotonic read, so that no later read can miss the writes in that clock.
+// readOwnerClocks reads each key's vector clock from a quorum of replicas. The returned records have only the
+// Clock field set. The reads are monotonic, which guarantees that later reads also see every write that the
+// clock covers.
 func (q *Quarantine) readOwnerClocks(ctx context.Context, keys []kv.Key, records []kv.Record) ([]kv.Record, error) {
 	present := make([]kv.Record, len(keys))
 	var group errgroup.Group

@@ -8,7 +8,8 @@ import (
 )
 
 // TestDecideByOwners checks that a quarantined record is kept if the replicas have not seen it. The exception
-// is an old receipt, which only deduplicates retries of an increment: an operator could not decide about it.
+// is a record that only deduplicates retries of an increment (a receipt). It holds no user data, so it is
+// dropped once retries are no longer possible.
 func TestDecideByOwners(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	value := kv.Key{Bucket: "b", Name: "k"}

@@ -55,7 +55,8 @@ func classifySibling(old kv.Record, v kv.Version, got coordinator.GetResult, now
 		return NotRestorable
 	case slices.ContainsFunc(got.Values, lives):
 		return AlreadyPresent
-	// a retried write has several versions; replacing one of them replaces all
+	// A retried write has one version per attempt. The write counts as replaced if the cluster has seen any
+	// of them.
 	case seen(v.Dot), slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen):
 		return Replaced
 	case v.Value.Expires != 0 && timeLeft(v.Value, now) < coordinator.MinTTL:
@@ -85,9 +86,9 @@ type Writer struct {
 	KeyRecord kv.Record
 }
 
-// Write restores the values of the record old that the cluster does not currently hold, as writes without
-// causal context. It returns one result per sibling. The function value returns the bytes of a sibling.
-// Calling Write again with the same id retries the same writes.
+// Write restores an old record's values to the cluster, as writes without causal context. It skips values
+// that the cluster already holds, and returns one result per sibling. The callback supplies the bytes of a
+// sibling. Calling Write again with the same id retries the same writes.
 func (w Writer) Write(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]SiblingResult, error) {
@@ -127,8 +128,8 @@ func (w Writer) Write(
 	return results, err
 }
 
-// applyKeyExpiry returns a copy of the record in which each value carries the expiry of the whole key, if one
-// was set.
+// applyKeyExpiry copies the expiry time of the whole key to each value, and returns the modified copy of the
+// record. If no expiry was set for the whole key, the record is returned unchanged.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	if old.Told() == 0 {
 		return old
@@ -181,9 +182,10 @@ func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition 
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// ensureOnQuorum returns once a quorum of replicas holds the values in the read result got. That is needed
-// because a read may return a write that never reached a quorum. It uses the replication factor of those
-// values, because that of the old record may be larger than the key's current one.
+// ensureOnQuorum makes sure that the values that a read has returned are stored on a quorum of replicas. That
+// is needed because a read may return a write that never reached a quorum. The quorum size comes from the
+// values that were read, because the key's replication factor may have been lowered since the old record was
+// written.
 func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.GetResult) error {
 	o := optionsOf(old)
 	o.N = 1
@@ -226,8 +228,9 @@ func writeIDOf(restore kv.WriteID, dot vclock.Dot) kv.WriteID {
 	return kv.NewWriteID(restore.Issued(), func() uint64 { return sum })
 }
 
-// A collection item or a counter has only one value. A second value would replace the first, or be added to
-// it. The value of such a record is therefore restored only if no current value exists.
+// The code below restores collection items and counters. They cannot have siblings, so writing an old value
+// would overwrite the current value, or be added to it. The old value is therefore written only if there is
+// no current value.
 
 // isSingleValued reports whether a record is a collection item or a counter. These have at most one visible
 // value, whatever the bucket's settings.
@@ -266,8 +269,8 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	return at, nil
 }
 
-// classifySibling decides what restoring does with v, a sibling of old, given the current state. id is the
-// write ID of the restore.
+// classifySibling decides whether to restore v, one sibling of an old record, by comparing it with the
+// cluster's current item or counter. id is the write ID of the restore.
 func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) SiblingResult {
 	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue
@@ -298,10 +301,14 @@ func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 	return seen(v.Dot) || slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen)
 }
 
-// containsValue reports whether the item or counter already includes the old value v. It does if it holds the
-// same version, the result of an earlier attempt at this restore, an equal value, or a counter that has
-// advanced from v. For a counter, an equal number is not enough, because it may be the sum of other
-// increments.
+// containsValue reports whether the current item or counter already includes the old value v. That is so in
+// any of these cases:
+//
+//   - It holds the same version as v.
+//   - It was written by an earlier attempt at this restore.
+//   - It is an item with an equal value.
+//   - It is a counter whose vector clock covers v. An equal number is not enough, because it may be the sum
+//     of other increments.
 func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	if v.Value.Kind == kv.KindTotal {
 		if at.current.Exists && at.got.Token.Seen.Covers(v.Dot) {
@@ -343,8 +350,9 @@ func (w Writer) writeSingle(
 	return results, err
 }
 
-// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. An item
-// name that is too long for a storage key has its remainder stored in an extra sibling, which is kept too.
+// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. It also
+// keeps one special sibling: if an item's name is too long for a storage key, the end of the name is stored
+// as a sibling.
 func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
@@ -352,8 +360,9 @@ func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	})
 }
 
-// writeIfAbsent restores the value of an old collection item or counter, provided that no current value
-// exists, and returns the result. Restoring the first item of an empty key also restores the key's expiry.
+// writeIfAbsent writes a collection item or counter from the old record back to the cluster, unless a current
+// value exists. If the item's collection is currently empty, writeIfAbsent also restores the collection's
+// expiry.
 func (w Writer) writeIfAbsent(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at targetState, value func(kv.Version) ([]byte, error),
 ) (SiblingResult, error) {
@@ -379,8 +388,8 @@ func (w Writer) writeIfAbsent(
 		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.expiredBefore); added {
-		// Number fails if the increments were added to a non-numeric value. Readers never saw them then, so
-		// they are not restored.
+		// Restore the sum of the increments. If they were added to a non-numeric value, old.Number returns an
+		// error. Such increments were never visible to readers, so they are skipped.
 		if n, _, err := old.Number(at.expiredBefore); err == nil {
 			op.Value = []byte(n.String())
 		}

@@ -58,8 +58,8 @@ func TestClassifySibling(t *testing.T) {
 	}
 }
 
-// TestIsEquivalent checks that a current value is equivalent only if readers cannot tell it apart and it
-// expires no earlier.
+// TestIsEquivalent checks when a current value makes it unnecessary to restore an old one. The two values
+// must look the same to readers, and the current value must not expire before the old one.
 func TestIsEquivalent(t *testing.T) {
 	value := func(change func(*coordinator.Value)) coordinator.Value {
 		v := coordinator.Value{Data: []byte("milk")}
